@@ -25,8 +25,7 @@ from cursus.formats.metadata import aggregate_files, checkpoints
 from cursus.formats.metadata import journal as tj
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import FrameEncoder, Record
-from cursus.formats.segment import control_record as control_marker
-from cursus.formats.segment import offset_index
+from cursus.formats.segment import control_record, offset_index
 
 TOPIC: Final = "orders"
 PARTITIONS: Final = 4
@@ -152,7 +151,7 @@ def _transactions(log_dir: Path, count: int) -> None:
                 for sequence in range(1, RECORDS_OF_TRANSACTION + 1)
             ]
             home = partitions[fnv1a64(key) % PARTITIONS]
-            home.append([*records, control_marker.commit(name, epoch, TOPIC, home.number)])
+            home.append([*records, control_record.commit(name, epoch, TOPIC, home.number)])
             last[name] = home.number, records
     frames = (tj.encode_frame(_committed(*each)) for each in last.values())
     (log_dir / layout.JOURNAL).write_bytes(b"".join(frames))

@@ -11,7 +11,7 @@ from multiprocessing.connection import Connection
 from bench.yardstick import Echo
 from cursus.broker.machine import this_machine
 from cursus.broker.runtime import Runtime
-from cursus.server import gc_tuning as interpreter
+from cursus.server import gc_tuning
 from cursus.server.network.socket_server import Serving, storage_settings
 from cursus.settings.load import load
 from cursus.storage.disk.durable import Durable, Operation
@@ -34,7 +34,7 @@ async def serve(port: int, added: float, log_dir: str, owner: Connection) -> Non
     machine = this_machine(Durable(observer)) if added else this_machine()
     runtime = await Runtime.start(log_dir, storage_settings(config), machine)
     assert runtime.storage is not None
-    interpreter.opened()
+    gc_tuning.opened()
     serving = await Serving.open(config, runtime.storage, loop)
     serving.accept()
     await _until_closed(owner, fsyncs)
@@ -69,4 +69,4 @@ def run(port: int, added: float, log_dir: str | None, owner: Connection) -> None
         asyncio.run(echo(port, owner))
     else:
         # Use the same interpreter settings as ``cursus serve``.
-        interpreter.run(serve(port, added, log_dir, owner))
+        gc_tuning.run(serve(port, added, log_dir, owner))

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 from typing import TypeVar
 
 from cursus.client import CursusError, sync
-from cursus.client.network import responses as answers
+from cursus.client.network import responses
 from cursus.config import ConnectionConfig, connection_options, local
 from cursus.connecting import connected_sync
 from cursus.errors import official
@@ -168,7 +168,7 @@ class AdminClient:
         )
 
 
-def _defined(found: answers.TopicDefinition) -> TopicDefinition:
+def _defined(found: responses.TopicDefinition) -> TopicDefinition:
     return TopicDefinition(
         found.topic,
         found.revision,

@@ -16,7 +16,8 @@ Key: TypeAlias = str | int | float | UUID
 def text_of(value: object) -> str:
     """Return the text for a key or field, as the official client does. ``None`` means absent.
 
-    Bytes are stored as they are, and enum members are left to :mod:`cursus.client.network.enum_names`.
+    Bytes are stored as they are, and enum members are left to
+    :mod:`cursus.client.network.enum_names`.
     """
     if isinstance(value, str):
         return value

@@ -85,8 +85,12 @@ class Installed:
 
     def subjects(self) -> Iterator[str]:
         """Everything that this version lists as public."""
-        schema_objects = _private("schema", "database", "schema_objects")
-        named_queries = _private("sql.catalogue", "queries_catalogue", "named_queries")
+        schema_objects = _private(
+            "inspect_db.schema:schema_objects", "inspect_db.database:schema_objects"
+        )
+        named_queries = _private(
+            "inspect_db.sql.catalogue:named_queries", "inspect_db.queries_catalogue:named_queries"
+        )
 
         for program, place in PROGRAMS.items():
             if _exists(place):
@@ -135,8 +139,10 @@ class Installed:
 
     def _rows(self, sql: str, values: dict[str, Any]) -> tuple[list[str], Any]:
         """The column names and the first row of a statement."""
-        execute = _private("sql.session", "queries_catalogue", "execute")
-        questioned = _private("sql.session", "questions", "questioned")
+        execute = _private("inspect_db.sql.session:execute", "inspect_db.queries_catalogue:execute")
+        questioned = _private(
+            "inspect_db.sql.session:questioned", "inspect_db.questions:questioned"
+        )
 
         attached = [{"backup": self._database}] if "backup" in values else []
         with questioned(self._database, str(self._log_dir), *attached) as connection:
@@ -144,7 +150,7 @@ class Installed:
             return list(columns), next(iter(rows), None)
 
     def _of_query(self, name: str) -> list[str]:
-        get = _private("sql.catalogue", "queries_catalogue", "get")
+        get = _private("inspect_db.sql.catalogue:get", "inspect_db.queries_catalogue:get")
 
         # Where programs read the answer, a query also has the columns of earlier releases.
         has_old = "deprecated_columns" in inspect.signature(get).parameters
@@ -157,9 +163,8 @@ class Installed:
         return self._rows(f'select * from "{name}" limit 0', {})[0]
 
     def _of_routes(self, _: str) -> list[str]:
-        from inspect_db.datasette.routes import ROUTES
-
-        return [re.sub(r"\?P<\w+>", "", pattern) for pattern, _ in ROUTES]
+        routes = _private("inspect_db.datasette.routes:ROUTES", "inspect_db.datasette.pages:ROUTES")
+        return [re.sub(r"\?P<\w+>", "", pattern) for pattern, _ in routes]
 
     def _row_addresses(self) -> Iterator[str]:
         """The tables of the sample whose rows have pages. Datasette fails on some keys."""
@@ -186,11 +191,11 @@ class Installed:
 
     def _of_broker(self, part: str) -> list[str]:
         if part == "commands":
-            return sorted(
-                one.name for one in resolve_name("cursus.server.commands.registry:COMMANDS")
-            )
+            places = "cursus.server.commands.registry:COMMANDS", "cursus.server.registry:COMMANDS"
+            return sorted(one.name for one in _private(*places))
         if part == "metrics":
-            return sorted(resolve_name("cursus.server.monitoring.metrics:METRICS"))
+            places = "cursus.server.monitoring.metrics:METRICS", "cursus.server.metrics:METRICS"
+            return sorted(_private(*places))
         settings = resolve_name("cursus.server.settings:SETTINGS").items()
         names = [(key, one.json_key, one.flag, one.variable) for key, one in settings]
         return [name for four in names for name in four if name]
@@ -245,9 +250,8 @@ class Installed:
 
     @cached_property
     def _datasette(self) -> Any:
-        from inspect_db.datasette import server
-
-        return server.instance(self._database, str(self._log_dir))
+        instance = _private("inspect_db.datasette.server:instance", "inspect_db.serving:instance")
+        return instance(self._database, str(self._log_dir))
 
     def _get(self, path: str) -> Any:
         async def get() -> Any:
@@ -330,10 +334,12 @@ def accepts_calls(new: list[str], old: list[str]) -> bool:
     )
 
 
-def _private(module: str, released: str, name: str) -> Any:
-    """A private function of the inspector. Up to 0.2.0, it was in the module ``released``."""
-    moved = (Path(resolve_name("inspect_db:__file__")).parent / "sql").is_dir()
-    return resolve_name(f"inspect_db.{module if moved else released}:{name}")
+def _private(*places: str) -> Any:
+    """Return a private object. ``places`` are where it has been, beginning with the latest."""
+    for place in places[:-1]:
+        with suppress(ImportError, AttributeError):
+            return resolve_name(place)
+    return resolve_name(places[-1])
 
 
 def _exists(place: str) -> bool:

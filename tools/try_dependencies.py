@@ -22,8 +22,8 @@ SMOKE = (
     "tests/released",
     "tests/inspector/cli/test_terminal.py",
     "tests/inspector/test_opened.py",
-    "tests/server/test_health.py",
-    "tests/server/test_metrics.py",
+    "tests/server/monitoring/test_health.py",
+    "tests/server/monitoring/test_metrics.py",
     "tests/wire/test_compression.py",
 )
 

@@ -1,10 +1,10 @@
-"""Copy a log directory from one point in time, whether a broker runs on it or not.
+"""Back up a log directory at one point in time, and replace a log directory with a backup.
 
-``sources`` gets a cut (``cursus.storage.disk.cut``), from the broker through ``channel`` or from the
-locked directory. ``copying`` copies its files, and ``aside`` gives the finished copy its name.
+Start with ``staging`` for ``cursus backup``. It gets a consistent cut from ``sources`` (through
+``channel`` if a broker is running), copies the files with ``copy_files``, and renames the result.
 
-``replacing`` puts such a copy into service. It keeps the old files with ``archiving``, and keeps
-brokers out with ``guarding``. ``moving`` has their file operations, and ``replace_plan`` the text.
+Start with ``replace`` for ``cursus replace``. It keeps the old files with ``archive``, and keeps
+brokers out with ``guard``. ``replace_plan`` prints what it is going to do.
 """
 
 from cursus.system import require_unix

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from cursus import layout
-from cursus.backup import trees as moving
+from cursus.backup import trees
 from cursus.backup.guard import Guard
 from cursus.backup.trees import Advance, Listing, ReplaceError
 from cursus.evidence.fs.identity import is_inside
@@ -68,9 +68,9 @@ class Archive:
         """
         if not os.path.lexists(self.path):
             return
-        if not moving.is_folder(os.lstat(self.path)):
+        if not trees.is_folder(os.lstat(self.path)):
             raise ArchiveTakenError(f"{self.path} exists, and is not a directory")
-        there, unfinished = moving.listing(self.path, self._known), self._guard.armed
+        there, unfinished = trees.listing(self.path, self._known), self._guard.armed
         if unfinished and there and not self._resumed:
             record = self._guard.record()
             if record is None or (record.role, record.log_dir) != ("copy", self._origin):
@@ -95,10 +95,10 @@ class Archive:
         if os.path.samestat(status, other):
             raise self._taken(f"{name} is the same file in both, and not a copy")
         paths = os.path.join(self._origin, name), os.path.join(self.path, name)
-        if moving.is_folder(status):
-            same = moving.is_folder(other)
+        if trees.is_folder(status):
+            same = trees.is_folder(other)
         else:
-            same = moving.same_bytes(paths[0], status, paths[1])
+            same = trees.same_bytes(paths[0], status, paths[1])
         if not same:
             raise self._taken(f"{name} differs")
 
@@ -117,13 +117,13 @@ class Archive:
             self._disk.make_directory(self.path)
         attributes.set_mode(self.path, _PRIVATE)
         attributes.give(self.path)
-        moving.sync_folders(self._disk, os.path.dirname(self.path))
+        trees.sync_folders(self._disk, os.path.dirname(self.path))
         if self._resumed and self._guard.armed:
             self._guard.sync()
             return
         for name in self.outdated:
-            moving.discard(self._disk, os.path.join(self.path, name))
-        moving.sync_folders(self._disk, self.path)
+            trees.discard(self._disk, os.path.join(self.path, name))
+        trees.sync_folders(self._disk, self.path)
         role: Role = "archive" if rename or self._resumed else "copy"
         self._guard.arm(ReplaceRecord(role, self._origin, self.path), attributes)
 
@@ -133,24 +133,24 @@ class Archive:
         """Make the archive whole and durable. With ``seal``, it becomes private and read-only."""
         if not self.whole:
             attributes.give(self.path)
-            moving.make_folders(self._disk, self.path, moving.folders_of(self.unit), attributes)
-        for name in moving.files_of(self.missing):
+            trees.make_folders(self._disk, self.path, trees.folders_of(self.unit), attributes)
+        for name in trees.files_of(self.missing):
             if not (rename and self._rename(name)):
                 self._copy(name, attributes, advance)
-        there = moving.listing(self.path, self._known)
+        there = trees.listing(self.path, self._known)
         # An earlier run, or whoever made the archive, may have synced nothing.
         for name, status in reversed(there.items()):
             path = os.path.join(self.path, name)
-            if moving.is_folder(status) or stat.S_ISREG(status.st_mode):
-                mode = _SEALED_FOLDER if moving.is_folder(status) else _SEALED_FILE
+            if trees.is_folder(status) or stat.S_ISREG(status.st_mode):
+                mode = _SEALED_FOLDER if trees.is_folder(status) else _SEALED_FILE
                 attributes.set_mode(path, mode if seal else self._mode_of(name, status))
         files = [name for name, status in there.items() if stat.S_ISREG(status.st_mode)]
         for_each_file(self._disk.sync_file, [os.path.join(self.path, name) for name in files])
-        moving.sync_folders(self._disk, self.path, moving.folders_of(there))
+        trees.sync_folders(self._disk, self.path, trees.folders_of(there))
         self._guard.remove()
         if seal:
             attributes.set_mode(self.path, _SEALED_FOLDER)
-        moving.sync_folders(self._disk, os.path.dirname(self.path), [os.path.basename(self.path)])
+        trees.sync_folders(self._disk, os.path.dirname(self.path), [os.path.basename(self.path)])
 
     def _mode_of(self, name: str, archived: os.stat_result) -> int:
         return self.unit.get(name, archived).st_mode & 0o777
@@ -169,28 +169,28 @@ class Archive:
 
     def _copy(self, name: str, attributes: Attributes[str], advance: Advance) -> None:
         original, temporary = os.path.join(self._origin, name), self._guard.copying
-        moving.discard(self._disk, temporary)
-        moving.copy_file(self._disk, original, self.unit[name], temporary, attributes, advance)
+        trees.discard(self._disk, temporary)
+        trees.copy_file(self._disk, original, self.unit[name], temporary, attributes, advance)
         self._disk.rename(temporary, os.path.join(self.path, name))
 
     def remove_originals(self) -> None:
         """Delete durably what :meth:`fill` has copied. Logs go last, so a topic stays visible."""
-        files, folders = moving.files_of(self._leaving), moving.folders_of(self._leaving)
+        files, folders = trees.files_of(self._leaving), trees.folders_of(self._leaving)
         for name in sorted(files, key=layout.is_log_name):
             path = os.path.join(self._origin, name)
-            moving.require_unchanged(path, self.unit[name], os.lstat(path))
+            trees.require_unchanged(path, self.unit[name], os.lstat(path))
             self._disk.unlink(path)
-        moving.sync_folders(self._disk, self._origin, folders)
+        trees.sync_folders(self._disk, self._origin, folders)
         for name in reversed(folders):
-            moving.remove_folder(self._disk, os.path.join(self._origin, name))
+            trees.remove_folder(self._disk, os.path.join(self._origin, name))
         left = [name for name in folders if os.path.lexists(os.path.join(self._origin, name))]
-        moving.sync_folders(self._disk, self._origin, left)
+        trees.sync_folders(self._disk, self._origin, left)
 
 
 def _may_rename(name: str, status: os.stat_result) -> bool:
     """Archived files get another mode. Only an owner can set it, and other links would get it."""
     own = os.geteuid() in {0, status.st_uid} and status.st_nlink == 1
-    return own and name != layout.LOG_DIR_LOCK and not moving.is_folder(status)
+    return own and name != layout.LOG_DIR_LOCK and not trees.is_folder(status)
 
 
 def move_by_copy(
@@ -203,15 +203,15 @@ def move_by_copy(
     disk = disk or Durable()
     if is_inside(target, log_dir := os.path.dirname(origin)):
         raise ReplaceError(f"{target} is inside {log_dir}, under a second name")
-    unit, top = moving.listing(origin), os.lstat(origin)
+    unit, top = trees.listing(origin), os.lstat(origin)
     for name, status in unit.items():
-        if not (moving.is_folder(status) or stat.S_ISREG(status.st_mode)):
+        if not (trees.is_folder(status) or stat.S_ISREG(status.st_mode)):
             raise ReplaceError(f"{origin}/{name} is a link or a special file, and cannot be copied")
     archive = Archive(disk, origin, target, unit, lambda _: True, resumed=False)
     archive.examine(exact=False)
-    needed = moving.space_for_copies(origin, archive.missing)
-    gain = moving.space_of(archive.outdated.values())
-    moving.require_space(os.path.dirname(target), needed, "the archive", gain)
+    needed = trees.space_for_copies(origin, archive.missing)
+    gain = trees.space_of(archive.outdated.values())
+    trees.require_space(os.path.dirname(target), needed, "the archive", gain)
     if dry_run:
         return []
     attributes = Attributes(disk, Account.of(top))
@@ -219,5 +219,5 @@ def move_by_copy(
     archive.fill(attributes, lambda _: None, rename=False, seal=False)
     archive.remove_originals()
     disk.remove_directory(origin)
-    moving.sync_folders(disk, os.path.dirname(origin))
+    trees.sync_folders(disk, os.path.dirname(origin))
     return list(attributes.warnings(target))

@@ -21,7 +21,7 @@ from collections.abc import Collection
 from contextlib import suppress
 
 from cursus import layout
-from cursus.backup import trees as moving
+from cursus.backup import trees
 from cursus.backup.trees import ReplaceError
 from cursus.evidence.fs.files import names_in, open_file
 from cursus.formats.recovery import replace_record
@@ -46,7 +46,7 @@ class Guard:
         """Does the guard stop a broker? Raises :class:`ReplaceError` if the folder is no guard."""
         if not os.path.lexists(self.path):
             return False
-        if moving.is_folder(os.lstat(self.path)) and set(names_in(self.path)) <= layout.IN_GUARD:
+        if trees.is_folder(os.lstat(self.path)) and set(names_in(self.path)) <= layout.IN_GUARD:
             if not os.path.lexists(self._segment):
                 return False
             if stat.S_ISREG((found := os.lstat(self._segment)).st_mode) and not found.st_size:
@@ -71,20 +71,20 @@ class Guard:
     ) -> None:
         """Create the guard durably, in place of any earlier one."""
         self.remove()
-        moving.make_folders(self._disk, self._root, [layout.GUARD], attributes)
+        trees.make_folders(self._disk, self._root, [layout.GUARD], attributes)
         self._write(layout.GUARD_RECORD, replace_record.encode(record), attributes)
         if old_files:
             self._write(
                 layout.GUARD_OLD_FILES, os.fsencode("\0".join([*old_files, ""])), attributes
             )
-        moving.sync_folders(self._disk, self.path)
+        trees.sync_folders(self._disk, self.path)
         self._write(layout.GUARD_SEGMENT, b"", attributes)
         self.sync()
 
     def rewrite(self, record: ReplaceRecord, attributes: Attributes[str]) -> None:
         """Store other arguments in an armed guard."""
         temporary = layout.temporary(layout.GUARD_RECORD)
-        moving.discard(self._disk, os.path.join(self.path, temporary))
+        trees.discard(self._disk, os.path.join(self.path, temporary))
         self._write(temporary, replace_record.encode(record), attributes)
         self._disk.rename(*(os.path.join(self.path, it) for it in (temporary, layout.GUARD_RECORD)))
         self.sync()
@@ -98,7 +98,7 @@ class Guard:
 
     def sync(self) -> None:
         """Make the names in the guard durable. A killed run may not have done this."""
-        moving.sync_folders(self._disk, self._root, [layout.GUARD])
+        trees.sync_folders(self._disk, self._root, [layout.GUARD])
 
     def remove(self) -> None:
         """Remove the guard durably, or what is left of it."""
@@ -106,5 +106,5 @@ class Guard:
             self._disk.unlink(self._segment)
         if os.path.lexists(self.path):
             self.sync()  # the segment must never come back without the other files
-            moving.discard(self._disk, self.path)
-            moving.sync_folders(self._disk, self._root)
+            trees.discard(self._disk, self.path)
+            trees.sync_folders(self._disk, self._root)

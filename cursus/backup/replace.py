@@ -27,15 +27,13 @@ from threading import Event
 from typing import Literal
 
 from cursus import layout
-from cursus.backup import trees as moving
+from cursus.backup import trees
 from cursus.backup.archive import Archive, ArchiveTakenError
 from cursus.backup.guard import Guard
 from cursus.backup.trees import Listing, ReplaceError
 from cursus.console import progress
 from cursus.console.shell import quote
-from cursus.evidence import ownership
-from cursus.evidence import parallel_scan as forked_scan
-from cursus.evidence import recovery_report as recovered
+from cursus.evidence import ownership, parallel_scan, recovery_report
 from cursus.evidence.checksums import changed_backup, first_mismatch
 from cursus.evidence.detect import recognise
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
@@ -134,7 +132,7 @@ class Replacement:
         self.owner = self._owner()
         self.placed, self.archived = Attributes(disk, self.owner), Attributes(disk, self.owner)
         above = paths.archive if os.path.isdir(paths.archive) else os.path.dirname(paths.archive)
-        self.rename = bool(self.archive) and not only and moving.can_rename(paths.log_dir, above)
+        self.rename = bool(self.archive) and not only and trees.can_rename(paths.log_dir, above)
         if self.stage != "done":
             self._check_room(above)
 
@@ -194,7 +192,7 @@ class Replacement:
                     f"{advice}"
                 )
             limits = StartupConfig.from_config(self.config) if self.config else None
-            self.new = plan = forked_scan.plan(evidence, limits)
+            self.new = plan = parallel_scan.plan(evidence, limits)
             if plan.verdict in {"refuses", "undetermined"} and (cause := plan.first_cause):
                 raise ReplaceError(
                     f"a broker {'would' if plan.verdict == 'refuses' else 'may'} refuse {source}: "
@@ -226,12 +224,14 @@ class Replacement:
     def _read_old(self, delete_later_release: bool) -> None:
         log_dir = self.paths.log_dir
         with LogDirectory.at(log_dir, held=True) as evidence:
-            self.old = forked_scan.plan(evidence)
+            self.old = parallel_scan.plan(evidence)
             owners = ownership.ownership(evidence, self.old)
             dangers = [*ownership.dangers(evidence, owners)]
             source = self.paths.source
             has_data = not self.old.holds_nothing
-            outdated = source is not None and has_data and recovered.is_outdated(source, evidence)
+            outdated = (
+                source is not None and has_data and recovery_report.is_outdated(source, evidence)
+            )
         if (later := ownership.later_formats(self.old, owners)) and not delete_later_release:
             dangers.append(ownership.later_danger(later))
         if dangers:
@@ -250,7 +250,7 @@ class Replacement:
             raise ReplaceError(
                 f"{log_dir} has changed since {source} was recovered from it, so newer records and "
                 "commits would be lost. Recover again. To go back to this recovery on purpose, "
-                f"first rename {recovered.report_path(source)}"
+                f"first rename {recovery_report.report_path(source)}"
             )
 
     def _read_rest(self) -> None:
@@ -262,9 +262,9 @@ class Replacement:
 
     def _unit(self, ours: set[str]) -> Listing:
         log_dir = self.paths.log_dir
-        unit = moving.listing(log_dir, ours.__contains__)
+        unit = trees.listing(log_dir, ours.__contains__)
         for path, status in unit.items():
-            if moving.is_folder(status) or (path in ours and stat.S_ISREG(status.st_mode)):
+            if trees.is_folder(status) or (path in ours and stat.S_ISREG(status.st_mode)):
                 continue
             if path != layout.LOG_DIR_LOCK:
                 raise ReplaceError(f"{log_dir}/{path} has appeared meanwhile. Move it away")
@@ -282,9 +282,9 @@ class Replacement:
     def _holds_source(self, ours: set[str]) -> bool:
         """Is the directory exactly what a finished run leaves?"""
         paths = self.paths
-        present = moving.files_of({n: it for n, it in self._unit(ours).items() if _is_copied(n)})
-        return set(present) == set(moving.files_of(self.incoming)) and all(
-            moving.same_bytes(f"{paths.source}/{it}", self.incoming[it], f"{paths.log_dir}/{it}")
+        present = trees.files_of({n: it for n, it in self._unit(ours).items() if _is_copied(n)})
+        return set(present) == set(trees.files_of(self.incoming)) and all(
+            trees.same_bytes(f"{paths.source}/{it}", self.incoming[it], f"{paths.log_dir}/{it}")
             for it in present
         )
 
@@ -312,18 +312,18 @@ class Replacement:
         if archive is not None:
             if not archive.whole and not access.can_write_in(above):
                 raise ReplaceError(f"{above} is not writable. Choose another place for the archive")
-            needed = moving.space_for_copies(log_dir, archive.copied(rename=self.rename))
-            outdated = moving.space_of(archive.outdated.values())
-            moving.require_space(above, needed, "the archive", outdated)
+            needed = trees.space_for_copies(log_dir, archive.copied(rename=self.rename))
+            outdated = trees.space_of(archive.outdated.values())
+            trees.require_space(above, needed, "the archive", outdated)
             renamed = archive.missing.keys() - archive.copied(rename=self.rename).keys()
             freed = (it for n, it in archive.unit.items() if n not in renamed and it.st_nlink == 1)
-            gain = moving.space_of(freed)
+            gain = trees.space_of(freed)
             gain += (outdated - needed) * room.takes_room_from(above, log_dir)
         elif self.stage == "copying":
-            gain = moving.space_of(moving.listing(self._guard.copying).values())
+            gain = trees.space_of(trees.listing(self._guard.copying).values())
         if self.paths.source is not None:
-            needed = moving.space_for_copies(self.paths.source, self.incoming)
-            moving.require_space(log_dir, needed, "the new directory", gain)
+            needed = trees.space_for_copies(self.paths.source, self.incoming)
+            trees.require_space(log_dir, needed, "the new directory", gain)
         for path in self.incoming.keys() & set(self.litter):
             if not os.path.isdir(os.path.join(log_dir, path)):
                 raise ReplaceError(f"{log_dir}/{path} has the name of a new topic. Move it away")
@@ -341,7 +341,7 @@ class Replacement:
         """Do what is left to do. Raises :class:`ReplaceError` and ``OSError``."""
         archive, done = self.archive, 0
         copied = archive.copied(rename=self.rename) if archive else {}
-        total = moving.space_of([*copied.values(), *self.incoming.values()])
+        total = trees.space_of([*copied.values(), *self.incoming.values()])
 
         def advance(count: int) -> None:
             nonlocal done
@@ -350,7 +350,7 @@ class Replacement:
         with progress.stage("copying", total, lambda: done):
             self._switch(archive, advance)
 
-    def _switch(self, archive: Archive | None, advance: moving.Advance) -> None:
+    def _switch(self, archive: Archive | None, advance: trees.Advance) -> None:
         if self.stage == "done":
             self._guard.remove()
             return
@@ -395,12 +395,12 @@ class Replacement:
             self._guard.arm(self.paths, self.placed, archive.unit)
             self.stage = "archiving"
 
-    def _copy_source(self, advance: moving.Advance) -> None:
-        disk, copying, folders = self._disk, self._guard.copying, moving.folders_of(self.incoming)
-        moving.make_folders(disk, self._guard.path, [layout.GUARD_COPYING], self.placed)
+    def _copy_source(self, advance: trees.Advance) -> None:
+        disk, copying, folders = self._disk, self._guard.copying, trees.folders_of(self.incoming)
+        trees.make_folders(disk, self._guard.path, [layout.GUARD_COPYING], self.placed)
         for name in os.listdir(copying):
-            moving.discard(disk, os.path.join(copying, name))
-        moving.make_folders(disk, copying, folders, self.placed)
+            trees.discard(disk, os.path.join(copying, name))
+        trees.make_folders(disk, copying, folders, self.placed)
 
         over = Event()
 
@@ -411,24 +411,24 @@ class Replacement:
 
         def copy(path: str) -> None:
             original, target = f"{self.paths.source}/{path}", os.path.join(copying, path)
-            moving.copy_file(disk, original, self.incoming[path], target, self.placed, go_on)
+            trees.copy_file(disk, original, self.incoming[path], target, self.placed, go_on)
 
-        size = moving.space_of(self.incoming.values())
-        for_each_file(copy, moving.files_of(self.incoming), size, over)
-        moving.sync_folders(disk, copying, folders)
+        size = trees.space_of(self.incoming.values())
+        for_each_file(copy, trees.files_of(self.incoming), size, over)
+        trees.sync_folders(disk, copying, folders)
         disk.rename(copying, self._guard.new)
         self._guard.sync()
 
     def _place(self) -> None:
         """Move file by file, because the folder of an old topic stays if it has litter."""
-        log_dir, new = self.paths.log_dir, moving.listing(self._guard.new)
-        moving.make_folders(self._disk, log_dir, moving.folders_of(new), self.placed)
-        for path in moving.files_of(new):
+        log_dir, new = self.paths.log_dir, trees.listing(self._guard.new)
+        trees.make_folders(self._disk, log_dir, trees.folders_of(new), self.placed)
+        for path in trees.files_of(new):
             copy, target = os.path.join(self._guard.new, path), os.path.join(log_dir, path)
-            if os.path.lexists(target) and not moving.same_bytes(copy, new[path], target):
+            if os.path.lexists(target) and not trees.same_bytes(copy, new[path], target):
                 raise ReplaceError(f"{target} has appeared meanwhile. Move it away")
             self._disk.rename(copy, target)
-        moving.sync_folders(self._disk, log_dir, moving.folders_of(new))
+        trees.sync_folders(self._disk, log_dir, trees.folders_of(new))
 
 
 def _is_copied(path: str) -> bool:

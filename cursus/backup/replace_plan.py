@@ -9,12 +9,11 @@ from operator import attrgetter
 from typing import Final
 
 from cursus import layout
-from cursus.backup import retention_forecast as forecast
-from cursus.backup import trees as moving
+from cursus.backup import retention_forecast, trees
 from cursus.backup.replace import Replacement
 from cursus.console.shell import quote
 from cursus.console.terminal import counted
-from cursus.evidence import recovery_report as recovered
+from cursus.evidence import recovery_report
 from cursus.formats.metadata.access_risks import Risk, policies, risks, warnings
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.host import access, mounts
@@ -35,9 +34,9 @@ _RESCUE: Final = "Copy the archive to a persistent disk now."
 def access_warnings(found: Replacement) -> Iterator[str]:
     """The first lines of the plan. They repeat those of a recovery, which has read more sources."""
     source = found.paths.source
-    report = recovered.about_access(source) if source else None
+    report = recovery_report.about_access(source) if source else None
     reported, borrowed = report or ((), ())
-    if source and not recovered.names_every_risk(source):
+    if source and not recovery_report.names_every_risk(source):
         told = {item.topic for item in reported}
         if names := [name for name in _unproven(found.old, found.new) if name not in told]:
             opened = f"OPEN TO EVERYONE: {listed(names)}, as {source} says."
@@ -76,7 +75,7 @@ def steps(found: Replacement, *, executing: bool = False) -> Iterator[str]:
         rest = "" if found.archive_only else f" The command will delete them in {paths.log_dir}."
         yield f"{paths.archive} already has identical copies of all old files.{rest}"
     elif archive is not None and not executing:
-        files = counted(len(moving.files_of(archive.unit)), "file")
+        files = counted(len(trees.files_of(archive.unit)), "file")
         verb = "copy" if found.archive_only else "move"
         yield f"The command will {verb} {files} from {paths.log_dir} to {paths.archive}."
     if found.archive_only:
@@ -225,8 +224,8 @@ def _settings(old: Plan, new: Plan | None) -> Iterator[str]:
 
 def _expiring(new: Plan, found: Replacement, now_ns: int, *, executing: bool) -> Iterator[str]:
     config = found.config or DEFAULTS
-    expiring = forecast.expiring(new, found.incoming, config, now_ns)
-    seconds = -(-forecast.first_pass_ms(config) // 1000)
+    expiring = retention_forecast.expiring(new, found.incoming, config, now_ns)
+    seconds = -(-retention_forecast.first_pass_ms(config) // 1000)
     span = counted(seconds, "second") if seconds % 60 else counted(seconds // 60, "minute")
     assumed = "this configuration" if found.config else "default settings (see --config)"
     if not expiring:

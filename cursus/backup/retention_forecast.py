@@ -6,7 +6,7 @@ from collections import Counter
 from typing import Final
 
 from cursus.backup.trees import Listing
-from cursus.replay import retention_rules as lifetime
+from cursus.replay import retention_rules
 from cursus.replay.openings import Write
 from cursus.replay.plan import Plan
 from cursus.replay.record_counts import in_oldest_segments, readable_records
@@ -20,7 +20,7 @@ _MS: Final = 1_000_000
 def first_pass_ms(config: Config) -> int:
     """The time from the start to the first pass of retention after old segments were closed."""
     interval = config.log_retention_check_interval_ms
-    return (lifetime.roll_check_ms(_log_settings(config)) // interval + 1) * interval
+    return (retention_rules.roll_check_ms(_log_settings(config)) // interval + 1) * interval
 
 
 def expiring(plan: Plan, files: Listing, config: Config, now_ns: int) -> Counter[str]:
@@ -41,9 +41,9 @@ def expiring(plan: Plan, files: Listing, config: Config, now_ns: int) -> Counter
             for ref in (scan.segment for scan in scans)
         ]
         active = segments[-1]
-        if lifetime.has_to_close(settings, active.size, then_ns - active.began_ns):
+        if retention_rules.has_to_close(settings, active.size, then_ns - active.began_ns):
             segments.append(Segment(0, then_ns))
-        gone = lifetime.count_expired(settings, topic, segments, then_ns)
+        gone = retention_rules.count_expired(settings, topic, segments, then_ns)
         if gone == len(scans):
             counts[topic] += readable_records(plan, [key])
         else:

@@ -1,4 +1,9 @@
-"""The runtime of a broker, and the operations on its open storage."""
+"""The storage engine: topics, partitions, consumer groups and transactions, without a network.
+
+Start with ``runtime``, which checks a log directory and opens it, and continue with ``storage``,
+whose methods the server calls. ``partition`` has the state of one partition, and ``coordinator``
+that of groups and transactions. ``blocking`` is the same engine for programs without asyncio.
+"""
 
 import cursus.compatibility  # noqa: F401  # finds the modules that this package once had
 from cursus.system import require_unix

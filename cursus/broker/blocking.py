@@ -3,8 +3,8 @@
 Each call returns when its work is done. During the call, the caller's thread runs the event loop
 (``callers_loop``), and file jobs run immediately. Everything is on disk when a call returns without
 an error. Nothing runs between two calls, so the caller also has to call the maintenance operations.
-Threads and forked processes take turns (``cursus.storage.blocking_lock``). Programs with an event loop use
-:class:`cursus.broker.runtime.Runtime`.
+Threads and forked processes take turns (``cursus.storage.blocking_lock``). Programs with an event
+loop use :class:`cursus.broker.runtime.Runtime`.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from cursus.formats.enum_names import old_name, old_name_warning, plain_text
 
-_logger = logging.getLogger(__name__)
+_logger = logging.getLogger("cursus.broker.names")
 
 
 class Names:

@@ -43,16 +43,16 @@ from cursus.storage.errors import StoreError, reason
 from cursus.storage.metadata.journal_log import Journal
 from cursus.storage.metadata.manifest_store import ManifestStore, TopicChange, unfinished_truncation
 
-# Run lifecycle steps one at a time. A step changes which topics or groups exist.
-#
-# Each step runs in its own task, so that it is completed even if the client disconnects. Other
-# requests never wait for a step. They are refused if they need something that the step has marked.
-
 T = TypeVar("T")
 
 
 class Steps:
-    """The queue of steps."""
+    """The queue of steps.
+
+    Each step runs in its own task, so that it is completed even if the client disconnects. Other
+    requests never wait for a step. They are refused if they need something that the step has
+    marked.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, door: Door) -> None:
         self._loop, self._door = loop, door
@@ -90,7 +90,7 @@ class Steps:
             await asyncio.wait([self._last])
 
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cursus.broker.lifecycle")
 
 _SETTINGS: Final = (
     "partitions",

@@ -1,8 +1,8 @@
 """The interface between a broker and the machine on which it runs.
 
 The runtime does not open files or read the clock directly. It receives the file system
-(``cursus.storage.disk.durable``), a function that opens a directory for inspection without changing it,
-the locks and the time. :func:`this_machine` returns the real machine. The crash tests supply a
+(``cursus.storage.disk.durable``), a function that opens a directory for inspection without changing
+it, the locks and the time. :func:`this_machine` returns the real machine. The crash tests supply a
 simulated machine with files in memory, and run the same startup code.
 """
 

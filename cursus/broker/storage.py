@@ -1,8 +1,8 @@
 """The open storage of a broker, on one event loop.
 
 :meth:`Storage.open` makes the file changes that the startup plan lists, in the order of the
-recovery steps (``cursus.broker.startup_repairs``). The stores then start with the state from the plan. The
-files of a partition are opened on first use.
+recovery steps (``cursus.broker.startup_repairs``). The stores then start with the state from the
+plan. The files of a partition are opened on first use.
 
 One callback checks a request and adds its records, so no locks are needed. A call from another
 event loop or process is refused (``cursus.storage.disk.loop_affinity``).
@@ -54,8 +54,6 @@ from cursus.storage.metadata.journal_log import Journal
 from cursus.storage.metadata.journal_store import JournalStore
 from cursus.storage.metadata.manifest_store import ManifestStore
 from cursus.wire.columnar.stored_frames import PublishedBatch
-
-# The active segments at startup, whose age the maintenance checks before its first interval.
 
 
 def read_active_logs(
@@ -237,9 +235,9 @@ class Storage:
         If the topic or the request is idempotent, the rules of docs/spec/journal.md, section 6.3
         apply: duplicates are not added again, and a batch that breaks a rule is refused as a whole.
 
-        So is a batch whose events break the rule of ``cursus.broker.partition.event_versions``. This check can
-        read the log on the event loop. A server passes ``fetched`` to get ``NotReadyError``
-        instead, and then the result of its ``prepare()``.
+        So is a batch whose events break the rule of ``cursus.broker.partition.event_versions``.
+        This check can read the log on the event loop. A server passes ``fetched`` to get
+        ``NotReadyError`` instead, and then the result of its ``prepare()``.
         """
         if is_on_loop(self._loop, self._door):
             return self._publish(self._partition(topic, partition), records, idempotent, fetched)

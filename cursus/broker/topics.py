@@ -229,21 +229,18 @@ def in_progress(topic: str) -> StoreError:
     return StoreError("topic_lifecycle_in_progress", text, path=topic)
 
 
-# Find the partition of an aggregate.
-#
-# A new aggregate goes to the partition that the hash of its key selects, whatever the partitioner of
-# the topic is. The hash selects another partition after the topic has grown. So an aggregate that
-# already has events stays where they are. Otherwise it would begin again at version 1.
-#
-# Source: docs/spec/journal.md, section 7.4.
-
-
 def partition_of(topics: Topics, topic: str, key: bytes) -> Partition:
     """Return the partition of an aggregate, for use in this callback only.
 
     If ``events.is_ready`` of the result is False, the search is not complete. Wait for
     ``events.ready()``, and call this function again. Raises the errors of :meth:`Topics.partition`,
     and ``stream_index_gap``.
+
+    A new aggregate goes to the partition that the hash of its key selects, whatever the partitioner
+    of the topic is. The hash selects another partition after the topic has grown. So an aggregate
+    that already has events stays where they are. Otherwise it would begin again at version 1.
+
+    Source: docs/spec/journal.md, section 7.4.
     """
     count = topics.definition(topic).partitions
     home = topics.partition(topic, fnv1a64(key) % count)

@@ -47,7 +47,7 @@ _MS: Final = 1_000_000
 #: The number of topics with an overdue segment that get a warning of their own.
 _NAMED_TOPICS: Final = 100
 _NO_CHECKPOINT: Final = "the checkpoint of its producers cannot be written; nothing is removed"
-_logger = logging.getLogger(__name__)
+_logger = logging.getLogger("cursus.broker.upkeep")
 
 
 @dataclass(frozen=True, slots=True)

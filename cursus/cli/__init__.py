@@ -1,3 +1,6 @@
-"""The command-line programs, which call the library."""
+"""The programs ``cursus`` and ``cursus-storage``, with one module for each command.
+
+Start with ``main``, which lists the commands of ``cursus``. ``storage`` is ``cursus-storage``.
+"""
 
 import cursus.compatibility  # noqa: F401  # finds the modules that this package once had

@@ -194,7 +194,7 @@ def _from_file(
 async def _by_access(client: Client, topics: Sequence[str]) -> tuple[list[str], dict[str, str]]:
     """The topics that this login may read, and for each other one a text with its logins."""
     from cursus.client import NotFound, PermissionDenied
-    from cursus.formats.metadata import access_risks as access
+    from cursus.formats.metadata import access_risks
 
     readable, closed = [], {}
     for topic in topics:
@@ -206,7 +206,7 @@ async def _by_access(client: Client, topics: Sequence[str]) -> tuple[list[str], 
             if error.code != "NOT_AUTHORIZED_FOR_TOPIC":
                 raise
             policy = (await client.describe(topic)).definition.policy
-            closed[topic] = access.about_logins({topic: access.readers(policy) or ()})
+            closed[topic] = access_risks.about_logins({topic: access_risks.readers(policy) or ()})
         else:
             readable.append(topic)
     return readable, closed

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cursus.cli import option_types as typed
+from cursus.cli import option_types
 from cursus.cli.output import json_option, say, show
 from cursus.cli.target import Target, acks_option, run, target_options
 
@@ -42,7 +42,7 @@ def _result(what: str, count: int, size: int, started: float) -> dict[str, objec
 @click.option("--count", default=100_000, show_default=True, help="Number of records.")
 @click.option(
     "--size",
-    type=typed.BYTES,
+    type=option_types.BYTES,
     default=100,
     show_default=True,
     help="Size of each record, in bytes or such as 1KiB.",

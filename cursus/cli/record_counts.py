@@ -21,11 +21,11 @@ async def records_from(
 
     The result is ``None`` if the broker is of a release that cannot count them.
     """
-    from cursus.client.network import responses as answers
+    from cursus.client.network import responses
     from cursus.wire.frame import Command
 
     given = {"topic": topic, "partition": partition, "count_from": first, "count_to": end}
-    found = answers.fields(await client.ask(Command.LIST_OFFSETS, given)).get("records")
+    found = responses.fields(await client.ask(Command.LIST_OFFSETS, given)).get("records")
     return None if found is None else int(found)
 
 

@@ -75,7 +75,7 @@ def restore(
         cursus restore saved --execute
     """
     from cursus import restore as library
-    from cursus.formats.metadata import access_risks as access
+    from cursus.formats.metadata import access_risks
     from cursus.formats.recovery import expectations
     from cursus.formats.recovery.positions import FILE_NAME
 
@@ -101,7 +101,7 @@ def restore(
             return REFUSED
         if plan.positions or plan.dated or plan.unproven:
             _check_place(file)
-        for text in access.warnings(plan.risks):
+        for text in access_risks.warnings(plan.risks):
             say(text)
         if not (as_json and execute):
             show(_document(plan) if as_json else _rows(plan), as_json)

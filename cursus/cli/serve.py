@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from cursus.cli import option_types as typed
+from cursus.cli import option_types
 from cursus.server import logs, process
 from cursus.server.network import tls
 from cursus.settings.load import Loaded, load
@@ -37,7 +37,9 @@ def _with_settings(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def _without_unit(key: str, text: str) -> str:
     """Convert ``5s`` or ``1GB`` to the unit of a setting. The settings check all other values."""
-    amount = {"ms": typed.MILLISECONDS, "bytes": typed.BYTES}.get(key.rpartition("_")[2])
+    amount = {"ms": option_types.MILLISECONDS, "bytes": option_types.BYTES}.get(
+        key.rpartition("_")[2]
+    )
     found = None if amount is None else amount.with_unit(text)
     return text if found is None else f"{found.normalize():f}"
 

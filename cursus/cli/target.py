@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
-from cursus.cli import option_types as typed
+from cursus.cli import option_types
 from cursus.cli.output import client_warnings, say, without_effect
 from cursus.console.shell import quote
 from cursus.formats.user_text import decode_typed
@@ -137,7 +137,7 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
             ),
             click.option(
                 "--timeout",
-                type=typed.SECONDS,
+                type=option_types.SECONDS,
                 default=10.0,
                 help="Time limit for each request, in seconds or such as 500ms. Default: 10s.",
             ),

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cursus.cli import option_types as typed
+from cursus.cli import option_types
 from cursus.cli.completion import topic_names
 from cursus.cli.files import read_file
 from cursus.cli.output import json_option, say, show, without_effect
@@ -40,13 +40,13 @@ def _definition_options(command: Any) -> Any:
             ),
             click.option(
                 "--retention-hours",
-                type=typed.HOURS,
+                type=option_types.HOURS,
                 help="Age at which closed segments are deleted, in hours or such as 7d. "
                 "0 for the broker's default.",
             ),
             click.option(
                 "--retention-bytes",
-                type=typed.BYTES,
+                type=option_types.BYTES,
                 help="Partition size above which the oldest segments are deleted, "
                 "in bytes or such as 1GB or 1GiB. 0 for the broker's default.",
             ),
@@ -73,9 +73,9 @@ def _given(definition: dict[str, Any]) -> dict[str, Any]:
     """Return the options that were given, as arguments of ``Client.create_topic``."""
     found = {name: value for name, value in definition.items() if value is not None}
     for name in found.keys() & {"read_acl", "write_acl"}:
-        found[name] = typed.names(found[name])
+        found[name] = option_types.names(found[name])
     if "cleanup_policy" in found:
-        found["cleanup_policy"] = ",".join(typed.names(found["cleanup_policy"]))
+        found["cleanup_policy"] = ",".join(option_types.names(found["cleanup_policy"]))
     return found
 
 
@@ -100,13 +100,13 @@ async def _warn_of_growth(client: Client, name: str, old: int, new: int | None) 
 async def _warn_of_access(client: Client, wanted: Expectations) -> None:
     """A file also changes the topics that exist, and it may be outdated."""
     from cursus.client import NotFound, PermissionDenied
-    from cursus.formats.metadata import access_risks as access
+    from cursus.formats.metadata import access_risks
 
     now = {}
     for name in wanted.policies:
         with suppress(NotFound, PermissionDenied):
             now[name] = (await client.describe(name)).definition.policy
-    for text in access.warnings(access.risks(wanted.policies, {"the broker": now})):
+    for text in access_risks.warnings(access_risks.risks(wanted.policies, {"the broker": now})):
         say(text)
 
 

@@ -24,7 +24,7 @@ async def warn_of_groups(client: Client, topic: str, partitions: int) -> bool:
     """
     from cursus.client import CursusError, PermissionDenied
     from cursus.client.consumer.warnings import unread_partitions
-    from cursus.client.network import responses as answers
+    from cursus.client.network import responses
     from cursus.wire.frame import Command
 
     try:
@@ -38,7 +38,7 @@ async def warn_of_groups(client: Client, topic: str, partitions: int) -> bool:
     found = False
     for name in names:
         try:  # Client.group would list all groups again
-            group = answers.group_status(await client.ask(Command.GROUP_STATUS, {"group": name}))
+            group = responses.group_status(await client.ask(Command.GROUP_STATUS, {"group": name}))
         except CursusError as error:
             if error.code != "group_status_failed":  # the group was deleted in the meantime
                 raise

@@ -2,6 +2,9 @@
 
 :class:`Client`, :class:`Producer`, :class:`Consumer`, :class:`Transaction` and :class:`EventStore`
 use asyncio. :mod:`cursus.client.sync` has the same classes for programs without asyncio.
+
+Start with ``client``, which has the administrative calls. ``producer`` and ``consumer`` build on
+the connections in ``network``.
 """
 
 from cursus.client.batches import Extras, Record

@@ -28,7 +28,7 @@ from typing import Final, Protocol, Self, runtime_checkable
 
 from cursus.client.errors import CursusError, NotFound, OutcomeUnknown
 from cursus.client.loop_affinity import Move, Owner, keep_for_parent
-from cursus.client.network import responses as answers
+from cursus.client.network import responses
 from cursus.client.network.address import Address, Dial, connect, dial, parse_address
 from cursus.client.network.backoff import Backoff
 from cursus.client.network.connection import READS, Link
@@ -271,7 +271,7 @@ class Client:
             "read_acl": read_acl,
             "write_acl": write_acl,
         }
-        return answers.definition(await self.ask(Command.CREATE, given, timeout=timeout))
+        return responses.definition(await self.ask(Command.CREATE, given, timeout=timeout))
 
     async def delete_topic(
         self, topic: str, *, missing_ok: bool = False, timeout: float | None = None
@@ -279,7 +279,7 @@ class Client:
         """Delete a topic, its records and the groups that read it."""
         given = {"topic": topic, "if_exists": missing_ok}
         answer = await self.ask(Command.DELETE, given, timeout=timeout)
-        return answers.converted(answers.fields(answer), Deleted)
+        return responses.converted(responses.fields(answer), Deleted)
 
     async def truncate_topic(
         self, topic: str, expected_revision: int, *, timeout: float | None = None
@@ -287,16 +287,16 @@ class Client:
         """Remove all records of a topic."""
         given = {"topic": topic, "expected_revision": expected_revision}
         answer = await self.ask(Command.TRUNCATE, given, timeout=timeout)
-        return answers.converted(answers.fields(answer), Truncated)
+        return responses.converted(responses.fields(answer), Truncated)
 
     async def topics(self, *, timeout: float | None = None) -> tuple[str, ...]:
         """Return the names of all topics that the principal may read."""
         answer = await self.ask(Command.LIST, {}, timeout=timeout)
-        return answers.names(answers.fields(answer).get("topics", ""))
+        return responses.names(responses.fields(answer).get("topics", ""))
 
     async def topic(self, topic: str, *, timeout: float | None = None) -> TopicDefinition:
         """Return the definition of a topic. Raises :class:`NotFound`."""
-        return answers.definition(
+        return responses.definition(
             await self.ask(Command.METADATA, {"topic": topic}, timeout=timeout)
         )
 
@@ -306,12 +306,12 @@ class Client:
         This also works if the topic's policy does not allow the principal to read its records.
         """
         answer = await self.ask(Command.DESCRIBE, {"topic": topic}, timeout=timeout)
-        return answers.document(answer, Description)
+        return responses.document(answer, Description)
 
     async def offsets(self, topic: str, *, timeout: float | None = None) -> list[PartitionOffsets]:
         """Return the offsets of each partition of a topic."""
         answer = await self.ask(Command.LIST_OFFSETS, {"topic": topic}, timeout=timeout)
-        return answers.offsets(answer)
+        return responses.offsets(answer)
 
     # -- groups ----------------------------------------------------------------------------
 
@@ -330,7 +330,7 @@ class Client:
     async def groups(self, *, timeout: float | None = None) -> tuple[str, ...]:
         """Return the names of all consumer groups."""
         answer = await self.ask(Command.LIST_GROUPS, {}, timeout=timeout)
-        return answers.names(answers.fields(answer).get("groups", ""))
+        return responses.names(responses.fields(answer).get("groups", ""))
 
     async def group(self, group: str, *, timeout: float | None = None) -> GroupStatus:
         """Return the status of a consumer group. Raises :class:`NotFound`."""
@@ -338,7 +338,7 @@ class Client:
         if group not in await self.groups(timeout=timeout):
             text = f"there is no group {group}"
             raise NotFound(text, code="group_not_found", host=str(self.address))
-        return answers.group_status(
+        return responses.group_status(
             await self.ask(Command.GROUP_STATUS, {"group": group}, timeout=timeout)
         )
 
@@ -348,7 +348,7 @@ class Client:
         """Return the committed offset of a group, or 0 if the group has never committed."""
         given = {"topic": topic, "partition": partition, "group": group}
         answer = await self.ask(Command.FETCH_OFFSET, given, timeout=timeout)
-        return int(answers.fields(answer)["offset"])
+        return int(responses.fields(answer)["offset"])
 
     # -- transactions ----------------------------------------------------------------------
 
@@ -362,7 +362,7 @@ class Client:
         """Return the state of the latest transaction of an ID. Raises :class:`NotFound`."""
         given = {"transactional_id": transactional_id}
         answer = await self.ask(Command.TXN_STATUS, given, timeout=timeout)
-        return answers.converted(answers.fields(answer), TransactionStatus)
+        return responses.converted(responses.fields(answer), TransactionStatus)
 
     async def fence(self, transactional_id: str, *, timeout: float | None = None) -> None:
         """Abort the open transaction of an ID, if there is one, and fence its producer.

@@ -30,7 +30,7 @@ from cursus.client.errors import (
     recast,
     refused,
 )
-from cursus.client.network import responses as answers
+from cursus.client.network import responses
 from cursus.client.network.connection import SEPARATOR
 from cursus.client.network.requests import Attempts, exact, sendable
 from cursus.formats.enum_names import old_name
@@ -161,7 +161,7 @@ class EventStore:
             elif unique:
                 return Appended(conflict.version, stored.offset, stored.partition)
             raise
-        return answers.converted(answers.fields(answer), Appended)
+        return responses.converted(responses.fields(answer), Appended)
 
     async def _stored(self, key: str, conflict: VersionConflict, attempts: Attempts) -> Record:
         """Return the stored event that has the refused version.
@@ -224,16 +224,16 @@ class EventStore:
         payload = sendable(Command.READ_STREAM, given)
         answer = await attempts.repeat(self.client.shared, Command.READ_STREAM, payload)
         first, separator, batch = answer.partition(SEPARATOR)
-        head = answers.document(first, _Head)
+        head = responses.document(first, _Head)
         if not separator:
             code, _, details = head.error.partition(" ")
             if not code:
-                raise answers.unexpected(first.decode("utf-8", "replace"))
+                raise responses.unexpected(first.decode("utf-8", "replace"))
             raise refused(refusal(code, reason=details), str(self.client.address))
         try:
             events = Fetched(batch, self.topic).records()
         except WireError as error:
-            raise answers.unexpected(error.message) from error
+            raise responses.unexpected(error.message) from error
         snapshot = None if head.snapshot is None else head.snapshot.snapshot()
         before = from_version - 1 if snapshot is None else snapshot.version
         last = events[-1].aggregate_version if events else before
@@ -243,7 +243,7 @@ class EventStore:
         """Return the version of an aggregate's last event, or 0 if it has no events."""
         given = {"topic": self.topic, "key": _key(key)}
         answer = await self.client.ask(Command.STREAM_VERSION, given, timeout=timeout)
-        return answers.converted(answers.fields(answer), _Version).version
+        return responses.converted(responses.fields(answer), _Version).version
 
     async def save_snapshot(
         self, key: bytes | str, value: bytes | str, *, version: int, timeout: float | None = None
@@ -278,7 +278,7 @@ def snapshot_in(answer: bytes) -> AggregateSnapshot | None:
     """Decode the answer to ``READ_SNAPSHOT``."""
     if answer == _SNAPSHOT + b"null":
         return None
-    return answers.document(answer.removeprefix(_SNAPSHOT), _Saved).snapshot()
+    return responses.document(answer.removeprefix(_SNAPSHOT), _Saved).snapshot()
 
 
 class _Version(msgspec.Struct, frozen=True):

@@ -3,9 +3,9 @@
 A *flow* is a task, a job of a thread pool, or a thread. Python has no public way to ask who waits
 for one before 3.14, and none across threads. So this module reads the callbacks of futures and the
 frames of threads, and is the only one that does. If it does not recognise a way of waiting, it
-finds nobody, and :mod:`cursus.client.consumer.commit_on_close` has the record delivered again. Under gevent, each
-greenlet counts as a thread, and only the running one shows its frames.
-``tests/client/test_closing.py`` fails if a new Python changes one of these ways.
+finds nobody, and :mod:`cursus.client.consumer.commit_on_close` has the record delivered again.
+Under gevent, each greenlet counts as a thread, and only the running one shows its frames.
+``tests/client/consumer/test_closing.py`` fails if a new Python changes one of these ways.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar
 from weakref import WeakSet
 
-from cursus.client import gevent_support as greenlets
+from cursus.client import gevent_support
 from cursus.client.errors import ClientClosed, InvalidRequest
 from cursus.client.loop_affinity import belongs_to_parent
 from cursus.system import call_at_fork
@@ -75,9 +75,11 @@ class Portal:
     inherited = False
 
     def __init__(self) -> None:
-        self._in_greenlet = greenlets.replace_threads()
+        self._in_greenlet = gevent_support.replace_threads()
         # The program's own choice of a loop, such as uvloop, could block gevent.
-        self.loop = greenlets.GreenletLoop() if self._in_greenlet else asyncio.SelectorEventLoop()
+        self.loop = (
+            gevent_support.GreenletLoop() if self._in_greenlet else asyncio.SelectorEventLoop()
+        )
         self._stopped = False
         _portals.add(self)
         self._ending = False
@@ -94,7 +96,7 @@ class Portal:
                 self.loop.run_forever()
             except (KeyboardInterrupt, SystemExit) as error:  # without the loop, all calls hang
                 if self._in_greenlet:
-                    greenlets.raise_in_main(error)
+                    gevent_support.raise_in_main(error)
 
     def _stop(self) -> None:
         self._stopped = True
@@ -114,7 +116,7 @@ class Portal:
 
     def require_other_thread(self) -> None:
         """Raise :class:`InvalidRequest` in the loop's thread, which would wait for itself."""
-        if self._in_greenlet and greenlets.is_in_hub():
+        if self._in_greenlet and gevent_support.is_in_hub():
             text = (
                 "under gevent, a handler of signal.signal() cannot wait for the client; "
                 "register it with gevent.signal_handler()"
@@ -220,7 +222,7 @@ def _log_elsewhere(record: logging.LogRecord) -> bool:
     if threading.current_thread().name != _THREAD_NAME:
         return True
     write = partial(copy_context().run, log.handle, record)
-    if greenlets.replace_threads():  # waiting would run other greenlets inside a task
+    if gevent_support.replace_threads():  # waiting would run other greenlets inside a task
         _thread.start_new_thread(write, ())
         return False
     writer = threading.Thread(target=write, name="cursus-log", daemon=False)

@@ -37,8 +37,7 @@ from typing import (
 )
 
 from cursus.client import client as core
-from cursus.client import events
-from cursus.client import introspection as waiting
+from cursus.client import events, introspection
 from cursus.client import transaction as transacting
 from cursus.client.batches import Extras, Record
 from cursus.client.consumer import consumer as consuming
@@ -379,8 +378,8 @@ class Consumer:
     def let_go(self, *, failed: bool) -> None:
         """Decide about the records in hand, because the calling thread is about to close."""
         if self._cursor.unfinished and not self.portal.inherited:
-            interrupted = waiting.is_interrupted(threading.current_thread())
-            self._cursor.closed_by(None if interrupted else waiting.current(), failed=failed)
+            interrupted = introspection.is_interrupted(threading.current_thread())
+            self._cursor.closed_by(None if interrupted else introspection.current(), failed=failed)
         if not self._cursor.unfinished:
             self._open.discard(self)
 
@@ -427,15 +426,15 @@ class Consumer:
             if not self._ready(None if deadline is None else deadline - time.monotonic()):
                 return ()
 
-    def _reader(self, thread: threading.Thread) -> waiting.Flow:
+    def _reader(self, thread: threading.Thread) -> introspection.Flow:
         """Return the running flow. Searching the stack for each record would be slow."""
-        if waiting.running_loop() is None:
+        if introspection.running_loop() is None:
             if thread is self._thread:
                 return thread
             known, job = self._job
             if known is thread and job is not None and not job.done():
                 return job
-        flow = waiting.current()
+        flow = introspection.current()
         if flow is thread:
             self._thread = thread
         elif isinstance(flow, Future):

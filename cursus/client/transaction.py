@@ -39,7 +39,7 @@ from cursus.client.errors import (
     recast,
 )
 from cursus.client.loop_affinity import Move, Owner
-from cursus.client.network import responses as answers
+from cursus.client.network import responses
 from cursus.client.network.connection import Link
 from cursus.client.network.requests import Attempts, Caller, Shared, exact, sendable
 from cursus.wire import reasons
@@ -193,7 +193,7 @@ class Transaction:
                 if not await attempts.again(found):
                     raise found from found.__cause__
             else:
-                session = answers.converted(answers.fields(answer), _Session)
+                session = responses.converted(responses.fields(answer), _Session)
                 return session.producer, session.epoch
 
     async def begin(self, *, timeout: float | None = None) -> None:

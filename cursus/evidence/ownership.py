@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Final
 
 from cursus import layout
-from cursus.evidence import detect as folder
+from cursus.evidence import detect
 from cursus.evidence.misplaced import was_renamed
 from cursus.findings import FormatError
 from cursus.formats.metadata import checkpoints
@@ -236,7 +236,7 @@ def dangers(evidence: Evidence, owners: Ownership) -> Iterator[str]:
     if unfinished := guard.interrupted_replace(evidence):
         yield guard.refusal(unfinished)
         return
-    found = folder.recognise(evidence.log_dir)
+    found = detect.recognise(evidence.log_dir)
     # A new volume may have snapshots of log directories in its litter.
     if found.mistake and (owners.foreign or found.kind in {"inside", "topic"}):
         yield found.mistake

@@ -1,6 +1,8 @@
-"""Codecs that convert bytes into values and back, with one module for each format.
+"""Codecs for the files of a log directory. No codec reads files or uses a clock.
 
-No codec reads files or uses a clock.
+Start with ``record``, the format of one record. ``segment`` has the other formats of a partition's
+log, ``consumer_offsets`` the records of groups, ``metadata`` the manifest, journal and checkpoints,
+and ``recovery`` the files that a backup or a recovery writes.
 """
 
 import cursus.compatibility  # noqa: F401  # finds the modules that this package once had

@@ -1,3 +1,8 @@
-"""Check a log directory without changing it."""
+"""The startup check: decide whether a broker can start on a log directory, without changing it.
+
+The broker acts on the result, and the inspector reports it. Start with ``startup``, which runs the
+steps and returns a ``plan``. ``survey`` finds out which files exist, ``checks`` validates their
+content, and ``changes`` plans the repairs.
+"""
 
 import cursus.compatibility  # noqa: F401  # finds the modules that this package once had

@@ -13,9 +13,8 @@ from cursus.formats.segment.columns import (
     RecordColumns,
 )
 from cursus.replay.interfaces import RowBatch, SegmentRef
-from cursus.replay.rows import completed_transactions as settled
+from cursus.replay.rows import completed_transactions, snapshot_runs
 from cursus.replay.rows import records as replay_rows
-from cursus.replay.rows import snapshot_runs
 from cursus.replay.rows.records import (
     NO_EVENTS,
     ScannedRecord,
@@ -124,7 +123,7 @@ class ColumnBatch:
             markers = int(self._columns.transaction_marker.present.sum())
             return RowBatch(self.segment, False, len(self), consumers, unreachable_markers=markers)
         columns = self._columns.by_offset() if self.older else self._columns
-        others, finished = settled.split(columns)
+        others, finished = completed_transactions.split(columns)
         return RowBatch(
             self.segment,
             self.reachable,

@@ -14,7 +14,7 @@ from cursus.client.client import sendable
 from cursus.console.terminal import counted
 from cursus.findings import FormatError
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
-from cursus.formats.metadata import access_risks as access
+from cursus.formats.metadata import access_risks
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.expectations import Expectations
@@ -82,7 +82,7 @@ class Plan:
     #: Is the salvage complete, unchanged, and restored with all its topics?
     whole: bool = False
     #: The topics that the law on access names.
-    risks: tuple[access.Risk, ...] = ()
+    risks: tuple[access_risks.Risk, ...] = ()
 
     @property
     def last_records(self) -> list[LastRecord]:
@@ -341,7 +341,7 @@ class _Planner:
             held = await records.compare(self._client, log, existing, self._progress)
         return PartitionPlan(log, snapshots, end, held)
 
-    def risks(self) -> tuple[access.Risk, ...]:
+    def risks(self) -> tuple[access_risks.Risk, ...]:
         """Apply the law on access to the planned topics."""
         topics, report = self.found.topics, self.found.salvage.report
 
@@ -350,12 +350,16 @@ class _Planner:
             kept = item.wanted == item.existing and not self._saved.get(item.wanted.name)
             return kept and item.wanted.policy.auth_policy != "open"
 
-        wanted = access.policies(item.wanted for item in topics if not was_protected_by_hand(item))
+        wanted = access_risks.policies(
+            item.wanted for item in topics if not was_protected_by_hand(item)
+        )
         more = {
-            "the broker": access.policies(item.existing for item in topics if item.existing),
-            access.EXPECTATIONS: self._policies,
+            "the broker": access_risks.policies(item.existing for item in topics if item.existing),
+            access_risks.EXPECTATIONS: self._policies,
         }
-        return report.risks(wanted, more) if report else access.risks(wanted, more, self._logs)
+        return (
+            report.risks(wanted, more) if report else access_risks.risks(wanted, more, self._logs)
+        )
 
     # -- groups ----------------------------------------------------------------------------
 

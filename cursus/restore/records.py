@@ -25,7 +25,7 @@ from cursus.client import Client, Consumer, CursusError, OutcomeUnknown, Record
 from cursus.client.batches import Numbering, encode_columns
 from cursus.client.client import Shared
 from cursus.client.errors import unsendable
-from cursus.client.network import responses as answers
+from cursus.client.network import responses
 from cursus.console.terminal import counted
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
@@ -194,7 +194,7 @@ async def _publish(client: Client, shared: Shared, log: SavedLog, held: Held, ba
                 Command.PUBLISH, encode_columns(batch, head, numbering), deadline
             )
             client.backoff.served()
-            return answers.last_offset(answer)
+            return responses.last_offset(answer)
         except WireError as error:
             raise unsendable(error) from error
         except CursusError as error:

@@ -23,8 +23,7 @@ from typing import Any, BinaryIO, Final, NamedTuple
 from cursus import layout
 from cursus.console.terminal import counted
 from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
-from cursus.formats.recovery import jsonl as record_lines
-from cursus.formats.recovery import salvage_report
+from cursus.formats.recovery import jsonl, salvage_report
 from cursus.formats.recovery.event_order import EventOrder
 from cursus.formats.recovery.jsonl import RecordLine, raw
 from cursus.formats.recovery.salvage_report import Report, Salvaged
@@ -158,7 +157,7 @@ class LinesFile:
         # The lines are encoded again, so that other line ends or encodings are no change.
         digest, count = hashlib.sha256(), 0
         for item in self:
-            digest.update(record_lines.encode(item[0]))
+            digest.update(jsonl.encode(item[0]))
             count += 1
             yield item
         self._compare(count, digest.hexdigest())
@@ -168,7 +167,7 @@ class LinesFile:
         count, text = 0, b"?"
         try:
             if self.path.is_file():
-                plain = record_lines.plain_decoder(*self._key) if self.verbatim else None
+                plain = jsonl.plain_decoder(*self._key) if self.verbatim else None
                 with self.path.open("rb") as file:
                     while text := _next_lines(file):
                         lines = plain(text) if plain else None
@@ -199,7 +198,7 @@ class LinesFile:
 
     def _as_written(self, text: bytes) -> Block | None:
         """Return ``None`` unless all lines are valid. Reading them one by one names the error."""
-        lines = record_lines.as_written(text)
+        lines = jsonl.as_written(text)
         if not lines or set(map(attrgetter("topic", "partition"), lines)) != {self._key}:
             return None
         block = Block(lines, text)
@@ -233,7 +232,7 @@ def _in_blocks(items: Iterable[RecordLine]) -> Iterator[Block]:
     lines: list[RecordLine] = []
     text = bytearray()
     for line in items:
-        written = record_lines.encode(line)
+        written = jsonl.encode(line)
         if lines and len(text) + len(written) > _BLOCK_BYTES:
             yield Block(lines, bytes(text))
             lines, text = [], bytearray()
@@ -249,7 +248,7 @@ def _lines(path: Path) -> Iterator[tuple[int, RecordLine]]:
             raise ValueError("it is not a regular file")
         with path.open("rb") as file:
             pieces = iter(partial(file.readline, _LONGEST_LINE), b"")
-            for number, line in enumerate(record_lines.read(pieces), 1):
+            for number, line in enumerate(jsonl.read(pieces), 1):
                 if line is not None:
                     yield number, line
     except OSError as error:

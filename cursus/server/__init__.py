@@ -2,6 +2,9 @@
 
 One event loop owns all state, including the storage (``cursus.broker``). The caller passes in the
 sockets, the clock and the disk, so the same broker can run in a simulation.
+
+Start with ``process``. A request arrives in ``network``, and ``commands`` handles it with what
+``context`` provides. ``monitoring`` has the HTTP ports.
 """
 
 import cursus.compatibility  # noqa: F401  # finds the modules that this package once had

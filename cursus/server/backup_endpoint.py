@@ -26,7 +26,7 @@ from cursus.storage.disk.cut import Cut, CutLostError
 from cursus.storage.disk.durable import FILE_MODE
 from cursus.storage.errors import StoreError, reason
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cursus.server.cuts")
 
 #: Number of backups that can run at the same time.
 _AT_ONCE: Final = 2

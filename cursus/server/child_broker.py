@@ -35,8 +35,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from cursus.broker.runtime import Diagnostics
 from cursus.host.processes import end_with_parent
 from cursus.host.threads import start_thread
-from cursus.server import gc_tuning as interpreter
-from cursus.server import logs
+from cursus.server import gc_tuning, logs
 from cursus.server.child_launcher import PROCESS_LIMIT
 from cursus.server.context.auth import EVERYTHING
 from cursus.server.monitoring.readiness import describe_refusal
@@ -45,7 +44,7 @@ from cursus.server.network.tls import Certificate
 from cursus.server.process import CONFIGURATION_LINE, FatalError, Process
 from cursus.settings.load import Loaded, load_exactly
 from cursus.settings.table import Config, ConfigError, User
-from cursus.storage.disk import log_once as episode
+from cursus.storage.disk import log_once
 
 _HOST: Final = "127.0.0.1"
 #: How a log line says that a usual broker waits for the end of a problem. This one is killed.
@@ -86,12 +85,12 @@ def serve() -> None:
         sasl_users=(User(order["principal"], order["token"], frozenset({EVERYTHING})),),
     )
     logs.set_up("error")
-    for log in (episode.log, listener.log):
+    for log in (log_once.log, listener.log):
         log.addHandler(_Problems(parent))
     guard = partial(_below, order["token"])
     with _ending(parent):
         process = Process(Loaded(config, {}), Certificate(config), guard=guard)
-        interpreter.run(_run(process, parent, _describe_briefly), in_bulk=True)
+        gc_tuning.run(_run(process, parent, _describe_briefly), in_bulk=True)
 
 
 def serve_test() -> None:
@@ -114,7 +113,7 @@ def serve_test() -> None:
     logging.getLogger("cursus").addFilter(lambda line: line.msg != CONFIGURATION_LINE)
     with _ending(parent):
         process = Process(Loaded(config, {}), Certificate(config))
-        interpreter.run(_run(process, parent, describe_refusal))
+        gc_tuning.run(_run(process, parent, describe_refusal))
 
 
 def _take_order() -> tuple[socket.socket, Any]:

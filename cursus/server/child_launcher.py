@@ -1,4 +1,4 @@
-"""The parent's side of ``cursus.server.child_broker``: start the process, and understand what it says.
+"""The parent's side of ``child_broker``: start the process, and understand what it says.
 
 The caller reads :attr:`PrivateChild.line` in its own way, with or without an event loop. This
 module does not import the broker.

@@ -36,8 +36,7 @@ from cursus.evidence.directory import LogDirectoryError
 from cursus.host.access import Account, directory_warning
 from cursus.replay.losses import signs_of_loss
 from cursus.replay.verdict_text import headline, page
-from cursus.server import gc_tuning as interpreter
-from cursus.server import logs
+from cursus.server import gc_tuning, logs
 from cursus.server.backup_endpoint import CutService
 from cursus.server.monitoring import health, metrics
 from cursus.server.monitoring.http import HttpServer
@@ -176,7 +175,7 @@ class Process:
                 log.warning("%s", "\n".join(page(plan)))
             runtime._reduce_plan()
             plan = self.readiness.plan = runtime.plan
-            interpreter.opened()
+            gc_tuning.opened()
             await self._open(loop, runtime)
             log.info("ready after %.1f s", time.monotonic() - started)
 
@@ -311,7 +310,7 @@ def run(
     """Run a broker until a signal stops it. Return the exit status."""
     logs.set_up(loaded.config.log_level, loaded.config.log_format)
     try:
-        interpreter.run(Process(loaded, certificate, load_again).run())
+        gc_tuning.run(Process(loaded, certificate, load_again).run())
     except FatalError as error:
         log.critical("%s", error)
         return 1

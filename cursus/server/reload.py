@@ -14,7 +14,7 @@ from cursus.server.network.tls import Certificate
 from cursus.settings.load import Loaded
 from cursus.settings.table import SETTINGS, Config, ConfigError
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cursus.server.reload")
 
 _LOG: Final = ("log_level", "log_format")
 

@@ -1,4 +1,8 @@
-"""The files of a log directory as the storage engine writes them: logs, journal and manifest."""
+"""Write the files of a log directory, for the storage engine in :mod:`cursus.broker`.
+
+Start with ``log.partition_log``. ``log`` has the segments of a partition, ``metadata`` the manifest
+and the journal, and ``disk`` the durable file operations that both use.
+"""
 
 from cursus.system import require_unix
 

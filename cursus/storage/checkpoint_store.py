@@ -1,8 +1,8 @@
 """The checkpoints of one partition: high watermark and producer state.
 
 The broker could derive both from the log at startup. Each file is replaced by one rename, so a
-failed write does not change the old file. ``cursus.broker.partition.partition`` decides when to write the
-checkpoints.
+failed write does not change the old file. ``cursus.broker.partition.partition`` decides when to
+write the checkpoints.
 
 All records below the high watermark must be durable before the high watermark is written to its
 file. In ``__consumer_offsets``, a checkpoint beyond the end of the log proves that records were

@@ -20,8 +20,7 @@ import msgspec
 
 from cursus import layout
 from cursus.console.progress import stage
-from cursus.evidence import detect as folder
-from cursus.evidence import ownership
+from cursus.evidence import detect, ownership
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.identity import is_inside
 from cursus.evidence.ownership import Ownership
@@ -275,7 +274,7 @@ def _dangers(evidence: Evidence, owners: Ownership) -> Iterator[str]:
     """The reasons in the directory itself not to empty it."""
     yield from ownership.dangers(evidence, owners)
     if not owners.ours and not owners.foreign:
-        yield folder.recognise(evidence.log_dir).mistake or "there is nothing of a broker in it"
+        yield detect.recognise(evidence.log_dir).mistake or "there is nothing of a broker in it"
 
 
 def _other_directory(log_dir: str, settings: Mapping[str, Any]) -> Iterator[str]:

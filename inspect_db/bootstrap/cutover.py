@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from cursus import layout
 from cursus.console.terminal import counted
-from cursus.evidence import recovery_report as recovered
+from cursus.evidence import recovery_report
 from cursus.formats.recovery import positions
 from cursus.formats.recovery.salvage_report import DatedPositions
 from cursus.layout import FileClass
@@ -69,7 +69,7 @@ class Beside:
     @property
     def report(self) -> str:
         """The result as JSON."""
-        return recovered.report_path(self.new_dir)
+        return recovery_report.report_path(self.new_dir)
 
     @property
     def unfinished(self) -> str:

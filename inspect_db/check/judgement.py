@@ -14,8 +14,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from cursus.evidence import confirm as looking
-from cursus.evidence import detect as folder
+from cursus.evidence import confirm, detect
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.location import Location
 from cursus.findings import Finding, Lost
@@ -113,7 +112,7 @@ def judge(
                 if stored.holds_nothing:
                     _require_stored_log_directory(rows, stored.log_dir)
                 if stored.assessment and advice.has_old_way_out(rows):
-                    logging.getLogger(__name__).warning(advice.OLD_WAY_OUT)
+                    logging.getLogger("inspect_db.judging").warning(advice.OLD_WAY_OUT)
                 return stored
         if source.reports is not None:
             from inspect_db.sources.report_replay import replay
@@ -139,7 +138,7 @@ def examined(
         with ExitStack() as stack:
             if isinstance(log_dir, str):
                 log_dir = stack.enter_context(sources.opened(log_dir)).log_directory()
-            yield stack.enter_context(looking.judged(log_dir, config, as_of))
+            yield stack.enter_context(confirm.judged(log_dir, config, as_of))
     except LogDirectoryError as error:
         raise Failure.of(error) from None
 
@@ -251,7 +250,7 @@ def _require_stored_log_directory(rows: Rows, log_dir: str) -> None:
     for path, type_ in rows.execute("select path, type from files"):
         above, name = os.path.split(os.path.join(log_dir, from_name(path)))
         tree.setdefault(above, {})[name] = type_ == "directory"
-    mistake = folder.recognise_tree(log_dir, lambda path: tree.get(path, {})).mistake
+    mistake = detect.recognise_tree(log_dir, lambda path: tree.get(path, {})).mistake
     if mistake is not None:
         raise Failure(f"this database was built from the wrong folder. {mistake}")
 

@@ -49,7 +49,7 @@ HEADERS: Final = {
     "cache-control": "no-cache",
 }
 _STYLES: Final = ("theme.css", "cursus.css")
-_LOG: Final = logging.getLogger(__name__)
+_LOG: Final = logging.getLogger("inspect_db.datasette.answers")
 
 
 class Absent(Exception):

@@ -111,7 +111,9 @@ def _write_converted(path: str, target: str) -> None:
             convert(copy, current)
         copy.pragma("user_version", SCHEMA_VERSION)
         if original.pragma("user_version") == 2:
-            logging.getLogger(__name__).warning(_SCHEMA_2_NOTE, safe_text(os.path.basename(path)))
+            logging.getLogger("inspect_db.database").warning(
+                _SCHEMA_2_NOTE, safe_text(os.path.basename(path))
+            )
 
 
 @contextmanager

@@ -31,7 +31,7 @@ from cursus.evidence.fs.files import EvidenceFile
 from cursus.evidence.fs.location import Location
 from cursus.findings import FormatError
 from cursus.formats import record as codec
-from cursus.formats.segment import older_records as record_older
+from cursus.formats.segment import older_records
 from cursus.replay.interfaces import UnreadableError
 from inspect_db.failure import Failure
 from inspect_db.schema import Rows as Rows
@@ -296,9 +296,9 @@ def _compare(rows: Rows, found: Excerpt) -> None:
     try:
         record = codec.decode(found.data[4:])
     except FormatError:
-        older = record_older.decode_alone(found.data[4:])
+        older = older_records.decode_alone(found.data[4:])
         record = older[1] if older else codec.Record(offset=-1)
-        if older and older[0] == record_older.A:  # this layout does not store the offset
+        if older and older[0] == older_records.A:  # this layout does not store the offset
             row = (row[0], 0, *row[2:])
     now = (len(found.data), record.offset, name_or_none(record.key), len(record.payload))
     length, offset, key, size = row

@@ -30,7 +30,7 @@ from cursus.evidence.fs.lock_probe import is_path_in_use
 from cursus.evidence.scan.vectorized import scan_segment
 from cursus.findings import Finding, FormatError, finding
 from cursus.formats import timestamps
-from cursus.formats.consumer_offsets import later_records as later_consumers
+from cursus.formats.consumer_offsets import later_records as later_consumer_records
 from cursus.formats.consumer_offsets import records as consumer_metadata
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json.schema import written
@@ -38,8 +38,7 @@ from cursus.formats.metadata import aggregate_files, checkpoints, later_manifest
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.record import OLDER_MAX_RECORD_BYTES, Record
-from cursus.formats.segment import compaction_marker, offset_index
-from cursus.formats.segment import older_records as record_older
+from cursus.formats.segment import compaction_marker, offset_index, older_records
 from cursus.layout import DECODED_KINDS, FileKind
 from cursus.replay.checks.journal_scan import JournalFrame, scan_journal
 from cursus.replay.checks.transactions import problem_finding
@@ -264,13 +263,13 @@ def _as_older(source: EvidenceFile, path: Path, ref: SegmentRef) -> SegmentRef:
     if head[4:7] == b"CDM":
         return ref
     length = min(int.from_bytes(head[:4], "big"), OLDER_MAX_RECORD_BYTES)
-    first = record_older.decode_alone(read_fully(source, length, 4))
+    first = older_records.decode_alone(read_fully(source, length, 4))
     named = layout.numbered_segment(path.name)
     if first is not None:
         # Older records are recognised by their address, and the folder may have been renamed.
         ref = replace(ref, topic=first[1].topic.decode(), partition=first[1].partition)
     if named is None:
-        renamed = first is not None and first[0] == record_older.A
+        renamed = first is not None and first[0] == older_records.A
         return replace(ref, number=0, estimated=True) if renamed else ref
     ref = replace(ref, partition=named[0], number=named[1], gaps_allowed=False)
     return _counted(path, ref)
@@ -320,10 +319,10 @@ def _record_values(record: Record) -> dict[str, Any]:
 def _later_consumer_values(stored: Record) -> dict[str, Any]:
     """The members of a record of versions 2 to 7, or nothing for any other record."""
     try:
-        record = later_consumers.decode(stored.payload)
+        record = later_consumer_records.decode(stored.payload)
     except FormatError:
         return {}
-    problem = later_consumers.broken_rule(record, stored.key)
+    problem = later_consumer_records.broken_rule(record, stored.key)
     return {"consumer": json.loads(stored.payload), "consumer_problem": problem}
 
 

@@ -2,7 +2,6 @@
 
 ==============  ==========================================================================
 ``tables``      the types of the exported columns, and the conversion of rows
-``gaps``        the tables that lack data because of unreadable files or damage
 ``exports``     the folder of exports: writing one broker aside, and publishing it
 ``query``       SQL over all exports
 ``board``       the task for one source, and the line that it gives

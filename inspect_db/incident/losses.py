@@ -15,7 +15,7 @@ from cursus.formats import record
 from cursus.formats.record import Record
 from cursus.formats.recovery.event_order import EventOrder
 from cursus.formats.recovery.salvage_report import Salvaged
-from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import control_record
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import keeps_head
 from cursus.replay.plan import Partition
@@ -23,7 +23,7 @@ from inspect_db.incident.journal_commits import Commits
 from inspect_db.salvage import Directory
 from inspect_db.salvage.log import Log
 
-_MARKER_PRODUCERS: Final = control_marker.PRODUCERS.decode()
+_MARKER_PRODUCERS: Final = control_record.PRODUCERS.decode()
 
 
 @dataclass(frozen=True, slots=True)

@@ -198,9 +198,6 @@ def _of(item: Leftover, plan: Plan, at: CommandContext, number: int) -> Offer:
     )
 
 
-# What an operator must know before sending saved records to a topic that has newer ones.
-
-
 def warn_of_order(topic: str, *plans: Plan) -> str:
     """Sentences with a space at their end if one of the directories compacts ``topic``."""
     found = (plan.manifest.by_name.get(topic) for plan in plans)

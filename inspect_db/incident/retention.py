@@ -1,4 +1,4 @@
-"""The topics whose records have outlived their limits, because a segment was never closed.
+"""Offers about retention: topics with overdue records, and groups that retention has passed.
 
 The birth time of a file is a fact about this machine, like a full disk. So these are offers, which
 change no verdict and are never stored.
@@ -53,14 +53,12 @@ def _read_active_logs(
             yield ActiveLog(topic, topic_settings(defaults, definition), segment)
 
 
-# The groups whose next records are gone from the start of a log.
-#
-# Retention leaves the same files as a person who deletes old segments, and only a backup tells them
-# apart. So this is an offer, which changes no verdict and is never stored.
-
-
 def offer_backup(plan: Plan, *, has_config: bool) -> Iterator[Offer]:
-    """At most one offer, for all such groups."""
+    """Yield one offer for all groups whose next records are gone from the start of a log.
+
+    Retention leaves the same files as a person who deletes old segments, and only a backup tells
+    them apart. So this is an offer, which changes no verdict and is never stored.
+    """
     groups, gone = set[str](), dict[str, int]()
     for item in plan.findings if plan.after else ():
         if item.code == "committed_offset_out_of_range":

@@ -1,15 +1,9 @@
 """Build a database from a log directory.
 
-First, one or more processes scan the segments. Then :mod:`cursus.replay.startup` uses the results
-to decide whether a broker would start. Finally, the rows are written.
-
-The modules are:
-
-- ``build`` creates the file and renames it when it is complete. ``fill`` fills it.
-- ``pool`` and ``worker`` scan segments in several processes. ``scanning`` scans one segment.
-- ``scan_cache`` stores the results of scans, and ``update`` reuses them in the next build.
-- Most of the other modules fill tables. Each of these modules handles one subject, and uses a
-  :class:`~inspect_db.load.writer.Writer`.
+Start with ``pipeline``. First, one or more processes scan the segments (``scan``). Then
+:mod:`cursus.replay.startup` uses the results to decide whether a broker would start. Finally, the
+loaders in ``tables`` write the rows. ``build`` creates the file and renames it when it is complete,
+and ``update`` reuses the scans of an earlier build.
 
 Source: docs/design.md, principle 9; docs/spec/README.md, decision 17.
 """

@@ -114,7 +114,7 @@ def fill(
             except _SPOILED as error:
                 full = "the database is damaged"
                 if not isinstance(error, CacheError | apsw.Error):
-                    logging.getLogger(__name__).warning(_UNEXPECTED, exc_info=True)
+                    logging.getLogger("inspect_db.load.fill").warning(_UNEXPECTED, exc_info=True)
             os.truncate(unfinished, 0)
         result = _Fill(evidence, target, unfinished, options, progress, looks).from_nothing()
         return replace(result, full=full)

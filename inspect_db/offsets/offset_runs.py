@@ -3,8 +3,8 @@
 A healthy segment usually has one run. A new run begins when an offset is skipped or repeated, when
 the kind of the record changes (ordinary, written in a transaction, control), and after a damaged
 part of the file. So each transaction adds two runs, which is why runs are columns and not objects.
-:mod:`inspect_db.offsets.partition_offsets` uses the runs to find missing offsets without reading the
-records again.
+:mod:`inspect_db.offsets.partition_offsets` uses the runs to find missing offsets without reading
+the records again.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A document is the content of a page without HTML or links. The ``.json`` URL of a page returns the
 document. Names are text (with ``surrogateescape``), and numbers can have any size. Long lists are
 truncated, and ``…_total`` is the full length of a list.
+
+Each page has one module. Start with ``overview``. :mod:`inspect_db.datasette` renders the
+documents.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The beginnings of payloads, for lists.
 
 The bytes come from the log directory, and only if they still match the database
-(:mod:`inspect_db.db.record_reader`). Without a directory, a list shows what ``--payload-bytes`` has copied.
+(:mod:`inspect_db.db.record_reader`). Without a directory, a list shows what ``--payload-bytes`` has
+copied.
 """
 
 from __future__ import annotations

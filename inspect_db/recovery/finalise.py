@@ -9,7 +9,7 @@ from contextlib import closing
 from typing import BinaryIO, Final
 
 from cursus import layout, restore
-from cursus.evidence import parallel_scan as forked_scan
+from cursus.evidence import parallel_scan
 from cursus.evidence.backup_validation import validate_backup
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.hashing import digests
@@ -102,7 +102,7 @@ def counted_in(log_dir: str, sent: restore.Plan) -> tuple[tuple[Topic, ...], tup
     """Read the directory as a broker will. Raises :class:`Failure` unless it is as planned."""
     # The checksums were just computed from these files, and ``held`` skips their comparison.
     with LogDirectory.at(log_dir, held=True) as evidence:
-        found = forked_scan.plan(evidence)
+        found = parallel_scan.plan(evidence)
         problem = _problem(evidence, found)
     if problem := problem or next(_differences(found, sent), None):
         raise Failure(f"the new directory is not valid: {problem}")

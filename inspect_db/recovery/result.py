@@ -10,7 +10,7 @@ from typing import Literal
 
 import msgspec
 
-from cursus.formats.json import user_json as typed_json
+from cursus.formats.json import user_json
 from cursus.formats.metadata.access_risks import Risk
 from inspect_db.check.assessment import Step
 
@@ -66,7 +66,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     steps: tuple[Step, ...]
     request: str
     checksum_list: str
-    #: The resolved path of a source directory, and its digest; see ``cursus.evidence.recovery_report``.
+    #: The resolved path of a source directory, and its digest; see
+    #: ``cursus.evidence.recovery_report``.
     source_state: tuple[str, str] | None = None
     #: The warnings about settings that come from copies.
     borrowed: tuple[str, ...] = ()
@@ -86,4 +87,4 @@ def encode(result: Result) -> bytes:
 
 def decode(data: bytes) -> Result:
     """Decode the file. Raises ``ValueError``."""
-    return typed_json.decode(data, Result, "the report of a recovery")
+    return user_json.decode(data, Result, "the report of a recovery")

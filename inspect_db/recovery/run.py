@@ -13,10 +13,10 @@ from cursus import restore
 from cursus.console.display import safe_text
 from cursus.console.progress import stage
 from cursus.console.terminal import counted, spanned
-from cursus.evidence import recovery_report as recovered
+from cursus.evidence import recovery_report
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.lock_probe import is_path_in_use
-from cursus.formats.metadata import access_risks as access
+from cursus.formats.metadata import access_risks
 from cursus.formats.recovery import expectations, positions
 from cursus.formats.recovery.expectations import ExpectedTopic
 from cursus.formats.recovery.salvage_report import Report
@@ -137,8 +137,8 @@ def _build(
         write(inside(positions.UNPROVEN_NAME), positions.encode(sent.unproven, sent.last_records))
     guessed = expected_topics(it.wanted for it in sent.topics if it.wanted.name not in known)
     unknown, expected, repeat = sorted(item.topic for item in guessed), None, None
-    policies = access.policies(item.wanted for item in sent.topics)
-    risks = report.risks(policies, {access.EXPECTATIONS: given.policies})
+    policies = access_risks.policies(item.wanted for item in sent.topics)
+    risks = report.risks(policies, {access_risks.EXPECTATIONS: given.policies})
     if named := {item.topic for item in risks}:
         expected = beside.expected
         added = named.difference(given.policies)
@@ -174,10 +174,10 @@ def _build(
     )
 
 
-def _logins(sent: restore.Plan, policies: access.Policies) -> dict[str, tuple[str, ...]]:
+def _logins(sent: restore.Plan, policies: access_risks.Policies) -> dict[str, tuple[str, ...]]:
     """Only a client that may read a topic can move its groups."""
     topics = sorted({item.topic for item in (*(sent.positions or ()), *sent.dated)})
-    readers = {topic: access.readers(policies[topic]) for topic in topics}
+    readers = {topic: access_risks.readers(policies[topic]) for topic in topics}
     return {topic: names for topic, names in readers.items() if names is not None}
 
 
@@ -186,7 +186,7 @@ def _state(source: sources.Source) -> tuple[str, str] | None:
         return None
     try:
         with LogDirectory.at(path := os.path.realpath(source.name)) as evidence:
-            return path, recovered.state_of(evidence)
+            return path, recovery_report.state_of(evidence)
     except LogDirectoryError as error:
         raise Failure.of(error) from None
 
@@ -247,7 +247,9 @@ def _steps(
         older_release=bool(report.older_release),
     )
     # Only a finished recovery knows the logins.
-    needed = f" These topics need a login: {safe_text(access.about_logins(logins))}." * bool(logins)
+    needed = f" These topics need a login: {safe_text(access_risks.about_logins(logins))}." * bool(
+        logins
+    )
     for step in steps:
         text = step.text + needed * step.owner
         # Without the replacement, a script would apply the new positions to the old log.
@@ -263,9 +265,6 @@ def _offsets(report: Report, sent: restore.Plan) -> cutover.Offsets:
         sum(it.offset for it in found) for found in (sent.positions or (), sent.dated)
     )
     return cutover.Offsets(exact, earlier, report.dated_positions, report.outrun_topics)
-
-
-# Settings for the topics that the salvage has no definition of.
 
 
 def guesses(

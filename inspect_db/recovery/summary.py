@@ -8,7 +8,7 @@ from typing import Final
 
 from cursus.console.display import safe_text
 from cursus.console.terminal import Command, counted, fits_one_screen
-from cursus.formats.metadata import access_risks as access
+from cursus.formats.metadata import access_risks
 from inspect_db.bootstrap.cutover import BUILT, STOP, Beside
 from inspect_db.recovery.result import Missing, Result
 
@@ -44,9 +44,9 @@ def _about_access(result: Result) -> Iterator[str]:
     # Reports of earlier releases have no member ``access``.
     unknown = (name for it in result.missing if it.kind == "settings" for name in it.details)
     risks = result.access or [
-        access.Risk(name, "unknown_settings", name in result.open_topics) for name in unknown
+        access_risks.Risk(name, "unknown_settings", name in result.open_topics) for name in unknown
     ]
-    return (f"{safe_text(text)}." for text in access.warnings(risks))
+    return (f"{safe_text(text)}." for text in access_risks.warnings(risks))
 
 
 def _answer(result: Result) -> str:

@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 
 from cursus.evidence.scan.frame_boundaries import walk
 from cursus.formats.record import MAGIC, MIN_RECORD_BYTES, Record
-from cursus.formats.recovery import jsonl as record_lines
-from cursus.formats.segment import older_records as record_older
+from cursus.formats.recovery import jsonl
+from cursus.formats.segment import older_records
 from cursus.formats.segment.columns import (
     SLACK,
     RecordColumns,
@@ -44,11 +44,13 @@ def columns_of(segment: Segment, row: Stretch) -> RecordColumns | None:
     filled, topic, partition = len(buffer), os.fsencode(segment.ref.topic), segment.ref.partition
     layout, prefix, least = None, record_prefix(topic, partition), MIN_RECORD_BYTES
     if buffer[4:8] != MAGIC:
-        layouts = record_older.UNVERSIONED if segment.ref.number is None else record_older.NUMBERED
+        layouts = (
+            older_records.UNVERSIONED if segment.ref.number is None else older_records.NUMBERED
+        )
         first = bytes(buffer[4 : 4 + int.from_bytes(buffer[:4])])
-        if (found := record_older.decode(first, topic, partition, layouts)) is None:
+        if (found := older_records.decode(first, topic, partition, layouts)) is None:
             return None
-        layout, prefix, least = found[0], prefix[4:], record_older.MIN_OLDER_BYTES
+        layout, prefix, least = found[0], prefix[4:], older_records.MIN_OLDER_BYTES
     buffer += bytes(SLACK)
     data, usual = np.frombuffer(buffer, np.uint8), row.length // row.size
     walked = walk(buffer, data, filled, record_prefix=prefix, frame_bytes=usual, least=least)
@@ -148,17 +150,17 @@ def lines(columns: RecordColumns, topic: str, partition: int, *, offsets: bool) 
         columns.aggregate_version.tolist(),
         _data(columns.metadata),
     )
-    return record_lines.encode_all(list(map(record_lines.RecordLine, *fields)))
+    return jsonl.encode_all(list(map(jsonl.RecordLine, *fields)))
 
 
-def _data(column: TextColumn) -> list[record_lines.Data]:
+def _data(column: TextColumn) -> list[jsonl.Data]:
     if column.all_empty:
         return [""] * len(column)
     values = column.values()
     try:
         return list(map(bytes.decode, values))
     except UnicodeDecodeError:
-        return list(map(record_lines.data, values))
+        return list(map(jsonl.data, values))
 
 
 def highest(

@@ -32,7 +32,7 @@ from cursus.evidence.fs.read_buffer import ShortReadError, Window
 from cursus.evidence.scan.vectorized import revisit
 from cursus.findings import FormatError
 from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, Record
-from cursus.formats.segment import older_records as record_older
+from cursus.formats.segment import older_records
 from cursus.formats.segment.columns import record_prefix
 from cursus.formats.segment.later_records import (
     LAYOUTS,
@@ -101,7 +101,7 @@ class Segment:
         self._later_holes: set[int] = set()
         self._number = number
         self._topic = os.fsencode(ref.topic)
-        self._layouts = record_older.UNVERSIONED if ref.number is None else record_older.NUMBERED
+        self._layouts = older_records.UNVERSIONED if ref.number is None else older_records.NUMBERED
         self._found: list[Stretches] = []
         self.frames = NO_STRETCHES
         self.scan = self._scan(known)
@@ -149,12 +149,12 @@ class Segment:
                 return decode(data)
             except FormatError:
                 return None
-        found = record_older.decode(data, self._topic, self.ref.partition, self._layouts, counted)
+        found = older_records.decode(data, self._topic, self.ref.partition, self._layouts, counted)
         if found is None:
             return None
         if found[0] is not self._layouts[0] and self.ref.number is None:
             # The next record will have the same layout, and no record fits two of these.
-            self._layouts = (found[0], *record_older.UNVERSIONED)
+            self._layouts = (found[0], *older_records.UNVERSIONED)
         return found[1]
 
     def _scan(self, known: SegmentScan | None) -> SegmentScan:
@@ -268,7 +268,7 @@ class Segment:
         The last fields are optional. So zeros in place of a key read as further, empty fields, and
         a record that was cut before its key is still valid.
         """
-        found = record_older.decode(data, self._topic, self.ref.partition, self._layouts)
+        found = older_records.decode(data, self._topic, self.ref.partition, self._layouts)
         if found is None or found[1].key or self.ref.number is not None:
             return False
         return tuple(self.scan.layouts) != found[:1] or self.scan.record_count < 2
@@ -297,15 +297,15 @@ class Segment:
 
     def _repair_older(self, window: Window, start: int, stop: int) -> None:
         """Take an older record that fills a hole. Only its neighbours show where it ends."""
-        begins = record_older.address(self._topic, self.ref.partition)
+        begins = older_records.address(self._topic, self.ref.partition)
         if not 4 + len(begins) < stop - start <= 4 + MAX_RECORD_BYTES:
             return
         if window.probe(start + 4, len(begins)) != begins:
             return
         data = window.probe(start + 4, stop - start - 4)
-        found = record_older.decode(data, self._topic, self.ref.partition, self._layouts)
+        found = older_records.decode(data, self._topic, self.ref.partition, self._layouts)
         # A record of layout A has no offset, and the scan has not counted it.
-        if found is None or found[0] == record_older.A or self._is_odd(data):
+        if found is None or found[0] == older_records.A or self._is_odd(data):
             return
         self._add_repaired(ScannedRecord(start, stop - start, found[1]))
 

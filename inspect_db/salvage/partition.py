@@ -20,7 +20,7 @@ from cursus import layout
 from cursus.console.terminal import counted
 from cursus.formats.metadata import later_snapshots
 from cursus.formats.record import Record
-from cursus.formats.recovery import jsonl as record_lines
+from cursus.formats.recovery import jsonl
 from cursus.formats.recovery.salvage_report import Salvaged
 from cursus.formats.segment.columns import RecordColumns
 from cursus.formats.segment.later_records import ExtendedRecord, checksum_matches
@@ -302,26 +302,26 @@ class PartitionSalvage:
         return _SNAPSHOTS if good else _DOUBTFUL_SNAPSHOTS, record, None
 
     def _line(self, record: Record, offset: int | None) -> bytes:
-        line = record_lines.RecordLine(
-            record_lines.data(record.payload),
+        line = jsonl.RecordLine(
+            jsonl.data(record.payload),
             self._files.topic,
             self._files.partition,
             offset,
-            record_lines.data(record.key),
-            record_lines.data(record.event_type),
+            jsonl.data(record.key),
+            jsonl.data(record.event_type),
             record.schema_version,
             record.aggregate_version,
-            record_lines.data(record.metadata),
+            jsonl.data(record.metadata),
         )
         if isinstance(record, ExtendedRecord):
             line = structs.replace(
                 line,
-                event_id=record_lines.data(record.event_id),
-                payload_digest=record_lines.data(record.payload_digest),
+                event_id=jsonl.data(record.event_id),
+                payload_digest=jsonl.data(record.payload_digest),
                 append_time_ms=record.append_time_ms,
                 leader_epoch=record.leader_epoch,
             )
-        return record_lines.encode(line)
+        return jsonl.encode(line)
 
     # -- signs of a loss -------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ import msgspec
 from cursus import layout
 from cursus.findings import FormatError
 from cursus.formats.json import canonical as canonical_json
-from cursus.formats.metadata import access_risks as access
+from cursus.formats.metadata import access_risks
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.manifest import Policy
 from cursus.formats.recovery.salvage_report import Report
@@ -48,9 +48,9 @@ def by_source(
     return {"the old manifest": _shown(evidence, plan), **copies, "the old broker": compacted}
 
 
-def with_risks(report: Report, sources: Mapping[str, access.Policies]) -> Report:
+def with_risks(report: Report, sources: Mapping[str, access_risks.Policies]) -> Report:
     """Add what the law on access needs now, and again when a restore changes settings."""
-    saved = access.policies(item.definition for item in report.topics if item.definition)
+    saved = access_risks.policies(item.definition for item in report.topics if item.definition)
     topics = [item.topic for item in report.topics]
     # Also for a topic that has left no file, because a file of expectations can create it.
     differing = {
@@ -92,5 +92,5 @@ def remaining_policy(entry: Mapping[str, Any]) -> Policy:
 
 def _shown(evidence: Evidence, plan: Plan) -> dict[str, Policy]:
     if (declared := declared_topics(evidence, plan)) is not None:
-        return access.policies(declared.values())
+        return access_risks.policies(declared.values())
     return {name: remaining_policy(entry) for name, entry in written_topics(evidence)[0].items()}

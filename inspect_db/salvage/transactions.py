@@ -20,7 +20,7 @@ from cursus.findings import FormatError
 from cursus.formats.metadata import journal as transaction_journal
 from cursus.formats.metadata.journal import StagedRecord, Transaction
 from cursus.formats.record import Record
-from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import control_record
 from cursus.replay.changes.commit import staged_records
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.journal_scan import VERSIONS, Profile, import_problem
@@ -190,7 +190,7 @@ class Decisions:
         """The records and markers that a broker would append at ``end`` to finish its commits."""
         for key, records in self._absent.items():
             if self._states[key] == "committing" and (records or key not in self._marked):
-                producer = control_marker.producer(key[0].decode("utf-8", "surrogateescape"))
+                producer = control_record.producer(key[0].decode("utf-8", "surrogateescape"))
                 # Unlike ``control_marker.commit``, this also works for an epoch above 32 bits.
                 marker = Record(
                     producer_id=producer.encode("utf-8", "surrogateescape"),

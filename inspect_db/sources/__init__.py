@@ -244,7 +244,9 @@ def _unpacked(place: Place, stack: ExitStack) -> Place:
         raise
     if form == "tar":
         # Unless a program has set up logging, this goes to stderr. So no command can forget it.
-        logging.getLogger(__name__).warning("note: %s: %s", safe_text(location.name), PLAIN_TAR)
+        logging.getLogger("inspect_db.sources").warning(
+            "note: %s: %s", safe_text(location.name), PLAIN_TAR
+        )
     return Place(
         Location(root, location.name),
         place.archive or location.name,

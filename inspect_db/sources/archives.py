@@ -23,7 +23,7 @@ from decimal import Decimal
 from typing import IO, Any, Final, cast
 
 from cursus.console.progress import stage, tick
-from cursus.evidence.fs import decompress as decompressing
+from cursus.evidence.fs import decompress
 from cursus.evidence.fs.decompress import OPENERS
 from cursus.evidence.fs.files import open_untouched
 from inspect_db.failure import Failure
@@ -35,7 +35,7 @@ __all__ = ["DAMAGE", "OPENERS", "unpack"]
 
 #: The libraries report damage in many ways. gzip and bz2 also raise ``OSError``.
 DAMAGE: Final = (
-    *(tarfile.TarError, zipfile.BadZipFile, zlib.error, *decompressing.ERRORS),
+    *(tarfile.TarError, zipfile.BadZipFile, zlib.error, *decompress.ERRORS),
     *(struct.error, ValueError, IndexError, ArithmeticError, RecursionError, NotImplementedError),
 )
 _AGAIN: Final = "Ask for the archive again"

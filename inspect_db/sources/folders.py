@@ -14,13 +14,12 @@ from typing import Final
 
 from cursus import layout
 from cursus.console.display import safe_text
-from cursus.evidence import detect as folder
+from cursus.evidence import detect
 from cursus.evidence.fs.files import entries_at, names_in, open_file
 from cursus.evidence.fs.location import Location
 from cursus.findings import FormatError
 from cursus.formats import record
-from cursus.formats.segment import later_records
-from cursus.formats.segment import older_records as record_older
+from cursus.formats.segment import later_records, older_records
 from inspect_db.failure import Failure
 from inspect_db.sources.file_types import ARCHIVES, file_type
 from inspect_db.sources.source import Place, Source
@@ -33,7 +32,7 @@ _LISTED: Final = 10
 def source_in(place: Place) -> Source | Place:
     """The evidence in a folder, or the place at which to continue. Raises :class:`Failure`."""
     if place.archive is None:
-        found = folder.recognise(place.location.path)
+        found = detect.recognise(place.location.path)
     else:
         found = _recognised(place)
         if inner := _further_in(place, found):
@@ -55,8 +54,8 @@ def has_log_directory(place: Place) -> bool:
     return bool(_recognised(place).log_dirs)
 
 
-def _recognised(place: Place) -> folder.Folder:
-    return folder.recognise_tree(place.location.name, lambda name: _list(_at(place, name)))
+def _recognised(place: Place) -> detect.Folder:
+    return detect.recognise_tree(place.location.name, lambda name: _list(_at(place, name)))
 
 
 def of_reports(
@@ -72,7 +71,7 @@ def of_reports(
     return Source("reports", common or files[0], archive, reports)
 
 
-def _further_in(place: Place, found: folder.Folder) -> Place | None:
+def _further_in(place: Place, found: detect.Folder) -> Place | None:
     """The one place in a folder of an archive that holds the evidence."""
     if found.kind == "empty":  # on disk, this is the volume of a new broker
         raise Failure(f"{found.path} contains no log directory: it has no files")
@@ -143,7 +142,9 @@ def _name_unread(place: Place, read: Sequence[Location]) -> None:
         if file in read or layout.is_litter(name, directory=False):
             continue
         if doubt := doubt_about(file):
-            logging.getLogger(__name__).warning("note: not read: %s", safe_text(doubt))
+            logging.getLogger("inspect_db.sources.folders").warning(
+                "note: not read: %s", safe_text(doubt)
+            )
 
 
 def _at(place: Place, name: str) -> Place:
@@ -154,7 +155,7 @@ def _list(place: Place) -> dict[str, bool]:
     return entries_at(place.location.path) if os.path.isdir(place.location.path) else {}
 
 
-def _topic_name(location: Location, found: folder.Folder) -> str:
+def _topic_name(location: Location, found: detect.Folder) -> str:
     """The name of a topic. People rename a copy of its folder, but each record has the name."""
     own = os.path.basename(location.name)
     if not found.log_dirs:
@@ -171,7 +172,7 @@ def _first_topic(path: str) -> str:
         with open_file(path) as file:
             length = int.from_bytes(file.pread(4, 0), "big")
             data = file.pread(min(length, record.MAX_RECORD_BYTES), 4)
-        older = record_older.decode_alone(data)
+        older = older_records.decode_alone(data)
         return os.fsdecode((older[1] if older else later_records.decode(data)).topic)
     except (OSError, FormatError):
         return ""

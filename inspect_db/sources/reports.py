@@ -23,7 +23,7 @@ from cursus import layout
 from cursus.evidence.fs.files import open_file
 from cursus.evidence.fs.location import Location
 from cursus.formats.json import canonical as canonical_json
-from cursus.formats.json import user_json as typed_json
+from cursus.formats.json import user_json
 from cursus.formats.user_text import decode_typed, encoding_of
 from inspect_db.failure import Failure
 from inspect_db.sources.file_types import file_type
@@ -270,7 +270,7 @@ def _printed(inventory: _Document) -> bytes:
 
 def _decoded(data: bytes) -> _Document:
     if len(data) <= _EXPLAINED_BYTES:
-        return typed_json.decode(data, _Document, _WHAT)
+        return user_json.decode(data, _Document, _WHAT)
     try:
         return msgspec.json.decode(decode_typed(data), type=_Document)
     except (msgspec.MsgspecError, RecursionError) as error:

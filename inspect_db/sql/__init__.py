@@ -1,1 +1,5 @@
-"""Ask a database: named queries, SQL, their parameters and the notes on their answers."""
+"""Ask a database: named queries, SQL, their parameters and the notes on their answers.
+
+Start with ``session``, through which every front end runs a query. ``catalogue`` loads the named
+queries.
+"""

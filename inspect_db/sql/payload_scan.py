@@ -1,9 +1,9 @@
 """Find the payloads that may contain a text, in one part of a file at a time.
 
 The database says where the records are. Their bytes come from the log directory, and only if they
-are unchanged (:mod:`inspect_db.db.record_reader`). Where the files cannot be read, the beginnings of the
-payloads in the database take their place. So a search with evidence never finds less than one
-without.
+are unchanged (:mod:`inspect_db.db.record_reader`). Where the files cannot be read, the beginnings
+of the payloads in the database take their place. So a search with evidence never finds less than
+one without.
 """
 
 from __future__ import annotations

@@ -22,8 +22,7 @@ from support.broker_process import BrokerProcess
 from support.warm_commands import warm_commands
 
 from cursus import layout
-from cursus.backup import copy_files as copying
-from cursus.backup import staging as aside
+from cursus.backup import copy_files, staging
 from cursus.backup.copy_files import BackupError
 from cursus.backup.sources import source_of
 from cursus.backup.staging import back_up
@@ -32,7 +31,7 @@ from cursus.client.sync import Client, Consumer, Producer
 from cursus.evidence.confirm import judged
 from cursus.host.room import Room
 from cursus.replay.verdict_text import briefly
-from cursus.server import backup_endpoint as cuts
+from cursus.server import backup_endpoint
 from cursus.storage.disk.cut import CutLostError
 from cursus.storage.disk.locks import StorageLockedError, lock_log_directory
 from inspect_db.cli.program import run
@@ -226,7 +225,7 @@ def test_a_stopped_directory_is_locked_and_copied_with_odd_names(copy, tmp_path,
 
 def test_without_threads_the_caller_copies_and_reports(broker, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("cursus.host.threads.start_thread", lambda _: None)
-    monkeypatch.setattr(copying, "_REPORT_SECONDS", 0)
+    monkeypatch.setattr(copy_files, "_REPORT_SECONDS", 0)
     seen = []
     made = back_up(str(broker.log_dir), str(tmp_path / "new"), lambda *sizes: seen.append(sizes))
     assert made.running
@@ -284,7 +283,7 @@ def test_a_name_that_appears_meanwhile_is_not_replaced(copy, tmp_path, monkeypat
         raise OSError(errno.EINVAL, "as on NFS")
 
     if not exclusive:
-        monkeypatch.setattr(aside, "rename_exclusively", unsupported)
+        monkeypatch.setattr(staging, "rename_exclusively", unsupported)
     new = tmp_path / "new"
     with pytest.raises(BackupError, match="never overwrites"):
         back_up(str(copy), str(new), lambda *_: new.mkdir(exist_ok=True))
@@ -345,14 +344,14 @@ def test_few_descriptors_cost_a_new_cut_and_a_killed_broker_leaves_nothing(
     broker = BrokerProcess(tmp_path / "logs", log_index_size_bytes=100_000)
     limited = "import resource as r, sys; r.setrlimit(r.RLIMIT_NOFILE, (200, 200));"
     broker.program = ["-c", f"{limited} from cursus.cli.main import run; sys.exit(run())"]
-    accidents, run = [], copying.Copier.run
+    accidents, run = [], copy_files.Copier.run
 
     def after_an_accident(self, progress):
         if accidents:
             accidents.pop()()
         return run(self, progress)
 
-    monkeypatch.setattr(copying.Copier, "run", after_an_accident)
+    monkeypatch.setattr(copy_files.Copier, "run", after_an_accident)
     with broker, Client(broker.address) as client:
         create(broker, "wide", size(70, 1000), range(50))
         create(broker, "gone", 20, range(20))
@@ -429,7 +428,7 @@ def test_a_kept_file_needs_no_temporary_folder(tmp_path, monkeypatch) -> None:
         os.close(os.open(tmp_path, os.O_TMPFILE | os.O_RDWR))
     except OSError:
         pytest.skip("this file system has no files without a name")
-    with cuts._as_file(b"kept", str(tmp_path)) as file:
+    with backup_endpoint._as_file(b"kept", str(tmp_path)) as file:
         assert (file.pread(9, 0), os.listdir(tmp_path)) == (b"kept", [])
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from backup.test_replace import LOG, WHOLE, files, here, made, refused, replace
 from cursus import layout
-from cursus.backup import trees as moving
+from cursus.backup import trees
 from cursus.backup.staging import back_up
 from cursus.cli import storage
 from cursus.evidence.fs.files import open_file
@@ -31,7 +31,7 @@ def false_holes(monkeypatch):
         return real(descriptor, position, os.SEEK_SET if how == os.SEEK_HOLE else how)
 
     monkeypatch.setattr(os, "lseek", lseek)
-    monkeypatch.setattr(moving, "can_rename", lambda *_: False)
+    monkeypatch.setattr(trees, "can_rename", lambda *_: False)
 
 
 def contents(root):

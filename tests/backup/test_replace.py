@@ -20,7 +20,7 @@ import pytest
 from click.testing import CliRunner
 
 from cursus import layout
-from cursus.backup import trees as moving
+from cursus.backup import trees
 from cursus.backup.guard import Guard
 from cursus.backup.replace import replacement
 from cursus.backup.staging import BackupError, back_up
@@ -77,7 +77,7 @@ def here(made, tmp_path, monkeypatch):
 @pytest.fixture(params=["rename", "copy"])
 def way(request, monkeypatch):
     if request.param == "copy":
-        monkeypatch.setattr(moving, "can_rename", lambda *_: False)
+        monkeypatch.setattr(trees, "can_rename", lambda *_: False)
     return request.param
 
 
@@ -133,7 +133,7 @@ def test_many_files_are_copied_side_by_side(trouble, monkeypatch):
     errors = {"full disk": OSError(errno.ENOSPC, "No space"), "Ctrl-C": KeyboardInterrupt()}
     if trouble == "no threads":
         monkeypatch.setattr(threading.Thread, "start", refuse)
-    expected = pytest.raises((moving.ReplaceError, KeyboardInterrupt))
+    expected = pytest.raises((trees.ReplaceError, KeyboardInterrupt))
     with (
         expected if trouble in errors else nullcontext(),
         replacement("log", "backup", "archive", disk=Durable(observe)) as found,

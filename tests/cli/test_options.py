@@ -5,8 +5,7 @@ import shlex
 import click
 import pytest
 
-from cursus.cli import option_types as typed
-from cursus.cli import serve
+from cursus.cli import option_types, serve
 from cursus.cli.target import resolve
 from cursus.formats.recovery import expectations
 
@@ -87,16 +86,16 @@ def test_conflicting_connection_options_keep_the_safer_one(capsys):
 @pytest.mark.parametrize(
     ("kind", "text", "value"),
     [
-        (typed.HOURS, "7d", 168),
-        (typed.HOURS, "1.5 Days", 36),
-        (typed.HOURS, "120m", 2),
-        (typed.HOURS, "-1", -1),
-        (typed.BYTES, "1GB", 1_000_000_000),
-        (typed.BYTES, "1.5 gib", 1_610_612_736),
-        (typed.BYTES, "9007199254740993", 9_007_199_254_740_993),
-        (typed.SECONDS, "5s", 5),
-        (typed.SECONDS, "250ms", 0.25),
-        (typed.SECONDS, "0.1", 0.1),
+        (option_types.HOURS, "7d", 168),
+        (option_types.HOURS, "1.5 Days", 36),
+        (option_types.HOURS, "120m", 2),
+        (option_types.HOURS, "-1", -1),
+        (option_types.BYTES, "1GB", 1_000_000_000),
+        (option_types.BYTES, "1.5 gib", 1_610_612_736),
+        (option_types.BYTES, "9007199254740993", 9_007_199_254_740_993),
+        (option_types.SECONDS, "5s", 5),
+        (option_types.SECONDS, "250ms", 0.25),
+        (option_types.SECONDS, "0.1", 0.1),
     ],
 )
 def test_units(kind, text, value):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from cli.conftest import Cursus
-from client.test_causes import certificate
+from client.network.test_causes import certificate
 from server.running import RunningBroker
 
 

@@ -28,7 +28,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 from client.runners import Simulated, call
 from cursus import client as core
 from cursus.client import CursusError, RecordsLost, TransactionAborted
-from cursus.client.consumer import fetcher as fetching
+from cursus.client.consumer import fetcher
 from cursus.wire.batch import decode_batch
 from cursus.wire.frame import Command
 
@@ -161,7 +161,7 @@ class Programs(RuleBasedStateMachine):
         if bystander:
             self.runner.add_bystander()
         self.mode, self.push = mode, push
-        self.limit = patch.object(fetching, "_CONNECTIONS", connections, create=True)
+        self.limit = patch.object(fetcher, "_CONNECTIONS", connections, create=True)
         self.limit.start()
         for topic in (self.topic, self.out):
             await call(self.outside.create_topic(topic, len(PARTITIONS)))

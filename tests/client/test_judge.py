@@ -10,7 +10,7 @@ from server.running import RunningBroker
 from client.judge import judge
 from client.runners import Blocking
 from cursus.client import Consumer, sync
-from cursus.client.producer import sender as lane
+from cursus.client.producer import sender
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def test_a_loop_that_drops_its_page_is_found(blocking, monkeypatch):
 
 
 def test_a_reused_sequence_number_is_found(monkeypatch):
-    deliver = lane.Lane._deliver
+    deliver = sender.Lane._deliver
 
     async def forgetful(self, batch):
         numbers = self._epoch, self._next
@@ -52,7 +52,7 @@ def test_a_reused_sequence_number_is_found(monkeypatch):
             self.loop.call_soon(vars(self).update, {"_epoch": numbers[0], "_next": numbers[1]})
             raise
 
-    monkeypatch.setattr(lane.Lane, "_deliver", forgetful)
+    monkeypatch.setattr(sender.Lane, "_deliver", forgetful)
     with pytest.raises(BrokenLawError, match=r"^receipt"):
         judge(50, shrink=False, only=["publish", "cancel_all_tasks"])
 

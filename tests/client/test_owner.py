@@ -14,7 +14,7 @@ from record_interface import read
 from support.broker_process import BrokerProcess
 
 from client.help import run
-from client.test_producers import python, stored
+from client.producer.test_producers import python, stored
 from client.visiting import RECIPES, WAITING, topic_for
 from cursus.client import Client, Consumer, InvalidRequest, Producer, sync
 

@@ -21,7 +21,7 @@ from cursus.client import (
     CursusError,
     Producer,
 )
-from cursus.client.network import requests as calls
+from cursus.client.network import requests
 
 
 def test_a_task_that_somebody_ends_is_an_error_of_the_next_call(tmp_path: Path) -> None:
@@ -59,7 +59,7 @@ def test_a_task_that_somebody_ends_is_an_error_of_the_next_call(tmp_path: Path) 
 def test_no_cancellation_is_swallowed() -> None:
     """Only the client without asyncio turns one into an error: it has no task to cancel."""
     found = []
-    for path in Path(core.__file__).parent.glob("*.py"):
+    for path in Path(core.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             if isinstance(node, ast.ExceptHandler) and node.type is not None:
                 names = {
@@ -140,7 +140,7 @@ def test_the_first_record_after_an_idle_time_is_there_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The broker closes idle connections; the client has let go of them before."""
-    monkeypatch.setattr(calls, "_IDLE_SECONDS", 0.2)
+    monkeypatch.setattr(requests, "_IDLE_SECONDS", 0.2)
 
     async def main() -> None:
         async with Client(f"127.0.0.1:{broker.port}") as client, Producer(client, acks="1") as p:

@@ -13,7 +13,7 @@ from backup.test_replace import LOCK, LOG, WHOLE, files, here, made, publish, re
 from support.broker_process import BrokerProcess
 
 from cursus import layout
-from cursus.backup import trees as moving
+from cursus.backup import trees
 from cursus.backup.staging import BackupError, back_up
 from cursus.cli import storage
 from cursus.host import mounts
@@ -103,7 +103,7 @@ def test_refused_or_ignored_times_and_modes_cost_only_warnings(monkeypatch, numb
     with monkeypatch.context() as share:
         share.setattr(os, "utime", refuse)
         share.setattr(os, "chmod", refuse)
-        share.setattr(moving, "can_rename", lambda *_: False)
+        share.setattr(trees, "can_rename", lambda *_: False)
         warnings, (status, said) = back_up("log", "copy").warnings, replace(*WHOLE)
     os.umask(umask)
     assert ["more accounts can read" in warnings[0], "retention" in warnings[1]] == [True, True]

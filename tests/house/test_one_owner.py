@@ -43,7 +43,7 @@ OF_ASYNCIO = {
 
 def modules() -> list[Path]:
     """The two packages, and everything of ours that they import."""
-    waiting = [*ROOT.glob("cursus/storage/*.py"), *ROOT.glob("cursus/broker/*.py")]
+    waiting = [*ROOT.glob("cursus/storage/**/*.py"), *ROOT.glob("cursus/broker/**/*.py")]
     found: set[Path] = set()
     while waiting:
         path = waiting.pop()

@@ -23,7 +23,7 @@ from cursus.formats import timestamps
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.metadata import journal as tj
 from cursus.formats.record import Record
-from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import control_record
 from cursus.replay.batches import Batch
 from cursus.replay.checks import journal_scan
 from cursus.replay.checks import transaction_records as in_logs
@@ -269,7 +269,7 @@ def test_visibility(vector: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("vector", VECTORS["marker_control_bytes"], ids=str)
 def test_marker_bytes(vector: dict[str, Any]) -> None:
-    key, value = control_marker.control(vector["marker"], vector["coordinator_epoch"])
+    key, value = control_record.control(vector["marker"], vector["coordinator_epoch"])
     assert (key.hex(), value.hex()) == (vector["key_hex"], vector["value_hex"])
 
 

@@ -12,7 +12,7 @@ from cursus.broker.partition.visibility import Visibility
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import Record, encode_frame
-from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import control_record
 from cursus.replay import startup
 from cursus.replay.batches import ColumnBatch
 from cursus.replay.interfaces import SegmentRef
@@ -166,7 +166,7 @@ def commits(count):
         epoch, name = number // 5, b"id-%d" % (number % 5)
         record = Record(b"t", 0, 2 * number, name, 1, epoch, transactional_id=name)
         yield structs.replace(record, transaction_state=b"open")
-        marker = control_marker.commit(name.decode(), epoch, TOPIC, 0)
+        marker = control_record.commit(name.decode(), epoch, TOPIC, 0)
         yield structs.replace(marker, offset=2 * number + 1)
 
 

@@ -26,7 +26,7 @@ from inspect_db.check.judgement import examined
 
 OFFSETS = layout.INTERNAL_TOPIC
 CONVERTED = (
-    *("incident/causes.py", "incident/assess.py", "renames.py"),
+    *("incident/causes.py", "incident/assess.py", "check/renames.py"),
     *("salvage/problems.py", "salvage/comparison.py", "salvage/definitions.py"),
 )
 

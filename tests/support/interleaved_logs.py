@@ -10,7 +10,7 @@ from cursus.formats.metadata import checkpoints
 from cursus.formats.metadata import journal as tj
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import Record, encode_frame
-from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import control_record
 
 TOPIC = "orders"
 _NAMES = ["a", "b", "writer-with-a-longer-name"]
@@ -22,7 +22,7 @@ def history(random, steps, *, reuse=True, finish=True):
     sequences = dict.fromkeys(_NAMES, 0)
 
     def end(name):
-        marker = control_marker.commit(name, epochs[name], TOPIC, 0)
+        marker = control_record.commit(name, epochs[name], TOPIC, 0)
         if random.random() < 0.15:
             marker = replace(marker, transaction_marker=b"abort", transaction_state=b"aborted")
         if finish or random.random() < 0.97:

@@ -53,7 +53,7 @@ def plan_of(directory: Path, as_of: int = NOW) -> Plan:
 
 
 def append(journal: JournalStore, state: Transaction) -> None:
-    """Make one state durable, as the journal on the loop does (``cursus.storage.metadata.journal_log``)."""
+    """Make one state durable, as the journal on the loop does (``journal_log``)."""
     frame = encoded(state)
     refuse_to_take_back(journal.transactions.get(state.id), state)
     journal.append_all([(state, frame)])

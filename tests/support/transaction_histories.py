@@ -13,7 +13,7 @@ from cursus.formats import timestamps
 from cursus.formats.metadata import journal as tj
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import Record, encode_frame
-from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import control_record
 
 TOPIC = "t"
 PARTITIONS = 2
@@ -101,7 +101,7 @@ def _transaction(chance, name, epoch, oddity) -> tuple[list[Record], list[Record
         ]
         staged += records
         written += _with_oddity(
-            records, control_marker.commit(name, epoch, TOPIC, partition), oddity
+            records, control_record.commit(name, epoch, TOPIC, partition), oddity
         )
     return staged, written
 

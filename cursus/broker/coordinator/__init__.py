@@ -1,1 +1,5 @@
-"""To do: say what this package does."""
+"""The state that spans partitions: consumer groups and transactions.
+
+Start with ``group_offsets`` for durable registrations and commits, ``group_membership`` for members
+and rebalances, and ``transaction_coordinator`` for the requests of a transaction.
+"""

@@ -1,8 +1,9 @@
 """Members of consumer groups and their partitions.
 
-Groups and their offsets are durable (``cursus.broker.coordinator.group_offsets``), but members are not. After startup,
-a group has no members, and its generation is 0. Each change to the members starts a new generation
-and assigns all partitions again. Requests with an older generation are refused::
+Groups and their offsets are durable (``cursus.broker.coordinator.group_offsets``), but members are
+not. After startup, a group has no members, and its generation is 0. Each change to the members
+starts a new generation and assigns all partitions again. Requests with an older generation are
+refused::
 
     join, leave, expiry    generation + 1, new assignments
     heartbeat, sync        record that the member is alive

@@ -4,7 +4,7 @@
     begin        ready -> open
     stage        open -> open, with one more record or with offsets
     abort        open -> aborted; the broker does the same after a time-out
-    decide       open -> committing; ``cursus.broker.coordinator.transaction_state`` then completes the commit
+    decide       open -> committing; ``transaction_state`` then completes the commit
 
 Each method checks a request against the latest state and adds the new state in one callback. The
 caller then waits for :meth:`Coordinator.pending` before it answers. This includes refusals, because
@@ -35,7 +35,7 @@ from cursus.console.terminal import counted
 from cursus.formats.metadata import journal as tj
 from cursus.formats.metadata.journal import Message, StagedOffset, StagedRecord, Transaction
 from cursus.formats.record import MAX_TEXT
-from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import control_record
 from cursus.formats.timestamps import MomentClock
 from cursus.replay.changes.storage_state import raised
 from cursus.settings.table import DEFAULTS
@@ -52,7 +52,7 @@ PRODUCER_PREFIX: Final = "txn-"
 #: Bytes of a frame that are kept free of records and offsets. They are enough for the other members
 #: in every later state, so a full transaction can still be committed or aborted.
 _FRAME_RESERVE: Final = 6 * MAX_ID_BYTES + 1024
-_logger = logging.getLogger(__name__)
+_logger = logging.getLogger("cursus.broker.coordinator")
 
 
 class Owner(NamedTuple):
@@ -196,7 +196,7 @@ class Coordinator:
                 raise StoreError("transaction_limit_exceeded", text)
             known = Transaction(producer=PRODUCER_PREFIX + sha256(name).hexdigest()[:16])
         epoch, now = self._transactions.next_epoch(transactional_id), self._clock()
-        control_marker.control("commit", epoch)  # a marker must have room for the epoch
+        control_record.control("commit", epoch)  # a marker must have room for the epoch
         state = Transaction(
             id=transactional_id,
             producer=known.producer,

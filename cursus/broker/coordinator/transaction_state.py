@@ -30,7 +30,7 @@ from cursus.formats.metadata import journal as tj
 from cursus.formats.metadata.checkpoints import ProducerEntry
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.record import Record
-from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import control_record
 from cursus.formats.timestamps import MomentClock
 from cursus.replay.changes.commit import (
     CommitPlanner,
@@ -147,7 +147,7 @@ class Transactions:
 
         An ordinary publish can have used the producer ID, for example when a topic was copied.
         """
-        for name in (state.producer, control_marker.producer(state.id)):
+        for name in (state.producer, control_record.producer(state.id)):
             held = partition.producers.state.get(name)
             if held is not None and held.epoch >= state.epoch:
                 if held.epoch < _LAST_EPOCH:
@@ -232,7 +232,7 @@ class Transactions:
             known = Idempotence(ChainMap({}, partition.producers.state))
             staged, marker = (
                 records.get(key, []),
-                control_marker.commit(state.id, state.epoch, *key),
+                control_record.commit(state.id, state.epoch, *key),
             )
             missing = _due(staged, known)
             there = _is_marked(partition, marker) and not missing

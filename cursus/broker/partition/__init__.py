@@ -1,1 +1,4 @@
-"""To do: say what this package does."""
+"""One open partition: its appends, producers, transactions and event streams.
+
+Start with ``partition`` for the write path, and with ``fetch`` for the read path.
+"""

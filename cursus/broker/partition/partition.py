@@ -23,7 +23,7 @@ from cursus.broker.partition.visibility import Visibility
 from cursus.formats.metadata.checkpoints import ProducerEntry
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import Record
-from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import control_record
 from cursus.formats.timestamps import MonotonicClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.replay.checks.aggregates import FoundEvents
@@ -137,7 +137,7 @@ class Partition:
         events = None if self.aggregates is None else self._checked_events(records, fetched)
         producers = {record.producer_id for record in records if record.producer_id}
         for name in producers:
-            if name.startswith(control_marker.PRODUCERS):
+            if name.startswith(control_record.PRODUCERS):
                 raise WriteRefusedError("invalid_producer_id", path=self.key[0])
         first, due = self.log.next, records
         if self.idempotent or idempotent:

@@ -1,1 +1,5 @@
-"""To do: say what this package does."""
+"""The consumer: fetching records, group membership, and committing what has been processed.
+
+Start with ``consumer``, which has the public class. ``fetcher`` reads from the broker, and
+``cursor`` tracks which records the application has received.
+"""

@@ -22,7 +22,7 @@ from concurrent.futures import Future as Job
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
-from cursus.client import introspection as waiting
+from cursus.client import introspection
 from cursus.client.consumer.earlier_exceptions import OlderExceptions
 from cursus.client.consumer.first_use import Watch
 from cursus.client.introspection import Ending, Flow, Thread, Wait
@@ -41,17 +41,17 @@ _LONGEST_CHAIN: Final = 32
 
 def _has_ended(flow: Flow) -> bool:
     if isinstance(flow, Thread):  # before Python 3.13, an ended greenlet claims to be alive
-        return flow not in threading.enumerate() or not waiting.is_alive(flow)
+        return flow not in threading.enumerate() or not introspection.is_alive(flow)
     return flow.done()
 
 
 def _has_failed(flow: Flow) -> bool:
-    return not isinstance(flow, Thread) and flow.done() and waiting.has_failed(flow)
+    return not isinstance(flow, Thread) and flow.done() and introspection.has_failed(flow)
 
 
-def _is_idle(future: Ending, harmless: Callable[[Ending], bool] = waiting.is_ours) -> bool:
+def _is_idle(future: Ending, harmless: Callable[[Ending], bool] = introspection.is_ours) -> bool:
     """Is it certain that this neither works on a record nor has failed to?"""
-    return not waiting.has_failed(future) if future.done() else harmless(future)
+    return not introspection.has_failed(future) if future.done() else harmless(future)
 
 
 class Holder:
@@ -75,16 +75,16 @@ class Holder:
         """Note at the end of the flow what cannot be seen later."""
         if wait is None:
             if isinstance(self.flow, asyncio.Task):
-                waiting.when_ended(self.flow, self._note_bystanders)
+                introspection.when_ended(self.flow, self._note_bystanders)
             return
         self._wait = wait
         self._awaited = not wait.busy and wait.loose is None
         if wait.loose is not None:
             self._rivals = wait.others if wait.first else ()
-            waiting.when_ended(wait.loose[0], lambda _: self._note_wait(wait))
+            introspection.when_ended(wait.loose[0], lambda _: self._note_wait(wait))
 
     def _note_bystanders(self, task: asyncio.Task[Any]) -> None:
-        if not waiting.has_failed(task) and task.result() is None:
+        if not introspection.has_failed(task) and task.result() is None:
             self._bystanders = tuple(other for other in asyncio.all_tasks() if not _is_idle(other))
 
     def _note_wait(self, wait: Wait) -> None:
@@ -104,14 +104,17 @@ class Holder:
         if heir is None or self._is_heir_seen:
             return []
         self._is_heir_seen = True
-        return waiting.in_flight((wait and wait.thread) or heir.flow) + heir.exceptions_of_heirs()
+        return (
+            introspection.in_flight((wait and wait.thread) or heir.flow)
+            + heir.exceptions_of_heirs()
+        )
 
     def last(self) -> Holder:
         """Return who holds the records now."""
         flow = self.flow
         if self.heir is None or isinstance(flow, Thread):
             return self
-        if not flow.done() or waiting.has_failed(flow):
+        if not flow.done() or introspection.has_failed(flow):
             return self
         collected = self._awaited and not any(rival.done() for rival in self._rivals)
         collected &= not self.is_abandoned
@@ -133,7 +136,7 @@ class Holder:
     def has_returned(self, result: object) -> bool:
         """Has the flow ended with this result, also as in ``return topic, record``?"""
         flow = self.flow
-        if isinstance(flow, Thread) or not flow.done() or waiting.has_failed(flow):
+        if isinstance(flow, Thread) or not flow.done() or introspection.has_failed(flow):
             return False
         returned = flow.result()
         if result is not None and isinstance(returned, tuple):
@@ -167,12 +170,12 @@ class Holder:
 def _askers(closer: Flow, unawaited: list[Job[Any]]) -> Iterator[Wait]:
     """Yield the flows that wait for nothing but this close, beginning with the nearest."""
     for _ in range(_LONGEST_CHAIN):
-        wait = waiting.waiter(closer, unawaited)
+        wait = introspection.waiter(closer, unawaited)
         if wait is None or wait.busy:
             return
-        if not all(_is_idle(other, waiting.is_our_close) for other in wait.others):
+        if not all(_is_idle(other, introspection.is_our_close) for other in wait.others):
             return
-        if wait.thread is not None and waiting.is_interrupted(wait.thread):
+        if wait.thread is not None and introspection.is_interrupted(wait.thread):
             return
         yield wait
         closer = wait.flow
@@ -224,20 +227,20 @@ class Custody:
         holder = Holder(flow)
         if self.name is None or depth == _LONGEST_CHAIN:
             return holder
-        if (task := waiting.awaiting_task(flow)) is not None:
+        if (task := introspection.awaiting_task(flow)) is not None:
             holder.heir = self.follow(task, depth + 1)
             return holder
         unawaited: list[Job[Any]] = []
-        wait = waiting.waiter(flow, unawaited)
+        wait = introspection.waiter(flow, unawaited)
         if wait is None and unawaited and self._patience > 0:
-            if (loop := waiting.running_loop()) is not None:
+            if (loop := introspection.running_loop()) is not None:
                 self._give_up_search()
                 search = self._search = _Search(holder, unawaited[0], time.monotonic(), depth)
                 self._sought, self.is_early = holder, True
-                waiting.when_asked(search.job, partial(self._asked, search))
+                introspection.when_asked(search.job, partial(self._asked, search))
                 loop.call_soon(self._search_on, search)
-            elif waiting.block_until_awaited(unawaited[0], self._patience):
-                wait = waiting.waiter(flow, [])
+            elif introspection.block_until_awaited(unawaited[0], self._patience):
+                wait = introspection.waiter(flow, [])
             else:
                 self._patience = 0
         self._bequeath(holder, wait, depth)
@@ -251,7 +254,7 @@ class Custody:
     def _asked(self, search: _Search) -> None:
         """A job that the search does not hold up can end before its thread begins to wait."""
         if search.holder.heir is None and time.monotonic() - search.began < _PATIENCE_SECONDS:
-            wait = Wait(waiting.current(), threading.current_thread())
+            wait = Wait(introspection.current(), threading.current_thread())
             wait.bridge = search.job
             self._bequeath(search.holder, wait, search.depth)
 
@@ -270,7 +273,7 @@ class Custody:
 
     def _has_found(self, search: _Search) -> bool:
         holder = search.holder
-        if holder.heir is None and (wait := waiting.waiter(holder.flow, [])) is not None:
+        if holder.heir is None and (wait := introspection.waiter(holder.flow, [])) is not None:
             self._bequeath(holder, wait, search.depth)
         if holder.heir is not None and search is self._search:
             self._search = None
@@ -283,14 +286,14 @@ class Custody:
         """
         self.is_early = False
         if (search := self._search) is not None:
-            await waiting.until_awaited(search.job, min(self._patience, _MOMENT_SECONDS))
+            await introspection.until_awaited(search.job, min(self._patience, _MOMENT_SECONDS))
             self._has_found(search)
 
     def hand_to(self, reader: Flow | Holder) -> bool:
         """Make a new reader the holder, unless :meth:`await_heir` must come first."""
         if isinstance(reader, Holder):
             holder = reader
-        elif self._user is not None and waiting.is_relay(reader):
+        elif self._user is not None and introspection.is_relay(reader):
             # The program uses its results, which tells more than a search and takes less time.
             holder = Holder(reader)
         else:
@@ -302,7 +305,9 @@ class Custody:
         if holder.heir is not None:
             if errors := holder.exceptions_of_heirs():
                 self.older.note_heirs(errors)
-        elif self._expected is not None and (errors := waiting.in_flight(self._expected.flow)):
+        elif self._expected is not None and (
+            errors := introspection.in_flight(self._expected.flow)
+        ):
             self.older.note_heirs(errors)
         return True
 
@@ -320,7 +325,7 @@ class Custody:
 
     def _used(self, result: object) -> None:
         assert self.holder is not None
-        holder, flow = self.holder.last(), waiting.current()
+        holder, flow = self.holder.last(), introspection.current()
         if holder.has_returned(result):
             known = self._expected
             self._user = known if known is not None and known.flow is flow else self.follow(flow)
@@ -348,7 +353,7 @@ class Custody:
         """Give a thread time to begin its wait for a close on an event loop."""
         for _ in range(_LONGEST_CHAIN):
             jobs = self._waits_for(closer)[1]
-            if not (jobs and await waiting.until_awaited(jobs[-1], _PATIENCE_SECONDS)):
+            if not (jobs and await introspection.until_awaited(jobs[-1], _PATIENCE_SECONDS)):
                 return
 
     def decide(self, closer: Flow | None, *, failed: bool, blocks: bool = True) -> bool | None:
@@ -361,9 +366,9 @@ class Custody:
         waits: list[Wait] = []
         if closer is not None:
             waits, jobs = self._waits_for(closer)
-            seconds = _PATIENCE_SECONDS if waiting.running_loop() is None else _MOMENT_SECONDS
+            seconds = _PATIENCE_SECONDS if introspection.running_loop() is None else _MOMENT_SECONDS
             for _ in range(_LONGEST_CHAIN if blocks else 0):
-                if not (jobs and waiting.block_until_awaited(jobs[-1], seconds)):
+                if not (jobs and introspection.block_until_awaited(jobs[-1], seconds)):
                     break
                 waits, jobs = self._waits_for(closer)
         holder = self.holder.last()
@@ -390,7 +395,7 @@ class Custody:
         if _has_ended(flow):
             self.warn("the client cannot tell whether they were processed")
         elif not isinstance(flow, Thread):
-            waiting.when_ended(flow, self._holder_ended)
+            introspection.when_ended(flow, self._holder_ended)
 
     def _holder_ended(self, _flow: object) -> None:
         assert self.holder is not None

@@ -25,7 +25,7 @@ from sys import exception
 from types import CoroutineType, TracebackType
 from typing import Any, Final, Literal, NamedTuple, Self
 
-from cursus.client import introspection as waiting
+from cursus.client import introspection
 from cursus.client.batches import Record
 from cursus.client.client import Client
 from cursus.client.consumer.cursor import Cursor, Page, check_max_records
@@ -99,9 +99,9 @@ class Consumer:
     ``commit`` is the interval in seconds at which the consumer commits the offsets of processed
     records. With ``None``, the application must call :meth:`commit`. A record counts as processed
     when the application requests the next record, commits, or closes the consumer after the work
-    on it has ended well (:mod:`cursus.client.consumer.commit_on_close`). If the next records no longer exist,
-    ``reset`` determines where the consumer continues. With ``push``, the broker sends records as
-    they arrive, and the consumer does not poll.
+    on it has ended well (:mod:`cursus.client.consumer.commit_on_close`). If the next records no
+    longer exist, ``reset`` determines where the consumer continues. With ``push``, the broker sends
+    records as they arrive, and the consumer does not poll.
     """
 
     def __init__(
@@ -262,12 +262,12 @@ class Consumer:
         self._closed = True
         self._stop_delivering()
         if self.cursor.unfinished and not self.wrapped:
-            await self.cursor.custody.await_askers(waiting.current())
+            await self.cursor.custody.await_askers(introspection.current())
 
     def let_go(self, *, failed: bool) -> None:
         """Decide about the records in hand, because the running task is about to close."""
         if not (self.wrapped or self._owner.is_inherited):
-            self.cursor.closed_by(waiting.current(), failed=failed, blocks=False)
+            self.cursor.closed_by(introspection.current(), failed=failed, blocks=False)
 
     async def _shut_down(self, timeout: float) -> Mapping[int, int]:
         """Do what is left of closing.
@@ -441,7 +441,7 @@ class Consumer:
     def __aiter__(self) -> Self:
         return self
 
-    @waiting.relay
+    @introspection.relay
     async def __anext__(self) -> Record:
         # The same reader goes on in the same page. Calling take() and current_task() for each
         # record would make the loop a fifth slower.
@@ -457,21 +457,21 @@ class Consumer:
                 return found
         self._owner.enter()
         task = asyncio.current_task(self._loop)
-        while (record := cursor.take(task or waiting.current())) is None:
+        while (record := cursor.take(task or introspection.current())) is None:
             if not await self.ready():
                 raise StopAsyncIteration
         if task is not None and isinstance(coroutine := task.get_coro(), CoroutineType):
             cursor.looping = coroutine
         return record
 
-    @waiting.relay
+    @introspection.relay
     async def get(self, timeout: float | None = None) -> Record:
         """Return the next record.
 
         Raises ``TimeoutError``, or :class:`ClientClosed` if the consumer has ended.
         """
         self._owner.enter()
-        reader = asyncio.current_task(self._loop) or waiting.current()
+        reader = asyncio.current_task(self._loop) or introspection.current()
         while (record := self.cursor.take(reader)) is None:
             if not await self.ready(timeout):
                 raise ended()
@@ -486,7 +486,7 @@ class Consumer:
         """
         check_max_records(max_records)
         self._owner.enter()
-        reader = asyncio.current_task(self._loop) or waiting.current()
+        reader = asyncio.current_task(self._loop) or introspection.current()
         while (records := self.cursor.take_many(reader, max_records)) is None:
             if not await self.ready(timeout):
                 return ()
@@ -495,7 +495,7 @@ class Consumer:
     async def page(self) -> Page | None:
         """Return the next records of one partition, or ``None`` if the consumer has ended."""
         self._owner.enter()
-        self.cursor.go_on(reader := waiting.current())
+        self.cursor.go_on(reader := introspection.current())
         while await self.ready():
             page = Page(self.cursor, reader)
             if not self.cursor.custody.is_early:

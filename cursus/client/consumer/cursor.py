@@ -2,7 +2,8 @@
 
 Every way of reading takes its records from the cursor, so a record that one loop leaves is the
 first record of the next loop. The records of the last call are *in hand*. They are processed when
-the application asks for more or commits. At a close, :mod:`cursus.client.consumer.commit_on_close` decides.
+the application asks for more or commits. At a close, :mod:`cursus.client.consumer.commit_on_close`
+decides.
 
 Taking records never waits, so a cancelled call has taken none. The client without asyncio takes
 them in the application's thread, while the event loop adds pages and reads the offsets. The loop
@@ -19,7 +20,7 @@ from sys import exception
 from types import CoroutineType
 from typing import Any
 
-from cursus.client import introspection as waiting
+from cursus.client import introspection
 from cursus.client.batches import Record
 from cursus.client.consumer.commit_on_close import Custody, Holder
 from cursus.client.consumer.partition_state import Reading
@@ -56,9 +57,9 @@ class Cursor:
     def take(self, reader: Flow | Holder) -> Record | None:
         """Finish the records in hand, and return the next record if the page has one."""
         if reader is not self._reader:
-            if waiting.is_relay(reader):  # so wait_for() does not change the reader each time
-                reader = waiting.awaiting_task(reader) or reader
-                if errors := waiting.in_flight(reader):
+            if introspection.is_relay(reader):  # so wait_for() does not change the reader each time
+                reader = introspection.awaiting_task(reader) or reader
+                if errors := introspection.in_flight(reader):
                     self.custody.older.note_heirs(errors)
             if reader is not self._reader:
                 record = self.take(reader) if self._hand_to(reader) else None
@@ -166,7 +167,7 @@ class Page:
     def _holder(self) -> Holder:
         """A page that was left as the result of a task belongs to the one that uses it."""
         if (holder := self._reader.last()).has_returned(self):
-            holder.pass_to(self._cursor.custody.follow(waiting.current()))
+            holder.pass_to(self._cursor.custody.follow(introspection.current()))
         return self._reader
 
     def __iter__(self) -> Iterator[Record]:

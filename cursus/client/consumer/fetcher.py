@@ -8,7 +8,8 @@
 
 Up to 16 partitions have their own connection, and all others share one. Every source continues
 after the broker has restarted. On one connection, it notices that the topic was truncated or
-created again. After a new connection, :mod:`cursus.client.consumer.truncation_check` has to find out.
+created again. After a new connection, :mod:`cursus.client.consumer.truncation_check` has to find
+out.
 
 Source: docs/spec/wire-v2.md, sections 8.3 and 9; docs/spec/broker.md, section 8.4;
 docs/spec/README.md, decisions 74, 79 and 85.
@@ -27,7 +28,7 @@ from cursus.client.consumer.partition_state import Reading
 from cursus.client.consumer.shared_fetch import Turns
 from cursus.client.consumer.truncation_check import PENDING, Continuity, replaced
 from cursus.client.errors import BrokerFailed, Conflict, CursusError, Unavailable
-from cursus.client.network import responses as answers
+from cursus.client.network import responses
 from cursus.client.network.connection import Link
 from cursus.client.network.requests import Shared, sendable
 from cursus.wire.connection import STREAM_CONTROL
@@ -177,7 +178,7 @@ class Stream:
     def _read(self, frame: bytes, offset: int) -> Fetched | None:
         self._next = None
         if frame.startswith(STREAM_CONTROL):
-            raise answers.stream_end(frame, str(self._client.address))
+            raise responses.stream_end(frame, str(self._client.address))
         topic = self._client.shared.name("topic", cast(str, self._given["topic"]))
         found = Fetched(frame, topic) if frame else None
         self._next = offset if found is None else found.next

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from cursus.client.client import Client
 from cursus.client.errors import CursusError, Fenced, OutcomeUnknown
-from cursus.client.network import responses as answers
+from cursus.client.network import responses
 from cursus.client.network.requests import Shared, name_of
 from cursus.client.network.responses import Assignment
 from cursus.wire.arguments import format_offsets
@@ -131,7 +131,7 @@ class Membership:
         except asyncio.CancelledError:  # the broker may still execute the request
             self._member = self._member or self._name
             raise
-        self._newest = answers.assignment(answer)
+        self._newest = responses.assignment(answer)
         self._member = self._newest.member
         return self._newest
 

@@ -32,7 +32,8 @@ class Reading:
         self.end = end
         self.at_end = end is not None and position >= end
         self.last_answer = 0.0
-        #: The last record that was seen in the log (:mod:`cursus.client.consumer.truncation_check`).
+        #: The last record that was seen in the log
+        #: (:mod:`cursus.client.consumer.truncation_check`).
         self.last: Mark | None = None
         #: The records of the open page that the application has not received.
         self.rest: Iterator[Record] = iter(())

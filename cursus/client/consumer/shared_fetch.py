@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from cursus.client.client import Client
 from cursus.client.errors import CursusError
 from cursus.client.loop_affinity import cancel
-from cursus.client.network import responses as answers
+from cursus.client.network import responses
 from cursus.client.network.requests import Shared, sendable
 from cursus.wire.frame import Command
 
@@ -74,7 +74,7 @@ class Turns:
         deadline = asyncio.get_running_loop().time() + self._client.timeout
         try:
             answer = await self.shared.ask(Command.LIST_OFFSETS, payload, deadline)
-            return {item.partition: item.latest for item in answers.offsets(answer)}
+            return {item.partition: item.latest for item in responses.offsets(answer)}
         except CursusError:
             return {}
 

@@ -22,7 +22,7 @@ from cursus.client.batches import Fetched, Mark
 from cursus.client.client import Client
 from cursus.client.consumer.partition_state import Reading
 from cursus.client.errors import Conflict, NotFound
-from cursus.client.network import responses as answers
+from cursus.client.network import responses
 from cursus.wire.frame import Command
 
 #: The answer to every request while the topic is being deleted or truncated.
@@ -82,7 +82,7 @@ class Continuity:
         last = reading.last
         if last is not None:
             given = {"topic": self._topic, "partition": reading.partition}
-            found = answers.offsets(await self._client.ask(Command.LIST_OFFSETS, given))
+            found = responses.offsets(await self._client.ask(Command.LIST_OFFSETS, given))
             if any(item.leo <= last.offset for item in found):
                 raise replaced(self._client, self._topic)
 

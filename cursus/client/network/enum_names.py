@@ -18,7 +18,7 @@ from functools import cache
 from typing import Final
 
 from cursus.client.errors import InvalidRequest, NotFound, PermissionDenied
-from cursus.client.network import responses as answers
+from cursus.client.network import responses
 from cursus.client.network.backoff import log
 from cursus.formats.enum_names import old_name, old_name_warning, plain_text
 from cursus.wire.arguments import command_payload
@@ -123,8 +123,8 @@ class Names:
 async def _is_in_use(field: str, old: str, value: str, topic: str, ask: Ask) -> bool:
     """Should the old name be sent? See the table above."""
     if field == "group":
-        return old in answers.names(
-            answers.fields(await ask(Command.LIST_GROUPS, {})).get("groups", "")
+        return old in responses.names(
+            responses.fields(await ask(Command.LIST_GROUPS, {})).get("groups", "")
         )
     if field == "key":
         return not await _has_events(topic, value, ask) and await _has_events(topic, old, ask)
@@ -133,14 +133,14 @@ async def _is_in_use(field: str, old: str, value: str, topic: str, ask: Ask) -> 
     described = await _answer(ask(Command.DESCRIBE, {field: old}))
     if described is None:
         return False
-    if any(end.leo for end in answers.document(described, answers.Description).partitions):
+    if any(end.leo for end in responses.document(described, responses.Description).partitions):
         return True
     return await _answer(ask(Command.DESCRIBE, {field: value})) is None
 
 
 async def _has_events(topic: str, key: str, ask: Ask) -> bool:
     answer = await ask(Command.STREAM_VERSION, {"topic": topic, "key": key})
-    return answers.fields(answer).get("version") != "0"
+    return responses.fields(answer).get("version") != "0"
 
 
 async def _answer(asking: Awaitable[bytes]) -> bytes | None:

@@ -118,7 +118,7 @@ class Shared:
         return answer
 
     async def named(self, payload: CommandPayload, deadline: float) -> CommandPayload:
-        """Replace enum members with names (:mod:`cursus.client.network.enum_names`), as :meth:`ask` does."""
+        """Replace enum members with names (``enum_names``), as :meth:`ask` does."""
         if not has_members(payload.fields):
             return payload
 

@@ -1,1 +1,5 @@
-"""To do: say what this package does."""
+"""The producer: batching records, sending them in order, and reporting failed deliveries.
+
+Start with ``producer``, which has the public class. A record waits in ``record_queue``, and the
+``sender`` of its partition delivers it.
+"""

@@ -21,7 +21,7 @@ from weakref import ref
 
 import msgspec
 
-from cursus.client import introspection as waiting
+from cursus.client import introspection
 from cursus.client.introspection import running_loop
 
 #: Ends a chain of tasks that wait for each other.
@@ -87,7 +87,7 @@ class Putters:
             return task
         if (code := coroutine.cr_code) is self._plain:
             return task
-        if code is self._put and (site := waiting.only_function(task)) is not None:
+        if code is self._put and (site := introspection.only_function(task)) is not None:
             if site is not self._site():
                 self._site, self._caller = ref(site), _caller_of(_with_tasks_above(task)[1:])
             return self._caller
@@ -106,7 +106,7 @@ def _with_tasks_above(task: asyncio.Task[Any] | None) -> list[object]:
     tasks: list[object] = []
     while task is not None and len(tasks) < _LONGEST_CHAIN:
         tasks.append(task)
-        task = waiting.task_above(task)[0] if is_relay(task.get_coro()) else None
+        task = introspection.task_above(task)[0] if is_relay(task.get_coro()) else None
     return tasks
 
 
@@ -124,10 +124,10 @@ def find_caller(local: threading.local) -> Caller:
         if type(coroutine) is CoroutineType and loop.get_task_factory() is None:
             holds = MethodType(attrgetter("cr_running"), coroutine)
     elif (job := _job_of_loop(local)) is not None:
-        above = _with_tasks_above(waiting.task_above(job)[0]) or [thread]
+        above = _with_tasks_above(introspection.task_above(job)[0]) or [thread]
         if getattr(local, "job", thread).job is not job:
             local.job = Mark(job)
-        flows, holds, answer = [local.job, *above], partial(waiting.runs_alone, job), True
+        flows, holds, answer = [local.job, *above], partial(introspection.runs_alone, job), True
     else:
         flows, holds, answer = [thread], running_loop, None
     caller = _caller_of(flows)
@@ -140,8 +140,8 @@ def _job_of_loop(local: threading.local) -> Job[Any] | None:
     is_named = threading.current_thread().name.startswith("asyncio_")
     may_be = is_named or "uvloop" in sys.modules  # which does not name its threads
     if may_be and not hasattr(local, "is_plain"):
-        job = waiting.current()
-        if isinstance(job, Job) and waiting.block_until_chained(job, _HAND_OVER_SECONDS):
+        job = introspection.current()
+        if isinstance(job, Job) and introspection.block_until_chained(job, _HAND_OVER_SECONDS):
             return job
         local.is_plain = True
     return None
@@ -156,7 +156,7 @@ def flushing_flows(caller: object) -> tuple[list[object], list[object]]:
     for _ in range(_LONGEST_CHAIN):
         if not isinstance(flow, asyncio.Task | Job):
             break
-        above, is_alone = waiting.task_above(flow)
+        above, is_alone = introspection.task_above(flow)
         if above is None:
             break
         passes_on = is_alone or isinstance(flow, Job) or is_relay(flow.get_coro())

@@ -3,7 +3,7 @@
 A flush raises the losses
 
 1. of the records for which it has waited,
-2. of earlier records of its own thread or task (:mod:`cursus.client.producer.callers`), unless it has
+2. of earlier records of its own thread or task (``callers``), unless it has
    raised them there before,
 3. that no call has raised.
 

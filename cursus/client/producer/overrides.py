@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Final
 
-from cursus.client import introspection as waiting
+from cursus.client import introspection
 
 _LOOK_SECONDS: Final = 0.05
 #: The methods that this module has called, and that have led to the running code.
@@ -21,7 +21,7 @@ _calls: Final[ContextVar[list[object]]] = ContextVar("cursus_overrides")
 
 async def call_override(method: Callable[[], Awaitable[object]], base: object) -> bool:
     """Call ``method``. Return False instead if it is the function ``base``, or cannot work."""
-    task = asyncio.current_task() if waiting.running_loop() else None
+    task = asyncio.current_task() if introspection.running_loop() else None
     if getattr(method, "__func__", None) is base or task is None:
         return False
     calls = _calls.get(None) or []
@@ -32,7 +32,7 @@ async def call_override(method: Callable[[], Awaitable[object]], base: object) -
 
     def look() -> None:
         nonlocal timer
-        if calls[-1] is method and waiting.waits_for_own_lock(task):  # outer calls can go on
+        if calls[-1] is method and introspection.waits_for_own_lock(task):  # outer calls can go on
             limit.reschedule(loop.time())
         else:
             timer = loop.call_later(_LOOK_SECONDS, look)

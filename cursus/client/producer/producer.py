@@ -6,11 +6,12 @@ For each record, it reports either the offset or an error.
 
     put, send  ->  line  ->  batch in the lane of a partition  ->  PUBLISH  ->  receipt
 
-The line (:mod:`cursus.client.producer.record_queue`) keeps the order of the records that cannot go into a batch at
-once. The producer without asyncio puts its records into the same line from its own threads.
+The line (:mod:`cursus.client.producer.record_queue`) keeps the order of the records that cannot go
+into a batch at once. The producer without asyncio puts its records into the same line from its own
+threads.
 
-While a lane (:mod:`cursus.client.producer.sender`) waits for an answer, new records go into its next batch.
-All lanes share one connection, and the broker handles their batches in parallel.
+While a lane (:mod:`cursus.client.producer.sender`) waits for an answer, new records go into its
+next batch. All lanes share one connection, and the broker handles their batches in parallel.
 """
 
 from __future__ import annotations

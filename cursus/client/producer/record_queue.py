@@ -50,7 +50,8 @@ class Entry(msgspec.Struct, eq=False):
     extras: Extras | None
     size: int
     wants: int
-    #: The thread or task that has sent it, and its era (:mod:`cursus.client.producer.delivery_failures`).
+    #: The thread or task that has sent it, and its era
+    #: (:mod:`cursus.client.producer.delivery_failures`).
     caller: object = None
     era: int = 0
     #: Has the record failed, been withdrawn, or got the place for which its caller waits?

@@ -25,7 +25,7 @@ from cursus.client.batches import Numbering, Outgoing, encode
 from cursus.client.client import Client, Shared
 from cursus.client.errors import CursusError, NotAccepted, OutcomeUnknown, unsendable
 from cursus.client.loop_affinity import NO_THREAD, Owner, cancel
-from cursus.client.network import responses as answers
+from cursus.client.network import responses
 from cursus.client.producer.delivery_failures import Loss, Losses, Own, take_back
 from cursus.wire.batch import BatchHead
 from cursus.wire.errors import WireError
@@ -344,7 +344,7 @@ class Lane:
                 answer = await link.ask(Command.PUBLISH, payload, deadline, sending.acks != "0")
                 client.backoff.served()
                 self._next += count
-                return answers.last_offset(answer) - count + 1 if answer else None
+                return responses.last_offset(answer) - count + 1 if answer else None
             except OutcomeUnknown as error:
                 if not sending.idempotent:
                     raise

@@ -16,7 +16,7 @@ from typing import Final
 from cursus.catalogue import FINDINGS
 from cursus.console.terminal import counted, spanned
 from cursus.findings import FormatError, Lost
-from cursus.formats import crlf as text_mode
+from cursus.formats import crlf
 from cursus.formats.segment.later_records import decode
 from cursus.replay.interfaces import SegmentRef, UnreachableRun
 
@@ -128,7 +128,7 @@ def explain(place: Place, found: str) -> Damage:
     detail = _offsets(place)
     action = DAMAGED
     if _was_copied_as_text(place.data):
-        found, action = text_mode.CAUSE, text_mode.ADVICE
+        found, action = crlf.CAUSE, crlf.ADVICE
     elif (length := _flipped_length(place)) is not None:
         found = f"its length differs from {length} in a single bit"
     elif _is_complete(place):
@@ -203,7 +203,7 @@ def _readable(place: Place) -> str:
 
 def _was_copied_as_text(data: bytes) -> bool:
     """Is the record valid if every CR LF is replaced with LF?"""
-    original = text_mode.original(data)
+    original = crlf.original(data)
     if original is None:
         return False
     length = int.from_bytes(original[:4], "big")

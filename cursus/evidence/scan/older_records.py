@@ -13,7 +13,7 @@ from typing import Final
 import numpy as np
 
 from cursus.formats.record import Record
-from cursus.formats.segment import older_records as record_older
+from cursus.formats.segment import older_records
 from cursus.formats.segment.older_records import NUMBERED, UNVERSIONED, OlderLayout
 from cursus.formats.segment.text_column import UInt64s
 from cursus.replay.interfaces import SegmentRef
@@ -40,7 +40,7 @@ class OlderRecords:
 
     def decode(self, data: bytes, counted: int) -> tuple[OlderLayout, Record] | None:
         """Decode a record. ``counted`` is its offset if it has layout A."""
-        return record_older.decode(data, self._topic, self._ref.partition, self._likely, counted)
+        return older_records.decode(data, self._topic, self._ref.partition, self._likely, counted)
 
     def note(self, layout: OlderLayout, position: int) -> bool:
         """Note the layout of a record. Returns True if the layout is new."""

@@ -39,8 +39,7 @@ from typing import Final
 from cursus.console.display import shorten
 from cursus.findings import FormatError
 from cursus.formats import timestamps
-from cursus.formats.consumer_offsets import fast_decoder as consumer_written
-from cursus.formats.consumer_offsets import foreign_records as consumer_evidence
+from cursus.formats.consumer_offsets import fast_decoder, foreign_records
 from cursus.formats.consumer_offsets.keys import (
     REGISTRATION,
     SNAPSHOT,
@@ -186,7 +185,7 @@ def decode(payload: bytes) -> ConsumerRecord:
 
 def _as_written(payload: bytes) -> ConsumerRecord | None:
     """Decode a payload with the fast reader, or return ``None`` if it needs :func:`_decode`."""
-    found = consumer_written.read(payload)
+    found = fast_decoder.read(payload)
     if found is None:
         return None
     record = ConsumerRecord(
@@ -210,7 +209,7 @@ def _decode(payload: bytes) -> ConsumerRecord:
         raise FormatError(
             "unversioned_record",
             "unversioned consumer metadata; clean bootstrap required",
-            unversioned=consumer_evidence.unversioned(fields),
+            unversioned=foreign_records.unversioned(fields),
         )
     version = _version(fields["version"])
     try:
@@ -221,7 +220,7 @@ def _decode(payload: bytes) -> ConsumerRecord:
         validate(record)
     except FormatError as error:
         if version > VERSION:
-            error.detail["later"] = consumer_evidence.later(fields, version)
+            error.detail["later"] = foreign_records.later(fields, version)
         raise
     return record
 

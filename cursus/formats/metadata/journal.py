@@ -44,7 +44,7 @@ from cursus.console.display import shorten
 from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.json import canonical as canonical_json
-from cursus.formats.json import schema as json_members
+from cursus.formats.json import schema as json_schema
 from cursus.formats.json.canonical import JsonError, Writable
 from cursus.formats.json.fast_decoder import TypedReader
 from cursus.formats.json.schema import U64, Member, Reader, Table
@@ -498,7 +498,7 @@ class _PackedOffsets(Packed[StagedOffset]):
 
 def written(state: Transaction, *, later: bool = False) -> dict[str, Writable]:
     """Return the members to write for a snapshot, in order."""
-    return json_members.written(state, _SNAPSHOT, later=later)
+    return json_schema.written(state, _SNAPSHOT, later=later)
 
 
 def encode_payload(state: Transaction) -> bytes:
@@ -525,7 +525,7 @@ def staged_size(items: Sequence[StagedRecord] | Sequence[StagedOffset]) -> int:
         return 0
     table = _MESSAGES if isinstance(items[0], StagedRecord) else _OFFSETS
     data = canonical_json.quickly(list(items))
-    return len(data or canonical_json.compact([json_members.written(i, table) for i in items])) - 1
+    return len(data or canonical_json.compact([json_schema.written(i, table) for i in items])) - 1
 
 
 def encode_frame(state: Transaction) -> bytes:

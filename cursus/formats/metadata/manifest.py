@@ -504,9 +504,7 @@ def patch(
     return replace(result, revision=base.revision + 1), True
 
 
-# Encode a manifest again and again, without encoding its unchanged topics again.
-#
-# Source: docs/spec/manifest.md, section 2.
+# -- encoding only the topics that have changed (docs/spec/manifest.md, section 2) ------
 
 #: The text before and after the list of topics.
 _HEAD, _TAIL = encode(()).split(b"[]")

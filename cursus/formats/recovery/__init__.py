@@ -1,1 +1,4 @@
-"""To do: say what this package does."""
+"""The files that backups, salvages and recoveries write for each other.
+
+Start with ``salvage_report``, which describes the directory that ``inspect-db salvage`` writes.
+"""

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from cursus.console.name_lists import listed
-from cursus.formats.json import user_json as typed_json
+from cursus.formats.json import user_json
 from cursus.formats.metadata.manifest import Policy
 
 
@@ -80,7 +80,7 @@ def encode(expectations: Expectations) -> bytes:
 
 def decode(data: bytes) -> Expectations:
     """Decode a file as editors and Windows save it. Raises ``ValueError``."""
-    found = typed_json.decode(data, Expectations, "a file of expectations")
+    found = user_json.decode(data, Expectations, "a file of expectations")
     _require_agreement("topic", ((item.topic, _meaning(item)) for item in found.topics))
     _require_agreement("group", ((item.group, item) for item in found.groups))
     return found

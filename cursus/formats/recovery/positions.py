@@ -27,7 +27,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from cursus.console.name_lists import listed
-from cursus.formats.json import user_json as typed_json
+from cursus.formats.json import user_json
 
 FILE_NAME: Final = "positions.json"
 #: The exact positions together with those of :func:`dated_name`, if there are both.
@@ -102,7 +102,7 @@ def _array(items: Iterable[msgspec.Struct]) -> str:
 
 def decode(data: bytes) -> Positions:
     """Decode a file as editors and Windows save it. Raises ``ValueError``."""
-    content = typed_json.decode(data, Positions, "a file of positions", by_lines=True)
+    content = user_json.decode(data, Positions, "a file of positions", by_lines=True)
     found: dict[tuple[str, str, int], Position] = {}
     for item in content.positions:
         if found.setdefault((item.group, item.topic, item.partition), item).offset != item.offset:

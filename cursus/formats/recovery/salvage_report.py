@@ -24,7 +24,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from cursus.formats.json import user_json as typed_json
+from cursus.formats.json import user_json
 from cursus.formats.metadata.access_risks import Policies, Risk, policies, risks
 from cursus.formats.metadata.manifest import Policy, TopicDefinition
 
@@ -256,4 +256,4 @@ def encode(report: Report) -> bytes:
 
 def decode(data: bytes) -> Report:
     """Decode the file. Raises ``ValueError``."""
-    return typed_json.decode(data, Report, "the report of a salvage")
+    return user_json.decode(data, Report, "the report of a salvage")

@@ -19,8 +19,7 @@ from typing import Final, Literal, cast
 from cursus.findings import FormatError
 from cursus.formats.record import MAGIC, Record, decode, unsupported
 from cursus.formats.record_fields import FIELDS, FieldReader
-from cursus.formats.segment import later_records
-from cursus.formats.segment import older_records as record_older
+from cursus.formats.segment import later_records, older_records
 from cursus.formats.segment.later_records import IDS, ExtendedRecord, crc32c
 
 __all__ = ["ForeignRecord", "Generation", "crc32c", "decode_any"]
@@ -62,7 +61,7 @@ def decode_any(data: bytes, topic: bytes, partition: int) -> ForeignRecord:
     reader = _GENERATIONS.get(magic)
     if reader is not None:
         return reader(data)
-    if found := record_older.decode(data, topic, partition, (record_older.A,)):
+    if found := older_records.decode(data, topic, partition, (older_records.A,)):
         return ForeignRecord("A", found[1])
     return _decode_unversioned(data, topic, partition)
 
@@ -118,7 +117,7 @@ def _decode_unversioned(data: bytes, topic: bytes, partition: int) -> ForeignRec
         values = reader.read(_HEAD)
         # A group exists only if all earlier groups exist. Old builds ignored bytes after the last
         # group.
-        for tail in record_older.GROUPS:
+        for tail in older_records.GROUPS:
             if reader.left >= (2 if tail == ("key",) else 1):
                 values |= reader.read(tail)
     except FormatError:

@@ -1,1 +1,4 @@
-"""Plan what a broker changes at startup, from the results of the checks."""
+"""Plan what a broker changes at startup, from the results of the checks.
+
+Start with ``planner``.
+"""

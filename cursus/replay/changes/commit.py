@@ -27,7 +27,7 @@ from cursus.formats.consumer_offsets.records import ConsumerRecord
 from cursus.formats.metadata.checkpoints import ProducerEntry
 from cursus.formats.metadata.journal import StagedRecord, Transaction
 from cursus.formats.record import Record
-from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import control_record
 from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.changes.storage_state import LogAppend, PartitionKey, StorageState, raised
 from cursus.replay.checks.consumer_state import GroupState
@@ -204,7 +204,7 @@ class CommitPlanner:
         if key[0] == layout.INTERNAL_TOPIC:
             text = f"it has a record for {key[0]}, where no transaction may write"
             raise FormatError("txn_internal_topic_reference", text)
-        marker = control_marker.commit(state.id, state.epoch, *key)
+        marker = control_record.commit(state.id, state.epoch, *key)
         for record in (*staged, marker):
             record_format.encode(record)
         if key not in self._storage.logs or key not in self._written:

@@ -19,8 +19,7 @@ from typing import Final, Literal
 from cursus.console.display import shorten
 from cursus.console.terminal import counted
 from cursus.findings import FormatError
-from cursus.formats import crlf as text_mode
-from cursus.formats import timestamps
+from cursus.formats import crlf, timestamps
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.metadata import journal as tj
 from cursus.formats.metadata.journal import Transaction
@@ -252,7 +251,7 @@ def _copied_as_text(source: ByteSource, scan: JournalScan) -> bool:
     problem = scan.problem
     assert problem is not None
     data = _read(source, min(scan.size - problem.position, _CHUNK), problem.position)
-    frame = text_mode.original(data)
+    frame = crlf.original(data)
     if frame is None or len(frame) < tj.OVERHEAD:
         return False
     end = 4 + int.from_bytes(frame[:4], "big")
@@ -262,9 +261,9 @@ def _copied_as_text(source: ByteSource, scan: JournalScan) -> bool:
     scan.problem = replace(
         problem,
         code="journal_corrupt_non_tail" if problem.repair else problem.code,
-        message=text_mode.CAUSE,
+        message=crlf.CAUSE,
         repair=False,
-        action=text_mode.ADVICE,
+        action=crlf.ADVICE,
     )
     return True
 

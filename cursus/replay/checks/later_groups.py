@@ -20,11 +20,11 @@ from typing import Final
 from msgspec import structs
 
 from cursus.findings import FormatError
-from cursus.formats.consumer_offsets import later_records as later_consumers
+from cursus.formats.consumer_offsets import later_records as later_consumer_records
 from cursus.formats.consumer_offsets.keys import REGISTRATION, SNAPSHOT
 from cursus.formats.consumer_offsets.later_records import LIFECYCLE, RESERVATIONS, GroupRecord
 from cursus.formats.consumer_offsets.records import ConsumerRecord, quoted
-from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import control_record
 from cursus.layout import MAX_PARTITION, name_order
 from cursus.replay.checks.consumer_groups import ConsumerReplay
 from cursus.replay.checks.consumer_history import Held
@@ -82,10 +82,12 @@ class LaterReplay(ConsumerReplay):
         if row.later is None:
             return
         try:
-            record = later_consumers.decode(payload)
-            found = LaterRow(row, payload, record, later_consumers.broken_rule(record, row.key))
+            record = later_consumer_records.decode(payload)
+            found = LaterRow(
+                row, payload, record, later_consumer_records.broken_rule(record, row.key)
+            )
         except FormatError as other:
-            known = row.later.version in later_consumers.TYPES
+            known = row.later.version in later_consumer_records.TYPES
             problem = other.message if known else f"version {row.later.version} is unknown"
             found = LaterRow(row, payload, None, problem)
         self._later[row.path, row.position] = found
@@ -228,7 +230,7 @@ class LaterReplay(ConsumerReplay):
             return found.problem
         if old is not None and (old.group in groups or old.group in self._highest):
             return None
-        rejected = row.disposition == "rejected" and row.payload != control_marker.PAYLOAD
+        rejected = row.disposition == "rejected" and row.payload != control_record.PAYLOAD
         return row.code if rejected else None
 
 

@@ -23,7 +23,7 @@ import msgspec
 
 from cursus.findings import FormatError
 from cursus.formats import timestamps
-from cursus.formats.consumer_offsets import fast_decoder as consumer_written
+from cursus.formats.consumer_offsets import fast_decoder
 from cursus.formats.consumer_offsets import records as cm
 from cursus.formats.consumer_offsets.fast_decoder import Written
 from cursus.formats.consumer_offsets.keys import SNAPSHOT, OffsetItem, offset_key
@@ -267,7 +267,7 @@ class _Reducer:
 
     def take(self, key: bytes, rows: list[int]) -> None:
         """Add all records with the same key."""
-        documents = consumer_written.read_all([self.payloads[row] for row in rows])
+        documents = fast_decoder.read_all([self.payloads[row] for row in rows])
         # Neighbours have equal shapes if their revisions are consecutive and all else is alike.
         shapes = [
             (it.group, it.topic, it.epoch, it.revision - at, len(it.offsets))

@@ -1,4 +1,7 @@
-"""Find out from the manifest and the file names what a log directory holds."""
+"""Find out from the manifest and the file names what a log directory holds.
+
+Start with ``survey``.
+"""
 
 from cursus.compatibility import forward
 

@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 
 from cursus import layout
 from cursus.formats.record import MAGIC
-from cursus.formats.segment import older_records as record_older
+from cursus.formats.segment import older_records
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, Evidence, SegmentRef, SegmentScan
 
@@ -129,7 +129,7 @@ def with_bases(
             yield ref
             return
         scan = read(ref)
-        if scan.layouts == (record_older.B,) and scan.first_offset is not None:
+        if scan.layouts == (older_records.B,) and scan.first_offset is not None:
             estimated = False  # this layout stores its offsets
             ref = replace(ref, base=scan.first_offset if ref.estimated else base, estimated=False)
         yield ref

@@ -15,7 +15,7 @@ from typing import Final
 from cursus import layout
 from cursus.console.terminal import counted
 from cursus.findings import Finding, Step, finding
-from cursus.formats import crlf as text_mode
+from cursus.formats import crlf
 from cursus.formats.segment import compaction_marker
 from cursus.layout import FileKind
 from cursus.replay.finding_limits import not_a_file
@@ -214,8 +214,8 @@ def _marker_problem(evidence: Evidence, marker: Entry) -> Finding | str | None:
         data = evidence.read(marker.path, compaction_marker.SIZE)
     except UnreadableError as error:
         return error.finding
-    if compaction_marker.is_valid(text_mode.original(data) or b""):
-        return text_mode.CAUSE
+    if compaction_marker.is_valid(crlf.original(data) or b""):
+        return crlf.CAUSE
     if not compaction_marker.is_valid(data):
         return f"the compaction marker does not hold its {compaction_marker.SIZE} bytes"
     return None

@@ -35,7 +35,7 @@ from cursus.wire.connection import Request, batch_is_answered
 from cursus.wire.error_reply import ErrorReply, refusal
 from cursus.wire.frame import Command
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cursus.server.dispatch")
 
 #: Commands of the discovery port. The broker closes the connection after the answer.
 DISCOVERY: Final = frozenset(

@@ -1,1 +1,4 @@
-"""To do: say what this package does."""
+"""What a command handler works with: the request, its session, authentication and limits.
+
+Start with ``request``, then read ``services``, which holds the state that all connections share.
+"""

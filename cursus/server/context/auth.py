@@ -21,7 +21,7 @@ from cursus.server.context.session import Session
 from cursus.settings.table import Config, User
 from cursus.wire.frame import Command
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cursus.server.security")
 
 Access = Literal["read", "write"]
 EVERYTHING: Final = "*"

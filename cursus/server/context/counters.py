@@ -1,7 +1,7 @@
 """Counters of the server. They are plain numbers, so updating them for every request is cheap.
 
-``cursus.server.monitoring.metrics`` turns them into metrics. Apart from a few producer IDs, text from clients
-never becomes the name of a counter, so the number of counters is limited.
+``cursus.server.monitoring.metrics`` turns them into metrics. Apart from a few producer IDs, text
+from clients never becomes the name of a counter, so the number of counters is limited.
 
 Source: docs/spec/broker.md, section 5.4; docs/spec/README.md, decision 51.
 """

@@ -1,4 +1,4 @@
-"""Warn about groups that would miss records without noticing it."""
+"""Log what a client does not notice: groups that miss records, and ignored parts of requests."""
 
 from __future__ import annotations
 
@@ -14,9 +14,8 @@ from cursus.server.logs import Rarely
 from cursus.wire.error_reply import ErrorReply
 from cursus.wire.frame import Command
 
-# Warn about requests whose sender does not learn that the broker has left something undone.
-
-log = logging.getLogger(__name__)
+_request_log = logging.getLogger("cursus.server.request_warnings")
+_group_log = logging.getLogger("cursus.server.group_warnings")
 
 #: Fields of later clients, and what their senders must not rely on.
 _IGNORED: Final = {
@@ -38,7 +37,7 @@ class RequestWarnings:
         self._dropped[reply.code] += 1
         if self._rarely.is_due(reply.code):
             reason = reply.fields.get("reason")
-            log.warning(
+            _request_log.warning(
                 "dropped records for topic %s from %s, which uses acks=0 and is not told: %s "
                 "(%d of these requests since startup)",
                 safe_text(topic, 250),
@@ -53,7 +52,7 @@ class RequestWarnings:
             if name not in fields or fields[name].lower() in {"", "false"}:
                 continue
             if self._rarely.is_due(name):
-                log.warning(
+                _request_log.warning(
                     "ignored %s in %s for topic %s from %s, because only later releases of the "
                     "original broker have this field; %s",
                     name,
@@ -79,7 +78,7 @@ class GroupWarnings:
         """Warn if a committed offset is beyond the end of its log."""
         end = self._end(topic, partition)
         if end is not None and offset > end and self._rarely.is_due((group, topic, partition)):
-            log.warning(
+            _group_log.warning(
                 "group %s has committed offset %d for topic %s, partition %d, but the log ends at "
                 "%d; the group will skip the next %s",
                 safe_text(group),
@@ -96,7 +95,9 @@ class GroupWarnings:
         for found in beyond[:_MOST_AT_STARTUP]:
             self.check_offset(*found)
         if len(beyond) > _MOST_AT_STARTUP:
-            log.warning("%d committed offsets in all are beyond the end of their log", len(beyond))
+            _group_log.warning(
+                "%d committed offsets in all are beyond the end of their log", len(beyond)
+            )
 
     def _beyond(self) -> Iterator[tuple[str, str, int, int]]:
         for name, group in self._storage.groups.states.items():
@@ -119,7 +120,7 @@ class GroupWarnings:
         states = (groups.get(name) for name in sorted(groups.may_refer(topic)))
         names = [state.name for state in states if state and state.partition_count < partitions]
         if names:
-            log.warning(
+            _group_log.warning(
                 "topic %s now has %d partitions, but a group keeps its number of partitions, so "
                 "these groups do not read the new ones: %s",
                 topic,

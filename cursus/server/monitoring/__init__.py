@@ -1,1 +1,4 @@
-"""To do: say what this package does."""
+"""The HTTP ports of a broker: ``/live``, ``/ready`` and the metrics for Prometheus.
+
+Start with ``health`` and ``metrics``. ``http`` serves both.
+"""

@@ -18,7 +18,7 @@ from cursus.server.logs import Rarely
 from cursus.settings.table import Config
 from cursus.wire.errors import WireError
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cursus.server.clients")
 
 #: Seconds between two checks for connections that exceed a time limit.
 LOOK_SECONDS: Final = 0.25

@@ -21,7 +21,7 @@ from typing import Final
 from cursus.server.logs import Rarely
 from cursus.wire.tls import TlsLayer
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cursus.server.listener")
 
 _FIRST_PAUSE: Final = 0.005
 _LONGEST_PAUSE: Final = 1.0

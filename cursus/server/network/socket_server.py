@@ -26,7 +26,7 @@ from cursus.storage.disk import descriptors
 from cursus.storage.disk.executor import ThreadDoor
 from cursus.storage.errors import StoreError
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cursus.server.serving")
 
 #: Number of threads that decode large batches and encode large answers. This work would otherwise
 #: block the event loop. More threads would only compete for the processor.

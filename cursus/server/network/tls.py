@@ -21,7 +21,7 @@ from typing import Final
 from cursus.settings.certificate import context as context
 from cursus.settings.table import Config, ConfigError
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("cursus.server.tls")
 
 #: Seconds to wait for a pass phrase from a pipe, which may never send one.
 _PIPE_SECONDS: Final = 2.0

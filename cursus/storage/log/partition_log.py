@@ -64,7 +64,7 @@ from cursus.storage.log.segment_files import Frames, PartitionPaths
 from cursus.storage.log.segment_reader import Frame
 from cursus.storage.log_settings import COMPACT, LogSettings
 
-_logger = logging.getLogger(__name__)
+_logger = logging.getLogger("cursus.storage.partition_log")
 Result = TypeVar("Result")
 _EVERYTHING = 1 << 30
 _PAGE = 1 << 20

@@ -41,7 +41,7 @@ MAX_PAYLOAD_BYTES: Final = 2**32 - 1
 MIN_SUPERSEDED_BYTES: Final = 1 << 20
 _PIECE: Final = 1 << 20
 _CHUNK: Final = _PIECE // af.INDEX_ENTRY_BYTES
-_logger = logging.getLogger(__name__)
+_logger = logging.getLogger("cursus.storage.aggregate_files")
 
 #: The key, the aggregate version and the log offset of an event.
 Event = tuple[bytes, int, int]

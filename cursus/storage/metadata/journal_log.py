@@ -26,7 +26,7 @@ from types import MappingProxyType
 
 from cursus import layout
 from cursus.formats.metadata.journal import Transaction
-from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import control_record
 from cursus.replay.checks.transactions import UNDER_WAY, refers_to
 from cursus.storage.disk.executor import Door
 from cursus.storage.disk.log_once import Episode
@@ -195,7 +195,7 @@ class Journal:
         """The producer IDs in the records and markers of unfinished transactions."""
         found: set[str] = set()
         for state in self._under_way():
-            found |= {state.producer, control_marker.producer(state.id)}
+            found |= {state.producer, control_record.producer(state.id)}
             found |= {item.message.producer_id for item in state.messages}
         return found
 

@@ -1,1 +1,4 @@
-"""To do: say what this package does."""
+"""Fast paths that convert whole batches between the wire format and the stored format.
+
+Start with ``stored_frames``. :mod:`cursus.wire.record` defines the correct result.
+"""

@@ -1,1 +1,5 @@
-"""Scan segments, in one process or several, and cache the results."""
+"""Scan segments, in one process or several, and cache the results.
+
+Start with ``segment_loader``, which scans one segment. ``pool`` shares the segments among
+processes.
+"""

@@ -1,1 +1,4 @@
-"""One loader for each group of tables."""
+"""One loader for each group of tables.
+
+:mod:`inspect_db.load.pipeline` calls them in order. ``files`` is a short example.
+"""

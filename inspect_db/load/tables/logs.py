@@ -267,9 +267,6 @@ def _seam(
     return "damaged" if before.end == "damaged" else "compacted"
 
 
-# Load the largest records of a directory, using the largest records of each segment.
-
-
 def load_largest(writer: Writer, summaries: Mapping[str, Summary]) -> None:
     """Write the largest records. Records of equal size are sorted by path and position."""
     found = heapq.nsmallest(

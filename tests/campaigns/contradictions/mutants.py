@@ -16,7 +16,7 @@ from unittest.mock import patch
 from campaigns.contradictions import encoding
 from cursus import layout
 from cursus.broker.startup_repairs import Opener
-from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import control_record
 from cursus.replay import openings, startup
 from cursus.replay.changes import commit, planner, storage_state
 from cursus.replay.checks import aggregates, transactions
@@ -52,7 +52,7 @@ def _by_checkpoint(planner: Any, state: Any, key: Any, staged: Sequence[Any]) ->
     log = planner._storage.logs.get(key)
     known = {} if log is None else log.producers
     names = {record.producer_id.decode() for record in staged}
-    names.add(control_marker.producer(state.id))
+    names.add(control_record.producer(state.id))
     if all(name in known and known[name].epoch >= state.epoch for name in names):
         return None
     return _APPEND(planner, state, key, staged)
@@ -73,7 +73,7 @@ _MISSING: Final = storage_state.StorageState.append
 def _marker_by_producer(planner: Any, state: Any, key: Any, staged: Sequence[Any]) -> Any:
     """A marker is taken for written when any record has its producer."""
     written = planner._written.get(key)
-    if written is None or control_marker.producer(state.id) not in written.producers:
+    if written is None or control_record.producer(state.id) not in written.producers:
         return _APPEND(planner, state, key, staged)
 
     def without_marker(storage: Any, where: Any, records: Sequence[Any]) -> Any:

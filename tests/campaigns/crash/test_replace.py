@@ -14,7 +14,7 @@ from campaigns.crash.memory import Leaf
 from campaigns.crash.model import crash_states
 from campaigns.crash.replacing import Mirror
 from cursus import layout
-from cursus.backup import trees as moving
+from cursus.backup import trees
 from cursus.backup.archive import move_by_copy
 from cursus.backup.replace import replacement
 from cursus.backup.trees import ReplaceError
@@ -111,7 +111,7 @@ def storage(tree, folder):
 
 @pytest.fixture
 def scene(tmp_path, start, way, monkeypatch):
-    monkeypatch.setattr(moving, "can_rename", lambda *_: way == "rename")
+    monkeypatch.setattr(trees, "can_rename", lambda *_: way == "rename")
     monkeypatch.setattr(os, "fsync", lambda _: None)  # the model decides what is durable
     found = Scene(tmp_path / "disk", start)
     found.plant(start)

@@ -52,7 +52,7 @@ class Supervisor:
     pid = None
 
     def serve(self, address):
-        for module in ("cli.main", "cli.serve", "server.process", "server.serving"):
+        for module in ("cli.main", "cli.serve", "server.process", "server.network.socket_server"):
             importlib.import_module(f"cursus.{module}")
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(address)

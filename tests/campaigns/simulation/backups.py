@@ -23,7 +23,7 @@ from campaigns.simulation.bank_audit import Book, Served, served
 from campaigns.simulation.bank_clients import Staff, open_bank
 from campaigns.simulation.ledger import law
 from campaigns.simulation.run import Report
-from cursus.backup import copy_files as copying
+from cursus.backup import copy_files
 from cursus.broker.storage import Storage
 from cursus.evidence.backup_validation import validate_backup
 from cursus.formats.record import Record
@@ -154,7 +154,7 @@ class Backups(Bank):
                 self.report.counts["files kept in memory"] += 1
                 content = MemoryReader(File(0, bytearray(content)))
             cut.copied(())
-            pieces = copying.pieces(content, 0, status.size, copying.log_bytes(path, listing))
+            pieces = copy_files.pieces(content, 0, status.size, copy_files.log_bytes(path, listing))
             data = b"".join(piece for _, piece in pieces)
             tree[path] = Leaf(data, status.mode, status.mtime_ns)
             cut.copied([path])

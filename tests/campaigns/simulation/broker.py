@@ -15,7 +15,7 @@ from campaigns.simulation.clients import Clients
 from campaigns.simulation.run import Report, Simulation
 from campaigns.simulation.universe import Universe
 from campaigns.simulation.visitors import Visitors
-from cursus.broker.coordinator import group_offsets as groups
+from cursus.broker.coordinator import group_offsets
 from cursus.broker.storage import Storage
 
 
@@ -32,5 +32,5 @@ class BrokerSimulation(Simulation):
 def simulate_broker(seed: int) -> Report:
     """Run one seed."""
     # A real broker needs 50 groups before its internal topic grows and the keys move.
-    with patch.object(groups, "internal_partitions", lambda count: max(4, count + 1)):
+    with patch.object(group_offsets, "internal_partitions", lambda count: max(4, count + 1)):
         return BrokerSimulation(seed).run()

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from campaigns.simulation.planted import Planted
-from cursus.broker.coordinator import group_membership as membership
+from cursus.broker.coordinator import group_membership
 from cursus.broker.coordinator.group_membership import Members, Membership
 from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.lifecycle import Lifecycle
@@ -23,7 +23,7 @@ from cursus.server.network.connection import Connection
 _answer = publish._answer
 _fetch_page = stream.fetch_page
 _find = stream.find
-_shares = membership.shares
+_shares = group_membership.shares
 _deal = Members.deal
 _accept = Partition.accept
 _commit = Groups.commit
@@ -159,8 +159,8 @@ PLANTED: Final = (
     Planted("names the wrong offset", ((publish, "_answer", _one_further),)),
     Planted("appends repetitions", ((Partition, "accept", _not_idempotent),)),
     Planted("keeps the generation", ((Members, "deal", _same_generation),)),
-    Planted("gives a partition to everybody", ((membership, "shares", _everybody),)),
-    Planted("gives a border to two", ((membership, "shares", _overlapping),)),
+    Planted("gives a partition to everybody", ((group_membership, "shares", _everybody),)),
+    Planted("gives a border to two", ((group_membership, "shares", _overlapping),)),
     Planted("lets anybody commit", ((Membership, "require_owner", _anybody),)),
     Planted("never makes room", ((Admission, "judged", _never_released),)),
     Planted("mixes groups up", ((Groups, "get", _any_group),)),

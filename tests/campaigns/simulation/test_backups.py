@@ -20,7 +20,7 @@ from campaigns.simulation.bank_clients import open_bank
 from campaigns.simulation.campaign import told
 from campaigns.simulation.planted import Planted
 from campaigns.simulation.test_bank_processes import SETTINGS, Worker, ask
-from cursus.backup import copy_files as copying
+from cursus.backup import copy_files
 from cursus.backup.staging import back_up
 from cursus.client.sync import Client, Producer
 from cursus.evidence.backup_validation import validate_backup
@@ -45,7 +45,7 @@ def _sizes_at_the_listing(self, path, change) -> None:
 
 PLANTED = [
     (Planted("the cut is not atomic", ((Cut, "before", _sizes_at_the_listing),)), 0),
-    (Planted("copies later index entries", ((copying, "log_bytes", lambda *_: None),)), 0),
+    (Planted("copies later index entries", ((copy_files, "log_bytes", lambda *_: None),)), 0),
 ]
 
 

@@ -17,7 +17,7 @@ from server.running import RefusedError
 
 from campaigns.simulation.ledger import law
 from campaigns.soak.load import PATIENCE, Load
-from cursus.client.network import responses as answers
+from cursus.client.network import responses
 from cursus.wire.batch import decode_batch
 from cursus.wire.command import CommandPayload
 from cursus.wire.frame import Command
@@ -77,7 +77,7 @@ class SlowClients:
         """Send a request byte by byte."""
         before = self._load.events.known()
         answer = await asyncio.to_thread(self._trickle)
-        self._load.events.listed(answers.offsets(answer), before)
+        self._load.events.listed(responses.offsets(answer), before)
         self._load.counts["requests sent byte by byte"] += 1
 
     def _trickle(self) -> bytes:

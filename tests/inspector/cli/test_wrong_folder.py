@@ -8,7 +8,7 @@ from support.database_help import log_dir
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli import storage
-from cursus.evidence import detect as folder
+from cursus.evidence import detect
 from inspect_db.cli.program import run
 
 WRONG = {
@@ -93,14 +93,14 @@ def test_a_log_directory_without_a_manifest_is_still_judged(tree, capsys):
 
 def test_an_earlier_database_of_a_wrong_folder_has_no_verdict(tree, tmp_path, capsys, monkeypatch):
     database = str(tmp_path / "old.db")
-    monkeypatch.setattr(folder, "recognise", lambda path: folder.Folder(path, "log_directory"))
+    monkeypatch.setattr(detect, "recognise", lambda path: detect.Folder(path, "log_directory"))
     assert run(["build", str(tree / "host"), "-o", database]) == 0
     assert run(["verdict", database]) == 1
     assert WRONG["host"].format(tree) in capsys.readouterr().err
 
 
 def test_the_search_of_an_endless_tree_ends():
-    found = folder.recognise_tree("/tree", lambda _: {"a": True, "b": True})
+    found = detect.recognise_tree("/tree", lambda _: {"a": True, "b": True})
     assert "in the first 5,000 folders" in found.mistake
 
 

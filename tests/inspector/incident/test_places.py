@@ -12,7 +12,7 @@ import pytest
 from support.rides import FIRST, assessed, copy, zero
 
 from cursus import layout
-from cursus.evidence.fs import lock_probe as in_use
+from cursus.evidence.fs import lock_probe
 from cursus.formats.recovery import replace_record
 from cursus.host import mounts
 from inspect_db.cli.program import run
@@ -34,7 +34,7 @@ def unprivileged(logs, *words, cwd=None):
 def test_a_container_that_cannot_see_locks_gets_the_same_route(logs, monkeypatch):
     zero(logs / FIRST, 3, 4)
     outside = assessed(logs)
-    monkeypatch.setattr(in_use, "_INITIAL_PID_NAMESPACE", 0)
+    monkeypatch.setattr(lock_probe, "_INITIAL_PID_NAMESPACE", 0)
     monkeypatch.setattr("cursus.evidence.confirm.APART", 0)
     inside = assessed(logs)
     assert inside["in_use"] is None

@@ -17,7 +17,7 @@ from cursus.formats.metadata import checkpoints
 from cursus.formats.metadata import journal as tj
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import FrameEncoder, Record
-from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import control_record
 from inspect_db import load
 from inspect_db.load.scan import cache
 from inspect_db.load.tables import sequences
@@ -83,7 +83,7 @@ def staged(name: str, epoch: int, *numbers: int) -> list[Record]:
 
 
 def marker(name: str, epoch: int, kind: str = "commit") -> Record:
-    key, value = control_marker.control(kind, epoch)
+    key, value = control_record.control(kind, epoch)
     return Record(
         epoch=epoch,
         transactional_id=name.encode("utf-8", "surrogateescape"),

@@ -15,7 +15,7 @@ from support import commit_histories, consumer_vectors, database_help
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.inventory import take_inventory
 from cursus.evidence.inventory_json import inventory_document
-from cursus.formats.consumer_offsets import fast_decoder as consumer_written
+from cursus.formats.consumer_offsets import fast_decoder
 from cursus.formats.json import canonical as canonical_json
 from cursus.replay.rows import snapshot_runs
 from inspect_db import load
@@ -41,8 +41,8 @@ def digest_of(path: Path) -> str:
 
 def without_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the strict reader decodes, so each snapshot is replayed and stored on its own."""
-    monkeypatch.setattr(consumer_written, "read", lambda _: None)
-    monkeypatch.setattr(consumer_written, "read_all", lambda payloads: [None] * len(payloads))
+    monkeypatch.setattr(fast_decoder, "read", lambda _: None)
+    monkeypatch.setattr(fast_decoder, "read_all", lambda payloads: [None] * len(payloads))
 
 
 def written(tmp_path: Path, seed: int, commits: int = 120) -> tuple[Path, list[dict]]:

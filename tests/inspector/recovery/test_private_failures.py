@@ -9,7 +9,7 @@ import pytest
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
-from cursus.server import child_launcher as private_child
+from cursus.server import child_launcher
 from inspect_db.cli.program import run
 from inspect_db.recovery import private_broker
 
@@ -68,7 +68,7 @@ def errors_of_recovery(tmp_path, capsys):
 )
 def test_a_disk_problem_is_named(fault, cause, errors_of_recovery, monkeypatch, tmp_path):
     program = [sys.executable, "-c", BROKER.format(fault)]
-    monkeypatch.setattr(private_child, "python_command", lambda *_: program)
+    monkeypatch.setattr(child_launcher, "python_command", lambda *_: program)
     errors = errors_of_recovery()
     assert cause in errors
     assert f"was working in {tmp_path}," in errors
@@ -91,5 +91,5 @@ def test_the_limit_of_processes_is_named(errors_of_recovery, monkeypatch):
     def refuse(*_):
         raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
-    monkeypatch.setattr(private_child, "python_command", refuse)
+    monkeypatch.setattr(child_launcher, "python_command", refuse)
     assert "did not start: the account has reached its limit of processes" in errors_of_recovery()

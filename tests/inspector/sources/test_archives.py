@@ -13,7 +13,7 @@ from support import database_help as help_
 from support.sent_evidence import CAPTURES, INNER, private, said, tarred, zipped
 
 import inspect_db
-from cursus.evidence.fs import decompress as decompressing
+from cursus.evidence.fs import decompress
 from cursus.formats import timestamps
 from inspect_db import sources
 from inspect_db.check import judgement
@@ -80,7 +80,7 @@ def test_the_content_decides_the_format_and_a_cut_is_noticed(logs, tmp_path, for
     data = tarred(tmp_path / "plain", {".": folder}).read_bytes()
     if form != "tar":
         module = {"gz": "gzip", "bz2": "bz2", "xz": "lzma", "zst": "zstd"}[form]
-        data = getattr(decompressing, module).compress(data)
+        data = getattr(decompress, module).compress(data)
     sent = tmp_path / "attachment"
     sent.write_bytes(data)
     assert judgement.judge(str(sent)).findings == judgement.judge(str(folder)).findings

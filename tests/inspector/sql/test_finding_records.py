@@ -20,7 +20,7 @@ from support.browse_help import Site
 import inspect_db
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
-from cursus.formats.recovery import jsonl as record_lines
+from cursus.formats.recovery import jsonl
 from inspect_db.cli.program import cli
 from inspect_db.datasette.filters import when
 from inspect_db.failure import Failure
@@ -138,9 +138,7 @@ def test_every_form_of_a_key_or_payload_finds_its_record(seed, tmp_path, size):
     questions = cycle([("records_of_key", "key"), ("payload_search", "text"), (statement, "k")])
     for offset, value in enumerate(values):
         forms = place.printed(f"select key {mine} record_offset = {offset}")
-        consumed = json.loads(
-            record_lines.encode(record_lines.RecordLine(record_lines.data(value)))
-        )
+        consumed = json.loads(jsonl.encode(jsonl.RecordLine(jsonl.data(value))))
         forms |= {json.dumps(consumed["value"]), json.dumps(dump.plain(value))}
         for form in (*sorted(forms), value, repr(value), consumed["value"]):
             for question, parameter in islice(questions, size(1, 3)):

@@ -78,7 +78,12 @@ def test_the_rule_holds_for_greenlets(address):
         "a_signal_handler_interrupts_a_greenlet": REPEATED,
         "a_result_of_a_pool_is_used": COMMITTED,
     }
-    command = [sys.executable, Path(__file__).with_name("greenlet_closings.py"), address, *expected]
+    command = [
+        sys.executable,
+        Path(__file__).parent.with_name("greenlet_closings.py"),
+        address,
+        *expected,
+    ]
     warnings = json.loads(subprocess.check_output(command, timeout=120))
     with sync.Client(address) as client:
         found = {name: (client.committed(name, "t", 0), warnings[name]) for name in expected}

@@ -85,7 +85,7 @@ def python(*words):
         text=True,
         timeout=240,
         check=False,
-        cwd=Path(__file__).parent.parent,
+        cwd=Path(__file__).parents[2],
     )
 
 

@@ -18,7 +18,7 @@ from support.sources import Positioned
 
 from cursus.catalogue import FINDINGS
 from cursus.evidence.directory import LogDirectory
-from cursus.evidence.scan import resync as after_damage
+from cursus.evidence.scan import resync
 from cursus.evidence.scan.vectorized import scan_segment
 from cursus.findings import Finding, Lost
 from cursus.formats.record import MAX_RECORD_BYTES, Record, encode, encode_frame
@@ -452,7 +452,7 @@ def test_the_search_behind_damage_is_linear(name: str) -> None:
 
 
 def test_runs_behind_damage_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(after_damage, "MAX_RUNS", 10)
+    monkeypatch.setattr(resync, "MAX_RUNS", 10)
     data = bytes(8) + b"x".join(frames(range(1, 101)))
     found = scan(data)
     assert len(found.unreachable) == 10

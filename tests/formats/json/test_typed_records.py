@@ -4,8 +4,7 @@ import io
 
 import pytest
 
-from cursus.formats.recovery import expectations
-from cursus.formats.recovery import jsonl as record_lines
+from cursus.formats.recovery import expectations, jsonl
 from cursus.formats.recovery.expectations import Expectations, ExpectedGroup
 from cursus.formats.recovery.jsonl import RecordLine
 
@@ -18,7 +17,7 @@ ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r", "\r\r\n"])
 def test_encodings_and_line_ends_change_nothing(encoding, end):
     text = f'{{"value":"{VALUE}"}}{end} {end}\ufeff{{"value":"a\\r\\n"}}{end}\x1a'
-    found = list(record_lines.read(io.BytesIO(text.encode(encoding))))
+    found = list(jsonl.read(io.BytesIO(text.encode(encoding))))
     assert found == [RecordLine(VALUE), None, RecordLine("a\r\n"), None]
     text = f'{{"groups":{end}[{{"group":"{VALUE}","topic":"p*"}}]}}{end}'
     wanted = Expectations(groups=(ExpectedGroup(VALUE, "p*"),))
@@ -37,7 +36,7 @@ def test_encodings_and_line_ends_change_nothing(encoding, end):
 )
 def test_a_wrong_line_is_named_with_its_cause(line, cause):
     with pytest.raises(ValueError, match=f"line 3.*{cause}"):
-        list(record_lines.read(io.BytesIO(b'{"value":"a"}\n\n' + line)))
+        list(jsonl.read(io.BytesIO(b'{"value":"a"}\n\n' + line)))
 
 
 @pytest.mark.parametrize(

@@ -9,13 +9,13 @@ from support import later_storage as later
 from cursus import layout
 from cursus.findings import FormatError
 from cursus.formats import record
-from cursus.formats.consumer_offsets import later_records as later_consumers
+from cursus.formats.consumer_offsets import later_records as later_consumer_records
 from cursus.formats.metadata import checkpoints, later_manifest, later_snapshots
 from cursus.formats.segment import later_records
 from cursus.formats.segment.versions import decode_any
 from inspect_db.pages.record_fields import fields_of
 
-GOLDEN = Path(__file__).resolve().parents[2] / "fixtures/golden/later"
+GOLDEN = Path(__file__).resolve().parents[3] / "fixtures/golden/later"
 VECTORS = json.loads((GOLDEN / "vectors.json").read_bytes())["records"]
 each_vector = pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["name"])
 
@@ -193,9 +193,9 @@ def reservations(*held, revision=1):
 )
 def test_the_rules_of_consumer_metadata(valid, written):
     key, payload = written
-    found = later_consumers.decode(payload.encode())
-    assert (later_consumers.broken_rule(found, key.encode()) is None) == valid
-    assert later_consumers.broken_rule(found, b"another key")
+    found = later_consumer_records.decode(payload.encode())
+    assert (later_consumer_records.broken_rule(found, key.encode()) is None) == valid
+    assert later_consumer_records.broken_rule(found, b"another key")
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from wire.vectors import GOLDEN
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
-from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import control_record
 from cursus.wire.batch import decode_batch
 from server.running import RunningBroker
 
@@ -21,8 +21,8 @@ EVENTS = VECTORS["event_sourcing"]
 def stored(item):
     record = Record(payload=b"x")
     if item["marker"]:
-        key, value = control_marker.control(item["marker"], item["coordinator_epoch"])
-        marker = control_marker.commit(item["transactional_id"], item["epoch"], "t", 0)
+        key, value = control_record.control(item["marker"], item["coordinator_epoch"])
+        marker = control_record.commit(item["transactional_id"], item["epoch"], "t", 0)
         record = structs.replace(marker, control_key=key, control_value=value)
     return structs.replace(
         record,

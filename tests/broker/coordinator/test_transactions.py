@@ -27,14 +27,14 @@ from cursus.formats import timestamps
 from cursus.formats.metadata import journal as tj
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.record import Record
-from cursus.formats.segment import control_record as control_marker
+from cursus.formats.segment import control_record
 from cursus.replay.changes.commit import staged_records
 from cursus.replay.interfaces import RecordBatch
 from cursus.replay.plan import Plan
 from cursus.storage.errors import StoreError
 from inspect_db import fixtures
 
-FIXTURES = Path(__file__).resolve().parents[2] / "fixtures"
+FIXTURES = Path(__file__).resolve().parents[3] / "fixtures"
 
 
 # -- against captures ------------------------------------------------------------------
@@ -66,7 +66,7 @@ def test_what_a_commit_writes_is_what_the_reference_wrote(name: str, tmp_path: P
             continue
         for key, staged in staged_records(state).items():
             compacted = "compact" in found.manifest.by_name[key[0]].policy.cleanup_policy
-            for item in (*staged, control_marker.commit(state.id, state.epoch, *key)):
+            for item in (*staged, control_record.commit(state.id, state.epoch, *key)):
                 if compacted and item not in there:
                     continue
                 assert item in there
@@ -93,7 +93,7 @@ def test_the_commits_of_a_capture_are_finished(name: str, tmp_path: Path) -> Non
         state = after.journal.transactions[item.finished.id]
         assert state.state == "committed"
         for key, staged in staged_records(state).items():
-            assert there.count(control_marker.commit(state.id, state.epoch, *key)) == 1
+            assert there.count(control_record.commit(state.id, state.epoch, *key)) == 1
             assert all(there.count(record) == 1 for record in staged)
 
 

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from cursus.findings import FormatError
-from cursus.formats.consumer_offsets import fast_decoder as consumer_written
+from cursus.formats.consumer_offsets import fast_decoder
 from cursus.formats.consumer_offsets import records as cm
 from cursus.replay.rows import snapshot_runs
 
@@ -55,18 +55,18 @@ def outcome(read, payload: bytes) -> object:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("piece", [consumer_written.PIECE_BYTES, 800])
+@pytest.mark.parametrize("piece", [fast_decoder.PIECE_BYTES, 800])
 def test_mutated_documents_read_the_same_both_ways(
     piece: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(consumer_written, "PIECE_BYTES", piece)
+    monkeypatch.setattr(fast_decoder, "PIECE_BYTES", piece)
     chance, fast = random.Random(piece), 0
     key = cm.decode((ORIGINALS[0] + TIME).encode()).key().encode()
     for _ in range(2000):
         payload = mutated(chance)
         strict = outcome(cm._decode, payload)
         assert outcome(cm.decode, payload) == strict, payload
-        fast += consumer_written.read(payload) is not None
+        fast += fast_decoder.read(payload) is not None
         valid = isinstance(strict[0], cm.ConsumerRecord) and strict[0].key().encode() == key
         runs = snapshot_runs.reduce([0], [1], [0], [key], [payload]).runs()
         assert [(run.record(), run.time) for run in runs] == ([strict] if valid else []), payload
@@ -74,8 +74,8 @@ def test_mutated_documents_read_the_same_both_ways(
 
 
 def test_a_large_snapshot_is_decoded_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(consumer_written, "PIECE_BYTES", 800)
-    found = consumer_written._in_pieces((ORIGINALS[1] + TIME).encode())
+    monkeypatch.setattr(fast_decoder, "PIECE_BYTES", 800)
+    found = fast_decoder._in_pieces((ORIGINALS[1] + TIME).encode())
     assert [(item.partition, item.offset) for item in found.offsets] == [
         (at, at * 11) for at in range(40)
     ]
@@ -87,4 +87,4 @@ def test_the_fast_reader_knows_the_calendar(year: int) -> None:
         for day in (0, 1, 28, 29, 30, 31, 32):
             text = f'{ORIGINALS[3]}"timestamp":"{year:04}-{month:02}-{day:02}T00:00:00Z"}}'
             valid = isinstance(outcome(cm._decode, text.encode())[0], cm.ConsumerRecord)
-            assert (consumer_written.read(text.encode()) is not None) == valid
+            assert (fast_decoder.read(text.encode()) is not None) == valid

@@ -18,7 +18,7 @@ from support.consumer_vectors import decode_unversioned
 from cursus.catalogue import explained
 from cursus.findings import FormatError
 from cursus.formats import timestamps
-from cursus.formats.consumer_offsets import fast_decoder as consumer_written
+from cursus.formats.consumer_offsets import fast_decoder
 from cursus.formats.consumer_offsets import records as cm
 from cursus.formats.consumer_offsets.foreign_records import LaterRecord
 from cursus.formats.consumer_offsets.keys import (
@@ -33,7 +33,7 @@ from cursus.formats.consumer_offsets.keys import (
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.topic_pattern import topic_matches
 
-GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
+GOLDEN = Path(__file__).resolve().parents[3] / "fixtures" / "golden"
 VECTORS: dict[str, Any] = json.loads(
     (GOLDEN / "consumer-metadata" / "vectors.json").read_text("utf-8")
 )
@@ -346,7 +346,7 @@ def outcome(read: Any, payload: bytes) -> object:
 def written(payload: bytes) -> bool:
     """Is it read in one go? If so, as JSON says it."""
     assert outcome(cm.decode, payload) == outcome(cm._decode, payload)
-    return consumer_written.read(payload) is not None
+    return fast_decoder.read(payload) is not None
 
 
 PAYLOADS = [

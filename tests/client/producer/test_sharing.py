@@ -19,7 +19,7 @@ from support.transports import TCP
 import cursus
 from client.help import Proxy, everything, run
 from client.mixing import disturb
-from client.test_producers import frozen, python, stored
+from client.producer.test_producers import frozen, python, stored
 from cursus.client import (
     Client,
     ClientClosed,
@@ -32,7 +32,7 @@ from cursus.client import (
     sync,
 )
 from cursus.client.loop_thread import Portal
-from cursus.client.producer import delivery_failures as losses
+from cursus.client.producer import delivery_failures
 
 
 @pytest.fixture
@@ -394,7 +394,7 @@ def test_a_flush_does_not_wait_for_a_later_record(served, client):
 
 
 def test_the_losses_of_ended_threads_and_of_one_that_never_flushes_do_not_pile_up(client):
-    first = losses.Loss(KeyError(), False).number  # other tests may have left some
+    first = delivery_failures.Loss(KeyError(), False).number  # other tests may have left some
     producer = sync.Producer(client)
     with ThreadPoolExecutor(1) as silent:
         for _ in range(150):
@@ -405,12 +405,12 @@ def test_the_losses_of_ended_threads_and_of_one_that_never_flushes_do_not_pile_u
             with pytest.raises(TypeError):
                 producer.flush()
         gc.collect()
-        kept = [item for item in gc.get_objects() if type(item) is losses.Loss]
+        kept = [item for item in gc.get_objects() if type(item) is delivery_failures.Loss]
         assert sum(loss.number > first for loss in kept) < 100
 
 
 def test_a_service_that_only_puts_is_warned_at_intervals(client, caplog, monkeypatch):
-    monkeypatch.setattr(losses, "_BETWEEN_WARNINGS", 0.5)
+    monkeypatch.setattr(delivery_failures, "_BETWEEN_WARNINGS", 0.5)
     caplog.set_level(logging.WARNING, "cursus.client")
     producer = sync.Producer(client)
     for warnings, records in enumerate([1, 4], 1):

@@ -22,7 +22,7 @@ from support.upkeep_help import COMPACTS, DELETES, Store, World, store
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
-from cursus.evidence import confirm as looking
+from cursus.evidence import confirm
 from cursus.evidence.confirm import Concern, judged, reported
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.fs import listing
@@ -124,7 +124,7 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> Lockstep:
 
     for name in CALLS:
         monkeypatch.setattr(os, name, intercepted(name))
-    monkeypatch.setattr(looking, "APART", 0.001)
+    monkeypatch.setattr(confirm, "APART", 0.001)
     return found
 
 
@@ -324,7 +324,7 @@ def test_what_never_holds_still_is_undetermined(
     assert plan.verdict == "undetermined"
     assert cause is not None
     assert "undeclared_persisted_topic, but the directory kept changing" in cause.message
-    assert len(waits) == 2 * (looking.LOOKS - 1)
+    assert len(waits) == 2 * (confirm.LOOKS - 1)
 
 
 def stray(log_dir: Path) -> None:
@@ -375,7 +375,7 @@ def test_a_reader_that_lists_once_and_looks_once_is_caught(
 ) -> None:
     """These tests see what they look for: without the two rules a healthy broker is broken."""
     monkeypatch.setattr(listing, "_Walk", ListsOnce)
-    monkeypatch.setattr(looking.Looks, "doubtful", lambda *_: ())
+    monkeypatch.setattr(confirm.Looks, "doubtful", lambda *_: ())
     with pytest.raises((AssertionError, InventoryError)):
         test_no_step_of_a_broker_looks_like_damage("compact", 10_000, steps, tmp_path)
 

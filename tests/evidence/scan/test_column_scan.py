@@ -36,7 +36,7 @@ from support.segment_scans import (
 )
 
 from cursus.evidence.directory import LogDirectory
-from cursus.evidence.scan import frame_boundaries as frame_walk
+from cursus.evidence.scan import frame_boundaries
 from cursus.evidence.scan.vectorized import Tuning, scan_segment
 from cursus.formats.record import MAX_RECORD_BYTES, Record, encode_frame
 from cursus.formats.segment import offset_index
@@ -48,7 +48,7 @@ from cursus.replay.rows.records import ScannedRecord
 from cursus.replay.startup import plan
 from inspect_db import fixtures
 
-FIXTURES = Path(__file__).resolve().parents[2] / "fixtures"
+FIXTURES = Path(__file__).resolve().parents[3] / "fixtures"
 
 
 Seen = list[tuple[bool, ScannedRecord]]
@@ -98,8 +98,8 @@ def compare(data: bytes, segment: SegmentRef, index: Prefix | None, tuning: Tuni
 @pytest.fixture(autouse=True)
 def few_chains(monkeypatch: pytest.MonkeyPatch) -> None:
     """Follow chains in lockstep also where that is not worth it."""
-    monkeypatch.setattr(frame_walk, "_FEW", 1)
-    monkeypatch.setattr(frame_walk, "_FRAMES_A_LANE", 1)
+    monkeypatch.setattr(frame_boundaries, "_FEW", 1)
+    monkeypatch.setattr(frame_boundaries, "_FRAMES_A_LANE", 1)
 
 
 # -- every log that there is ---------------------------------------------------------------
@@ -385,8 +385,8 @@ def test_the_walk_is_the_plain_walk(
     buffer = bytearray(data + bytes(SLACK))
     places = np.array(sorted(g for g in guesses if 0 < g < len(data) - 4), np.int64)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(frame_walk, "_FEW", few)
-        found = frame_walk.walk(
+        patch.setattr(frame_boundaries, "_FEW", few)
+        found = frame_boundaries.walk(
             buffer,
             np.frombuffer(buffer, np.uint8),
             len(data),

@@ -13,7 +13,7 @@ from dataclasses import replace
 import pytest
 
 from cursus import layout
-from cursus.broker.coordinator import transaction_coordinator as coordinator
+from cursus.broker.coordinator import transaction_coordinator
 from cursus.broker.machine import this_machine
 from cursus.broker.upkeep import Upkeep
 from cursus.formats.metadata import journal as tj
@@ -274,8 +274,8 @@ def test_a_full_transaction_refuses_the_publish_and_can_still_end(result, tmp_pa
 
 
 def test_requests_past_a_limit_change_nothing(tmp_path, monkeypatch):
-    monkeypatch.setattr(coordinator, "MAX_RECORDS", 1)
-    monkeypatch.setattr(coordinator, "MAX_IDS", 1)
+    monkeypatch.setattr(transaction_coordinator, "MAX_RECORDS", 1)
+    monkeypatch.setattr(transaction_coordinator, "MAX_IDS", 1)
     with serving(tmp_path) as (_, client):
         for name in ("n" * 1025, "\udcff"):
             refused = client.refusal("INIT_PRODUCER_ID", transactional_id=name)

@@ -10,7 +10,7 @@ import pytest
 from cursus import layout
 from cursus.evidence.directory import LogDirectory
 from cursus.findings import Finding
-from cursus.formats import crlf as text_mode
+from cursus.formats import crlf
 from cursus.formats.metadata import journal as tj
 from cursus.formats.record import Record, encode_frame
 from cursus.formats.segment import compaction_marker
@@ -134,5 +134,5 @@ def test_a_journal_that_was_copied_in_text_mode(tmp_path: Path) -> None:
     (tmp_path / layout.JOURNAL).write_bytes(data.replace(b"\n", b"\r\n"))
     item = errors(tmp_path)[layout.JOURNAL]
     assert item.effect == "refuses"
-    assert item.message.startswith(text_mode.CAUSE)
-    assert item.action == text_mode.ADVICE
+    assert item.message.startswith(crlf.CAUSE)
+    assert item.action == crlf.ADVICE

@@ -117,7 +117,7 @@ def test_metrics_count_transactions_and_their_records(tmp_path: Path) -> None:
 
 
 def test_every_metric_of_the_specification_exists() -> None:
-    text = (Path(__file__).parents[2] / "docs/spec/broker.md").read_text("utf-8")
+    text = (Path(__file__).parents[3] / "docs/spec/broker.md").read_text("utf-8")
     rows = re.findall(r"^\| (`.*?) \|", text[text.index("## 5.") : text.index("## 6.")], re.M)
     named = {name.removesuffix("_total") for row in rows for name in re.findall(r"`(\w+)`", row)}
     whole = {name for name in named if not name.startswith("_") and "cache" not in name}

@@ -195,7 +195,7 @@ def lost_commits(journal: JournalReplay, consumers: ConsumerResult) -> Iterator[
     for name in sorted(journal.commits, key=layout.name_order):
         commits, group = journal.commits[name], consumers.groups.get(name)
         unknown = commits.epoch > epochs.get(name, 0)
-        if not unknown and (group is None or group.epoch != (commits.epoch or 1)):
+        if not unknown and (group is None or not commits.apply_to(name, consumers)):
             continue  # it has been deleted since
         stored = {} if unknown or group is None else group.offsets
         for (topic, partition), offset in sorted(commits.offsets.items()):

@@ -16,6 +16,7 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.salvage_report import DatedPositions, SavedGroup
 from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.journal_commits import epoch_of_commit
 from cursus.replay.plan import Plan
 from inspect_db.salvage import definitions
 from inspect_db.salvage.comparison import Comparison
@@ -147,7 +148,9 @@ def _raised(plan: Plan, group: SavedGroup, epoch: int) -> dict[str, dict[int, in
     """The offsets of a copy, or the higher ones that the journal proves for this registration."""
     found = {topic: dict(at) for topic, at in group.offsets.items()}
     commits = plan.journal.commits.get(group.group)
-    for key, offset in commits.offsets.items() if commits and commits.epoch == epoch else ():
+    if commits is None or epoch_of_commit(commits.epoch) != epoch:
+        return found
+    for key, offset in commits.offsets.items():
         if key in plan.partitions and offset <= plan.partitions[key].log.log_end:
             at = found.setdefault(key[0], {})
             at[key[1]] = max(offset, at.get(key[1], 0))

@@ -3,7 +3,10 @@
 A broker needs only the last frame of each transactional ID. But the earlier frames still prove
 their commits, until a compaction of the journal removes them.
 
-Source: docs/spec/README.md, decision 65.
+This module also decides whether such a commit still applies to its group, or belongs to a
+registration that has been deleted since.
+
+Source: docs/spec/README.md, decision 65; docs/spec/consumer-metadata.md, section 7.7.
 """
 
 from __future__ import annotations
@@ -11,6 +14,22 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from cursus.formats.metadata.journal import Transaction
+from cursus.replay.checks.consumer_state import ConsumerResult
+
+
+def epoch_of_commit(captured_epoch: int) -> int:
+    """Return the group epoch that a commit in the journal counts for.
+
+    Epoch 0 means that the broker did not capture the epoch, and committed for whichever
+    registration was live. That is certain only if the group has had just one. So such a commit
+    counts for epoch 1. Applied to a later registration, it could make the group skip records.
+    """
+    return captured_epoch or 1
+
+
+def commit_applies(captured_epoch: int, group_epoch: int) -> bool:
+    """Is a commit for the registration ``group_epoch``, or for a later one that has been lost?"""
+    return epoch_of_commit(captured_epoch) >= group_epoch
 
 
 @dataclass(slots=True)
@@ -24,6 +43,12 @@ class GroupCommits:
     epoch: int
     position: int = 0
     offsets: dict[tuple[str, int], int] = field(default_factory=dict)
+
+    def apply_to(self, name: str, consumers: ConsumerResult) -> bool:
+        """Do these commits apply to the group ``name``, as ``__consumer_offsets`` shows it?"""
+        if group := consumers.groups.get(name):
+            return commit_applies(self.epoch, group.epoch)
+        return epoch_of_commit(self.epoch) > consumers.deleted.get(name, 0)
 
 
 def add_commit(groups: dict[str, GroupCommits], state: Transaction, position: int) -> None:

@@ -44,8 +44,8 @@ def _from_7(copy: apsw.Connection) -> None:
         copy.execute(script("compat", "from_7.sql"))
 
 
-#: The step that leaves each released schema. Schemas 1 and 3 were never released, and schema 5
-#: needs no step, because schema 6 only adds to it.
+#: The step that leaves each released schema. Schemas 1 and 3 were never released, and schemas 5
+#: and 8 need no step, because their successors only add to them.
 _STEPS: Final[Mapping[int, Callable[[apsw.Connection], None]]] = {
     2: _from_2,
     4: _from_4,

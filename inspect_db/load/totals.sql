@@ -34,6 +34,31 @@ where t.topic = o.topic
         and p.log_end < o.offset_before and p.damaged_offsets = 0 and p.missing_offsets = 0
   ));
 
+-- The first commit of a new epoch does not show where the group began. It may have read from offset 0.
+with internal (damaged) as materialized (
+    select exists (select 1 from damage where topic = '__consumer_offsets' and kind <> 'unreachable')
+)
+update offset_losses set (began_again, repeated_at_most, explanation) = (
+    select cause <> 'moved_back', iif(obstacle is null, offset_before, null), coalesce(
+        obstacle,
+        'The group began again without its offsets, so it can get every record before offset '
+        || ltrim(offset_before, '0') || iif(offset_before = 0, '0', '') || ' again.'
+    )
+    from (
+        select case
+            when cause = 'moved_back'
+            then 'The group gets the records between the two offsets again. The files do not show '
+                || 'whether it went further back before the later commit.'
+            when cause in ('topic_truncated', 'topic_recreated')
+            then 'The group began again, probably in a new log. The files do not show whether '
+                || 'producers sent the earlier records again.'
+            when damaged
+            then 'The group began again, and damage may hide how far it had got before.'
+        end as obstacle
+        from internal
+    )
+);
+
 create temp table sizes (topic, partition, bytes, record_bytes, modified_at, primary key (topic, partition));
 
 insert into sizes
@@ -45,19 +70,29 @@ group by s.topic, s.partition;
 
 -- Reports have no unread records, and they have the log end only together with the inventory.
 create temp table readers as
-with known (counted) as (
-    select not exists (select 1 from findings where finding_id = 1 and code = 'only_reports')
+with known (counted, whole) as materialized (
+    select not exists (select 1 from findings where finding_id = 1 and code = 'only_reports'),
+        not exists (select 1 from findings where finding_id = 1 and code in (
+            'only_reports', 'only_one_topic', 'incremental_archive'
+        ))
 ),
 parts as (
     select group_name, topic, partition, committed_offset, committed_at, place,
-        iif(counted, coalesce(unread, lag), lag) as lag
-    from known cross join group_partitions
+        iif(counted, coalesce(unread, lag), lag) as lag,
+        -- A group can be registered for more partitions than its topic ever had.
+        iif(whole and place = 'no_log', exists (
+            select 1 from topics as t
+            where t.topic = g.topic
+              and coalesce(g.partition < t.declared_partitions, g.committed_offset is not null)
+        ), 0) as lost
+    from known cross join group_partitions as g
 )
 select p.group_name, p.topic,
     iif(count(s.topic), total(p.lag), null) as lag,
     iif(count(s.topic), total(p.lag * s.record_bytes), null) as bytes,
     max(p.committed_at) as committed_at,
-    count(*) filter (where p.place in ('below_start', 'beyond_end')) as outside
+    count(*) filter (where p.place in ('below_start', 'beyond_end')) as outside,
+    sum(p.lost) as lost
 from parts as p
 left join sizes as s on (s.topic, s.partition) = (p.topic, p.partition)
 group by p.group_name, p.topic;
@@ -75,15 +110,18 @@ left join (
     select topic, total(bytes) as bytes, max(modified_at) as modified_at from sizes group by topic
 ) as s using (topic)
 left join (
-    select topic, count(*) as groups, max(lag) as lag, max(committed_at) as committed_at
+    select topic, count(*) as groups, iif(sum(lost), nullif(max(lag), 0), max(lag)) as lag,
+        max(committed_at) as committed_at
     from readers
     group by topic
 ) as r using (topic);
 
 delete from _group_totals;
 
+-- Nothing shows that a group had read all records of a lost partition.
 insert into _group_totals
-select g.group_name, cast(r.lag as integer), cast(r.bytes as integer),
+select g.group_name, cast(iif(r.lost, nullif(r.lag, 0), r.lag) as integer),
+    cast(iif(r.lost, nullif(r.bytes, 0), r.bytes) as integer),
     nullif(max(coalesce(r.committed_at, ''), coalesce((
         select max(written_at) from lifecycle_records where group_name = g.group_name
     ), '')), ''),
@@ -91,11 +129,12 @@ select g.group_name, cast(r.lag as integer), cast(r.bytes as integer),
     (
         select count(*) from offset_losses
         where group_name = g.group_name and cause in ('moved_back', 'unexplained')
-    )
+    ),
+    coalesce(r.lost, 0)
 from consumer_groups as g
 left join (
     select group_name, sum(lag) as lag, sum(bytes) as bytes, max(committed_at) as committed_at,
-        sum(outside) as outside
+        sum(outside) as outside, sum(lost) as lost
     from readers
     group by group_name
 ) as r using (group_name);

@@ -10,7 +10,7 @@ with placed as (
         + 4 * (f.file_id in (
             select file_id from findings
             where code = 'record_identity_mismatch' and file_id is not null
-        ))
+        ) or s.topic in (select path from findings where code = 'record_identity_mismatch'))
         + 2 * (s.first_offset is not s.base_offset)
         + (s.state = 'deleted') as strangeness
     from files as f

@@ -1,10 +1,12 @@
 -- title: Lost offsets
 -- question: Which groups lost committed offsets, for which partitions, and when?
 -- occasion: offsets and groups
--- answer: cause
+-- answer: cause repeated_at_most
 -- how to read: In each row, the later commit is lower than the earlier commit, or the group was
---   registered again and has not committed since (`offset_after` is null). The group receives the
---   records between the two offsets again. Groups with two offset histories are not included. The
+--   registered again (`began_again` is 1). Then `offset_after` is its first commit on disk, which can
+--   be higher than `offset_before`, or null. Do not subtract the two offsets: `repeated_at_most` is
+--   the most records that the group can process twice, going by its commits. If it is null,
+--   `explanation` says why. Groups with two offset histories are not included. The
 --   `disputed_offsets` query shows these groups. If the `cause` is `moved_back` or `unexplained`, no
 --   deletion of the group explains the loss. With any other cause, somebody deleted the group on
 --   purpose, or truncated or deleted its topic.
@@ -20,7 +22,10 @@ select
     committed_after,
     epoch_before,
     epoch_after,
-    cause
+    cause,
+    began_again,
+    repeated_at_most,
+    explanation
 from offset_losses
 where :group is null
    or group_name = :group

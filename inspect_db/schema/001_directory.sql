@@ -40,6 +40,8 @@ create table files ( -- Every file and directory in the log directory.
     changed integer not null -- 1 if the file changed during the build.
 ) strict;
 
+create index files_foreign on files (path) where class = 'foreign';
+
 create table topics ( -- Every topic that the manifest declares or that has a directory with files.
     topic any not null primary key, -- Name of the topic.
     declared integer, -- 1 if the manifest declares the topic, 0 if not, null if the manifest is missing or cannot be read.
@@ -66,7 +68,11 @@ create table topics ( -- Every topic that the manifest declares or that has a di
     instance_id any, -- ID that a later release gave to this instance of the topic, or null.
     truncate_revision any, -- Revision at which a later release last truncated this instance, or null.
     truncate_epoch any, -- Lifecycle epoch that this truncation began, or null.
-    aggregate_replay integer -- 1 if a later release has turned on the replay of aggregates, or null.
+    aggregate_replay integer, -- 1 if a later release has turned on the replay of aggregates, or null.
+    read_acl text, -- The principals that may read if `auth_policy` is `acl`, as a JSON array. This and the next columns are null in a database of 0.7 or earlier.
+    write_acl text, -- The principals that may write if `auth_policy` is `acl`, as a JSON array.
+    min_in_sync_replicas any, -- Minimum number of in-sync replicas; null if the manifest does not set it.
+    retention_time integer -- 1 if a later release stores append times, or null. The manifest has one such setting for all topics.
 ) strict, without rowid;
 
 create table partitions ( -- Every partition that has files, and the offsets at which its log begins and ends.

@@ -13,11 +13,12 @@ create table _topic_totals ( -- Sums for each row of `topics`.
 
 create table _group_totals ( -- Sums for each row of `consumer_groups`.
     group_name any not null primary key, -- Name of the group.
-    lag integer, -- Number of unread records. If that is unknown, the number of offsets up to the log end.
+    lag integer, -- Number of unread records. If that is unknown, the number of offsets up to the log end. With a lost partition, null instead of 0.
     bytes integer, -- Estimated size of these records, from the average size in each partition.
     last_activity text, -- The latest commit, registration or tombstone.
     outside integer not null, -- Number of committed offsets that are outside their log.
-    unexplained integer not null -- Number of lost offsets that no deletion of the group explains.
+    unexplained integer not null, -- Number of lost offsets that no deletion of the group explains.
+    lost integer not null -- Number of partitions of the group that should have a log, but have none.
 ) strict, without rowid;
 
 create index transaction_partitions_unfinished on transaction_partitions (topic, partition)

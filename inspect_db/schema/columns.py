@@ -44,14 +44,14 @@ _LISTED: Final[dict[Kind, str]] = {
         lost_first_offset lost_last_offset lost_records low marker_bytes marker_epoch marker_offset
         missing_offsets missing_partitions next_offset offset_after offset_before outside_by
         partitions previous_last previous_offset previous_revision record_offset records
-        registration_epoch replication_factor revision revision_step sequence stored truncate_epoch
-        truncate_revision undeclared_partitions version offsets
+        registration_epoch repeated_at_most replication_factor revision revision_step sequence
+        stored truncate_epoch truncate_revision undeclared_partitions version offsets
     """,
     # Signed 64-bit numbers.
     "signed": """
         append_time_ms bytes checkpoint_epoch coordinator_epoch effective_epoch files generation
-        item_partition leader_epoch log_epoch named_partition partition producer_epoch reachable
-        refuses retention_bytes retention_hours snapshots
+        item_partition leader_epoch log_epoch min_in_sync_replicas named_partition partition
+        producer_epoch reachable refuses retention_bytes retention_hours snapshots
     """,
     # Numbers that can leave both 64-bit ranges.
     "wide": "change ctime_ns difference mtime_ns next_epoch",

@@ -99,7 +99,8 @@ _REPORTED_LOGS: Final = _Part(
             "topics",
             "declared_partitions missing_partitions undeclared_partitions lifecycle_epoch "
             "marker_epoch revision replication_factor idempotent event_sourcing cleanup_policy "
-            "partitioner auth_policy retention_hours retention_bytes directory",
+            "partitioner auth_policy retention_hours retention_bytes directory read_acl write_acl "
+            "min_in_sync_replicas retention_time",
         ),
         (
             "partitions",

@@ -9,7 +9,7 @@ from typing import Final
 
 from cursus.console.terminal import counted
 from cursus.formats.record import MAX_RECORD_BYTES
-from cursus.layout import INTERNAL_TOPIC
+from cursus.layout import INTERNAL_TOPIC, persisted_partition
 from cursus.replay.finding_limits import listed
 from inspect_db.db.record_reader import DEFAULT_LIMIT
 from inspect_db.schema import RECORD_VIEWS, Rows
@@ -87,6 +87,39 @@ _OLDER_FRAMES: Final = (
     "an earlier release built this database. It cannot always tell an initialisation from an "
     "abort, and lacks the topics of aborted transactions. Build it again from the log directory."
 )
+OLDER_SETTINGS: Final = (
+    "an earlier release built this database, so it lacks the access lists of topics, "
+    "min_in_sync_replicas and retention_time. Build it again from the log directory."
+)
+#: Before schema 9, an ended epoch had no loss unless the next commit was lower, or was missing.
+_OMITTED_LOSSES: Final = """
+select distinct h.group_name
+from _histories as h
+where (:group is null or h.group_name = :group)
+  and exists (select 1 from group_lives where group_name = h.group_name and epoch > h.epoch)
+  and not exists (select 1 from consumer_groups where group_name = h.group_name and disputed)
+  and exists (
+    select 1 from offset_history as o
+    where (o.group_name, o.topic, o.epoch) = (h.group_name, h.topic, h.epoch)
+      and o.revision = (
+        select max(last_revision) from snapshot_runs
+        where (group_name, topic, epoch) = (h.group_name, h.topic, h.epoch)
+      )
+      and o.committed_offset > 0
+      and not exists (
+        select 1 from offset_losses as l
+        where (l.group_name, l.topic, l.partition, l.epoch_before)
+            = (h.group_name, h.topic, o.partition, h.epoch) and l.began_again
+      )
+  )
+order by h.group_name
+"""
+#: Files that are named like segments, in places where neither a broker nor a build reads them.
+_UNREAD_SEGMENTS: Final = """
+select path from files
+where class = 'foreign' and type <> 'directory' and size > 0
+  and instr(cast(path as blob), cast('partition_' as blob))
+"""
 
 
 class Cut(str):
@@ -139,6 +172,57 @@ def on_orphans(rows: Rows, topic: SqlValue = None, schema: str = "main") -> tupl
         f"{listed(names)}, which no consumer receives. See the query orphan_directories."
     )
     return (note if schema == "main" else f"{schema}: {note}",)
+
+
+def find_unread_folders(rows: Rows) -> list[str]:
+    """Find the folders with segments that the build did not read, such as ``orders copy``.
+
+    A broker ignores a folder whose name is no topic name, and folders inside other folders.
+    """
+    paths = (from_name(path).rpartition("/") for (path,) in rows.execute(_UNREAD_SEGMENTS))
+    return sorted(
+        {
+            folder or "."
+            for folder, _, name in paths
+            if persisted_partition(name.removesuffix(".deleted"))
+        }
+    )
+
+
+def on_unread_folders(rows: Rows, topic: SqlValue = None) -> tuple[str, ...]:
+    """The note on folders that were not read. They can have records of any ``topic``."""
+    if not (folders := find_unread_folders(rows)):
+        return ()
+    several = len(folders) > 1
+    note = (
+        f"the answer leaves out the segments in the folder{'s' * several} {listed(folders)}, "
+        "which a broker ignores. Their records may exist nowhere else. To read "
+        f"{'such a' if several else 'this'} folder, copy it out of the log directory, give the "
+        "copy the name of its topic, and run `inspect-db build` on the copy."
+        + " The query other_files lists all their files."
+        * several
+    )
+    return (Cut(note),)
+
+
+def on_older_losses(rows: Rows, group: SqlValue = None) -> tuple[str, ...]:
+    """The note on rows of ``offset_losses`` that an earlier release did not store."""
+    coverage = coverage_of(rows)
+    if _read_schema_version(rows) >= 9 or (coverage and "offset_losses" not in coverage.tables):
+        return ()
+    if not (names := [from_name(it) for (it,) in rows.execute(_OMITTED_LOSSES, {"group": group})]):
+        return ()
+    note = (
+        f"an earlier release built this database, and left out offsets that group"
+        f"{'s' * (len(names) > 1)} {listed(names)} lost by beginning again in a new epoch. The "
+        "query offset_history has the commits. For all rows, build it again from the log directory."
+    )
+    return (Cut(note),)
+
+
+def _read_schema_version(rows: Rows, schema: str = "main") -> int:
+    ((version,),) = rows.execute(f'select schema_version from "{schema}".build').fetchall()
+    return int(version)
 
 
 def on_committed(rows: Rows, sql: str) -> tuple[str, ...]:

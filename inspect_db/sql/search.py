@@ -45,7 +45,7 @@ _OF_LOGS: Final = {
     "transaction_outcomes": "",
 }
 #: The notes on the logs that a search has read. Each needs other tables, and so other permissions.
-ON_LOGS: Final = (notes.on_losses, notes.on_orphans)
+ON_LOGS: Final = (notes.on_losses, notes.on_orphans, notes.on_unread_folders)
 #: A note names at most this many files.
 _NAMED: Final = 3
 #: One statement copies the rows at this many positions.

@@ -34,6 +34,7 @@ every_schema = pytest.mark.parametrize("schema", SCHEMAS)
 OF_THE_BUILD = {"build", "files", "findings", "finding_codes", "recovery_steps", "recovery_actions"}
 OF_THE_BUILD |= {"incidents", "impact", "way_out"}
 NOT_IN_SCHEMA_2 = {"metadata", "control_key", "control_value", "content", "seam"}
+SETTINGS_OF_SCHEMA_9 = {"read_acl", "write_acl", "min_in_sync_replicas", "retention_time"}
 
 
 def test_every_released_schema_has_stored_databases():
@@ -70,9 +71,13 @@ def test_it_has_the_rows_of_a_new_build(schema, name):
                 columns = [it for it in columns if it != "doubt"]
             if schema < 7:  # the topics of earlier aborted transactions were not stored
                 columns = [it for it in columns if (table, it) != ("journal_frames", "topics")]
+            if schema < 9:
+                columns = [it for it in columns if it not in SETTINGS_OF_SCHEMA_9]
             if table == "snapshot_runs":  # in a converted database, each snapshot is a run
                 columns = ["sum(last_revision - first_revision + 1)", "min(first_committed_at)"]
             sql = f"select {', '.join(columns)} from {table}"
+            if table == "offset_losses" and schema < 9:  # a note says that the others are missing
+                sql += " where offset_after < offset_before or offset_after is null"
             assert Counter(old.execute(sql)) == Counter(new.execute(sql)), table
 
 

@@ -268,14 +268,16 @@ def offset_losses(directory: Directory) -> Rows:
     for key, history in histories.items():
         history.sort(key=lambda commit: commit[:2])
         for (epoch, _, offset, when), (later, _, lower, then) in pairwise(history):
-            if lower < offset:
+            if lower < offset or (later > epoch and offset > 0):
                 before = [number(epoch), number(offset), shown(when)]
                 rows.append([*key, *before, number(later), number(lower), shown(then)])
         lives = [(e.epoch, e.kind) for e in _lives(directory) if e.group == key[0]]
         epoch, _, offset, when = history[-1]
-        if lives and max(lives)[1] == "group_registration" and max(lives)[0] > epoch:
+        highest, kind = max(lives, default=(0, ""))
+        deleted = kind == "group_tombstone"
+        if highest - deleted > epoch and (offset > 0 or not deleted):
             before = [number(epoch), number(offset), shown(when)]
-            rows.append([*key, *before, number(max(lives)[0]), None, None])
+            rows.append([*key, *before, number(highest - deleted), None, None])
     return rows
 
 

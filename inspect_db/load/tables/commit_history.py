@@ -25,6 +25,13 @@ class Commit(NamedTuple):
     at: int | None
 
 
+class Registration(NamedTuple):
+    """The epoch in which a group was last registered, and whether no tombstone has ended it."""
+
+    epoch: int
+    current: bool
+
+
 #: A partition, its old commit and its new one.
 Loss = tuple[int, Commit, Commit]
 
@@ -52,12 +59,12 @@ class Summaries:
     losses: dict[tuple[str, str], list[Loss]] = field(default_factory=dict)
 
 
-def summarise(snapshots: Snapshots, registered: dict[str, int]) -> Summaries:
-    """``registered`` has the epoch of the current registration of each group."""
+def summarise(snapshots: Snapshots, registered: dict[str, Registration]) -> Summaries:
+    """``registered`` has the last registration of each group."""
     found = Summaries()
     for subject, names in groupby(sorted(snapshots.histories), key=lambda name: name[:2]):
         runs = (run for name in names for run in _counted(snapshots, name, found))
-        losses = list(_lowered(runs, registered.get(subject[0], 0)))
+        losses = list(_find_losses(runs, registered.get(subject[0], Registration(0, False))))
         if losses and subject not in found.two_histories:
             found.losses[subject] = losses
     return found
@@ -81,11 +88,11 @@ def _counted(snapshots: Snapshots, name: HistoryName, found: Summaries) -> Itera
         found.commits[name] = commits
 
 
-def _lowered(runs: Iterator[Run], registered: int) -> Iterator[Loss]:
-    """Find committed offsets that are lower than in the previous commit, or missing.
+def _find_losses(runs: Iterator[Run], registered: Registration) -> Iterator[Loss]:
+    """Find the committed offsets that a lower commit or a new epoch has replaced.
 
-    An offset is missing if the group was registered again and has not committed an offset for the
-    partition since then. ``registered`` is the epoch of the current registration, or 0.
+    A new epoch begins without offsets, however high its first commit is. If the group has not
+    committed an offset for the partition since ``registered``, the new offset is missing.
     """
     last: dict[int, Commit] = {}
     previous: Run | None = None
@@ -94,18 +101,23 @@ def _lowered(runs: Iterator[Run], registered: int) -> Iterator[Loss]:
             last.update(_last_commits(previous))
             for partition, offset in zip(run.partitions, run.first, strict=True):
                 before = last.get(partition)
-                if before is not None and offset < (before.offset or 0):
+                if (
+                    before
+                    and before.offset
+                    and (offset < before.offset or run.epoch > before.epoch)
+                ):
                     yield partition, before, Commit(run.epoch, offset, run.began)
         previous = run
-    if previous is not None and (last or registered > previous.epoch):
+    if previous is not None and (last or registered.epoch > previous.epoch):
         last.update(_last_commits(previous))
     for partition, before in last.items():
-        if registered > before.epoch:
-            yield partition, before, Commit(registered, None, None)
+        if registered.epoch > before.epoch and (before.offset or registered.current):
+            yield partition, before, Commit(registered.epoch, None, None)
 
 
 def _continues(previous: Run, run: Run) -> bool:
-    return run.partitions == previous.partitions and all(map(le, previous.last, run.first))
+    same = (run.epoch, run.partitions) == (previous.epoch, previous.partitions)
+    return same and all(map(le, previous.last, run.first))
 
 
 def _last_commits(run: Run) -> Iterator[tuple[int, Commit]]:

@@ -21,7 +21,7 @@ from cursus.replay.checks.consumer_state import (
 from cursus.replay.checks.later_groups import LaterReplay, LaterResult
 from cursus.replay.survey.survey import Survey
 from inspect_db.load.scan.cache import KnownSegments
-from inspect_db.load.tables.commit_history import Commits, Summaries, summarise
+from inspect_db.load.tables.commit_history import Commits, Registration, Summaries, summarise
 from inspect_db.load.tables.later_consumers import load_later
 from inspect_db.load.tables.logs import Logs
 from inspect_db.load.tables.snapshots import content_digest, stored_name
@@ -202,13 +202,16 @@ def _initial(item: _Read) -> Iterator[Row]:
 # -- groups --------------------------------------------------------------------------------
 
 
-def _registered(read: Iterable[_Read]) -> dict[str, int]:
-    """The epoch of each group whose highest lifecycle record is a registration."""
+def _registered(read: Iterable[_Read]) -> dict[str, Registration]:
+    """The last registration of each group. A tombstone proves one in the previous epoch."""
     highest: dict[str, tuple[int, bool]] = {}
     for item in read:
         life = (item.record.epoch, item.record.type == REGISTRATION)
         highest[item.record.group] = max(highest.get(item.record.group, life), life)
-    return {group: epoch for group, (epoch, lives) in highest.items() if lives}
+    return {
+        group: Registration(epoch if lives else epoch - 1, lives)
+        for group, (epoch, lives) in highest.items()
+    }
 
 
 def _contradicted(read: Iterable[_Read]) -> set[tuple[str, int]]:
@@ -368,7 +371,7 @@ def _lives(read: Iterable[_Read], summaries: Summaries) -> Iterator[Row]:
 
 
 def _losses(summaries: Summaries) -> Iterator[Row]:
-    """Pairs of consecutive commits whose second offset is lower than the first, or missing."""
+    """Pairs of consecutive commits whose second one is lower, of a new epoch, or missing."""
     for (group, topic), losses in summaries.losses.items():
         for partition, before, after in losses:
             yield {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
@@ -40,12 +41,14 @@ def load_topics(writer: Writer, judged: Plan) -> None:
     definitions, storage = judged.manifest.by_name, judged.topics.topics
     known = judged.manifest.definitions is not None
     later = judged.manifest.later.topics if judged.manifest.later else {}
+    timed = bool(judged.manifest.later and judged.manifest.later.retention_time)
     writer.insert(
         "topics",
         (
             {
                 **_topic(topic, definitions.get(topic), storage.get(topic), known=known),
                 **(later[topic].additions() if topic in later else {}),
+                "retention_time": True if timed and topic in later else None,
             }
             for topic in sorted({*definitions, *storage})
         ),
@@ -83,8 +86,16 @@ def _topic(
             "auth_policy": policy.auth_policy,
             "retention_hours": policy.retention_hours,
             "retention_bytes": policy.retention_bytes,
+            "read_acl": _encode_principals(policy.read_acl),
+            "write_acl": _encode_principals(policy.write_acl),
+            "min_in_sync_replicas": policy.min_in_sync_replicas,
         }
     return row
+
+
+def _encode_principals(principals: tuple[str, ...]) -> str:
+    """Encode an access list as JSON. A lone surrogate becomes an escape, which SQLite can store."""
+    return json.dumps(principals, ensure_ascii=False).encode(errors="backslashreplace").decode()
 
 
 def _state(storage: TopicStorage | None, *, known: bool, declared: bool) -> str:

@@ -126,9 +126,8 @@ def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale:
         unproven = implied.offset - max(loss.end, proven)
         loss.holes.append((loss.end, implied.offset))
         loss.end = implied.offset
-    if _expires(log) and not log.files.files.logs:
-        first = min(log.reasons.bases, default=0)
-        loss.holes = [(max(start, first), stop) for start, stop in loss.holes if stop > first]
+    first = _find_first_unexpired(directory, log)
+    loss.holes = [(max(start, first), stop) for start, stop in loss.holes if stop > first]
     # A doubtful record whose offset is in a hole is counted there.
     loss.undecided = sorted(offset for offset in loss.undecided if not _in_hole(loss, offset))
     loss.markers = _markers(log, loss, found, commits)
@@ -142,7 +141,8 @@ def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale:
     if max(certain_end, implied.offset) > loss.end + due and not loss.markers:
         # In a log with transactions, any of the later offsets can be a marker.
         has_markers = found.markers or commits.get(key)
-        loss.beyond = UNKNOWN if has_markers else Count(max(0, certain_end - loss.end - due), None)
+        least = max(0, certain_end - max(loss.end, first) - due)
+        loss.beyond = UNKNOWN if has_markers else Count(least, None)
     if stale and checked and not (loss.beyond.low or loss.holes or loss.filled):
         loss.beyond = Count(count_unwritten(checked, commits), None)
     # Offsets that only a group mentions may never have had a record.
@@ -157,6 +157,27 @@ def _in_hole(loss: Loss, offset: int) -> bool:
 
 def _expires(log: Log) -> bool:
     return not keeps_head(log.definition, internal=log.files.internal)
+
+
+def _find_first_unexpired(directory: Directory, log: Log) -> int:
+    """The offset below which retention has removed the records, as far as other files show it.
+
+    A log that still has its first segment shows this itself. Of a lost one, an index can be left.
+    And what had expired in a copy of the same log has also expired here.
+    """
+    if not _expires(log):
+        return 0
+    first = 0 if log.files.files.logs else min(log.reasons.bases, default=0)
+    ours = log.plan.partitions.get(log.key)
+    own_end = ours.log.log_end if ours and ours.log.record_count else 0
+    for item in directory.named:
+        theirs = item.copy.plan.partitions.get(log.key)
+        # A copy that begins within the log can be from after the accident, and proves nothing.
+        start = theirs.log.log_start if theirs else 0
+        if start > first and start >= own_end and item.relation(log.key[0]) == "same":
+            expired = (gap for gap in item.copy.log(log.key).gaps if gap.reason == "expired")
+            first = max([first, *(gap.last + 1 for gap in expired)])
+    return first
 
 
 def _markers(log: Log, loss: Loss, found: Salvaged, commits: Commits) -> Count:

@@ -4,13 +4,15 @@ import shutil
 
 import pytest
 from support.database_help import log_dir
-from support.rides import ACTIVE, CARTS, PAYMENTS, assessed, figures, kinds, swap, work, zero
+from support.rides import ACTIVE, CARTS, PAYMENTS, assessed, copy, figures, kinds, swap, work, zero
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.formats.consumer_offsets.keys import group_key, partition_of
 from cursus.formats.record import Record
+from inspect_db.check.assessment import Impact
+from inspect_db.incident.impact import drop_upper_bounds
 
 
 def test_events_after_a_gap_are_left_out_although_the_manifest_is_lost(logs):
@@ -184,3 +186,39 @@ def test_older_offsets_explain_the_short_log_of_a_topic_that_was_truncated_since
     document = assessed(log_dir("damaged-older-offsets"))
     assert ("visits", "possibly_missing") in figures(document)
     assert (None, "possibly_missing") not in figures(document)
+
+
+def lose_rides(logs, pattern="partition_0*"):
+    for path in (logs / "rides").glob(pattern):
+        path.unlink()
+
+
+def test_a_committed_offset_is_no_upper_bound_of_a_lost_partition(logs):
+    lose_rides(logs)  # it had 30 records, and billing has committed 15
+    assert figures(assessed(logs))["rides", "destroyed"] == ("unknown", None)
+
+
+def test_an_upper_bound_includes_the_records_after_a_late_checkpoint(logs):
+    (logs / "payments" / layout.hwm(0)).write_text("24")
+    (logs / layout.JOURNAL).write_bytes(b"")
+    zero(logs / PAYMENTS, 20, 29)  # 5 payments, each with a marker
+    precision, most = figures(assessed(logs))["payments", "destroyed"]
+    assert precision == "at_most"
+    assert most >= 5
+
+
+@pytest.mark.parametrize("pattern", ["partition_0*", "partition_0_segment_*"])
+def test_records_that_had_expired_in_a_backup_are_not_destroyed(logs, tmp_path, pattern):
+    lose_rides(logs, f"*_{0:020}.*")  # as retention does
+    backup = copy(logs, tmp_path / "backup")
+    lose_rides(logs, pattern)
+    found = figures(assessed(logs, backup))
+    assert found["rides", "recoverable"] == ("exact", 20)
+    assert ("rides", "destroyed") not in found
+
+
+def test_an_open_end_keeps_only_the_lower_bounds_of_losses():
+    given = [("destroyed", "exact"), ("never_read", "at_most"), ("read_again", "at_most")]
+    rows = (Impact(measure=name, records=3, precision=precision) for name, precision in given)
+    found = [(it.precision, it.records) for it in drop_upper_bounds(rows)]
+    assert found == [("at_least", 3), ("unknown", None), ("at_most", 3)]

@@ -93,6 +93,7 @@ class AsyncConsumer:
             return
         self._client = opened
         self._consumer = client.Consumer(self._client, config.topic, **self._options)
+        self._consumer.has_start = False
         try:
             await self._consumer.start()
         except CursusError as error:

@@ -40,6 +40,7 @@ class Consumer:
         self._client = connected_sync(config.brokers, connection_options(config), seconds)
         self.metrics.watch(self._client.inner.counters)
         self._consumer = sync.Consumer(self._client, config.topic, **self._options)
+        self._consumer.inner.has_start = False
         self._consumer.start()
         return self._consumer
 

@@ -304,7 +304,7 @@ async def _from_group(
 async def _plan(client: Client, group: str, wanted: _Wanted) -> list[_Move]:
     from cursus.client import NotFound
 
-    found, moves = await client.group(group), []
+    found, moves, expired = await client.group(group), [], []
     for topic, offsets in wanted.items():
         if not topic_matches(found.topic_name, topic):
             raise NotFound(f"the group reads {found.topic_name}, not {topic}")
@@ -315,6 +315,13 @@ async def _plan(client: Client, group: str, wanted: _Wanted) -> list[_Move]:
             old = await client.committed(group, topic, partition)
             new = to if isinstance(to, int) else int(getattr(logs[partition], to))
             moves.append(_Move(topic, partition, old, new, logs[partition].latest))
+            if old <= new < (first := logs[partition].earliest):
+                expired.append(f"{topic} partition {partition} begins at {first}, not at {new}")
+    if expired:
+        say(
+            f"warning: the next records of group {group} no longer exist, so the `reset` of its "
+            f"consumers decides where they continue: {_some(expired, '; ')}"
+        )
     return moves
 
 
@@ -344,7 +351,8 @@ async def _commit(client: Client, group: str, moves: Sequence[_Move]) -> str | N
     from cursus.client import Consumer
 
     for topic in dict.fromkeys(move.topic for move in moves):
-        async with Consumer(client, topic, group=group, commit=None) as consumer:
+        # Nobody reads from this consumer, so it must not warn that it continues elsewhere.
+        async with Consumer(client, topic, group=group, commit=None, reset="error") as consumer:
             await consumer.commit({m.partition: m.new for m in moves if m.topic == topic})
     for move in moves:
         now = await client.committed(group, move.topic, move.partition)

@@ -60,10 +60,17 @@ async def compare(
     client: Client, log: SavedLog, topic: TopicDefinition, progress: Progress
 ) -> Held:
     """Read the broker's log. Raises :class:`RestoreError` unless it begins like the saved one."""
-    end = (await client.offsets(log.topic))[log.partition].latest
+    offsets = (await client.offsets(log.topic))[log.partition]
+    end = offsets.latest
     check_length(log, end)
     if not end:
         return Held()
+    if offsets.earliest == end:
+        raise RestoreError(
+            f"{log} cannot be compared with the salvage, because retention has deleted all its "
+            "records; to restore them, delete the topic and repeat the restore, with higher "
+            "retention limits from --expect if they must stay"
+        )
     compacted = "compact" in topic.policy.cleanup_policy
     saved, at, compared = chain.from_iterable(block.rows for block in log.contents()), 0, 0
     last: Record | None = None

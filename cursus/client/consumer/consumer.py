@@ -94,7 +94,8 @@ class Consumer:
     With a ``group``, the consumer shares the partitions with the other members, and continues at
     the committed offsets. Without a group, it reads ``partitions`` (default: all), and the broker
     stores no offsets for it. It begins at ``start``, which is ``"earliest"``, ``"latest"``, an
-    offset for all partitions, or a mapping from partitions to offsets.
+    offset for all partitions, or a mapping from partitions to offsets. If the consumer creates its
+    group, the group begins at ``"earliest"`` or ``"latest"``, and commits that position at once.
 
     ``commit`` is the interval in seconds at which the consumer commits the offsets of processed
     records. With ``None``, the application must call :meth:`commit`. A record counts as processed
@@ -131,6 +132,11 @@ class Consumer:
         self.group = group
         self._partitions = None if partitions is None else tuple(partitions)
         self._start = start
+        self._reset_policy = reset
+        #: False for the classes of cursus-client, where ``reset`` says where a new group begins.
+        self.has_start = True
+        #: The first offsets of a group that this consumer has created, until they are committed.
+        self._firsts: dict[int, int] = {}
         self._until_end = until == "end"
         self._commit_every = commit if group is not None else None
         self._on_rebalance = on_rebalance
@@ -151,7 +157,6 @@ class Consumer:
             client,
             topic,
             committed_only=committed_only,
-            commits=group is not None,
             push=push,
             reset=reset,
             told=self._news.set,
@@ -396,7 +401,6 @@ class Consumer:
                 repeated,
             )
         gained = [partition for partition in partitions if partition not in self._readings]
-        firsts: dict[int, int] = {}
         # The offsets come before the ends of the logs, or a new commit could seem beyond the end.
         commits = await self._committed(partitions)
         logs = await self.client.offsets(self.topic) if gained else []
@@ -406,21 +410,40 @@ class Consumer:
                 # A group on a pattern can have more partitions than one of its topics.
                 missing = partition >= len(logs)
                 found = PartitionOffsets(partition, 0, 0, 0, 0) if missing else logs[partition]
-                if is_new and not committed and self._start == "latest":
-                    committed = firsts[partition] = found.latest
+                if is_new and not committed:
+                    committed = self._firsts[partition] = self._choose_first_offset(found)
                 self._begin(found, committed)
             elif committed > max(reading.position, reading.committed):
                 reading.seek(committed)  # another member has read records in the meantime
-        if any(firsts.values()):
-            # Otherwise, the consumer would read from offset 0 after a restart.
-            with suppress(CommitFenced):
-                await self._commit(firsts, None)
+        await self._commit_first_offsets(commits)
         if self._on_rebalance is not None and (revoked or gained):
             result = self._on_rebalance(revoked, gained)
             if isinstance(result, Coroutine):
                 result.close()
                 log.warning("on_rebalance was not run: it must be a plain function, not async def")
         self._news.set()
+
+    def _choose_first_offset(self, found: PartitionOffsets) -> int:
+        """Return the offset at which a new group begins in a partition."""
+        if self.has_start:
+            return found.latest if self._start == "latest" else found.earliest
+        if found.earliest == 0 or self._reset_policy == "error":
+            return 0
+        return _first(found, self._reset_policy)
+
+    async def _commit_first_offsets(self, commits: Mapping[int, int]) -> None:
+        """Commit where a new group begins, or it would stand at offset 0 after a restart.
+
+        If another member has joined meanwhile, the next join tries again.
+        """
+        self._firsts = {n: at for n, at in self._firsts.items() if commits.get(n) == 0}
+        if any(self._firsts.values()):
+            try:
+                await self._commit(self._firsts, None)
+            except CursusError as error:
+                # A regression means that the application has just committed a later offset.
+                if not isinstance(error, CommitFenced) and error.code != "offset_regression":
+                    raise
 
     def _begin(self, found: PartitionOffsets, position: int) -> None:
         partition = found.partition

@@ -192,10 +192,7 @@ class Stream:
 
 
 class Fetcher:
-    """Fetches records for the partitions of a consumer. Calls ``told`` after each page.
-
-    ``commits`` says whether the consumer has a group, whose offsets should pass trailing markers.
-    """
+    """Fetches records for the partitions of a consumer. Calls ``told`` after each page."""
 
     def __init__(
         self,
@@ -203,7 +200,6 @@ class Fetcher:
         topic: str,
         *,
         committed_only: bool,
-        commits: bool,
         push: bool,
         reset: Reset,
         told: Callable[[], object],
@@ -211,7 +207,6 @@ class Fetcher:
         self._client = client
         self._topic = topic
         self._isolation = None if committed_only else "read_uncommitted"
-        self._commits = commits
         self._push = push
         self._reset = reset
         self._told = told
@@ -274,7 +269,11 @@ class Fetcher:
         except Conflict as error:
             if error.code == PENDING:
                 await self.continuity.check_topic()
-            elif error.code != "OFFSET_OUT_OF_RANGE" or self._reset == "error":
+            elif error.code != "OFFSET_OUT_OF_RANGE":
+                raise
+            elif offset < reading.seen:  # only markers are known to be gone
+                reading.skip_to(reading.seen)
+            elif self._reset == "error":
                 raise
             else:
                 self._reset_to(reading, error)
@@ -306,7 +305,7 @@ class Fetcher:
                 found = await source.page(offset, loop.time() + _WAIT_SECONDS + client.timeout)
                 client.backoff.served()
                 await self._check(source, reading, offset, found)
-                return found, await self._past_markers(source, reading, found)
+                return found, await self._past_markers(reading, found)
             except WireError as error:
                 host = str(client.address)
                 raise BrokerFailed(error.message, code=error.code, host=host) from error
@@ -316,17 +315,17 @@ class Fetcher:
                 pause = client.backoff.wait(error)
             await asyncio.sleep(pause)
 
-    async def _past_markers(self, source: Source, reading: Reading, found: Fetched | None) -> int:
+    async def _past_markers(self, reading: Reading, found: Fetched | None) -> int:
         """Look for markers after a page, which the broker hides from a read-committed fetch.
 
         This happens before the application gets the page, so that its first commit passes them.
+        Once retention has deleted them, nothing would show that they were not records.
         """
         if found is None or found.next is None:
             offset, likely = reading.seen, reading.seen > 0
         else:
             offset, likely = found.next, found.transactional
-        matters = self._commits or isinstance(source, InTurn)
-        while likely and matters and self._isolation is None:
+        while likely and self._isolation is None:
             ahead = await self.continuity.peek(reading.partition, offset, 2)
             if ahead is None or ahead.next is None:
                 break

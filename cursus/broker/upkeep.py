@@ -31,8 +31,16 @@ from cursus.broker.settings import UpkeepSettings
 from cursus.broker.storage import Storage
 from cursus.console.display import safe_text
 from cursus.console.terminal import counted
-from cursus.replay.retention_rules import ActiveLog, describe_overdue, has_to_close, roll_check_ms
+from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
+from cursus.replay.retention_rules import (
+    HISTORY_ADVICE,
+    ActiveLog,
+    describe_overdue,
+    has_to_close,
+    roll_check_ms,
+)
 from cursus.storage.errors import StoreError
+from cursus.storage.log.retention import RetentionResult
 
 Work = Literal["checkpoint", "roll", "producers", "retention", "compaction", "transactions"]
 #: The kind of work, the topic and the partition.
@@ -83,12 +91,14 @@ class Upkeep:
 
     ``counts`` contains the number of runs for each kind of work and each outcome: ``("retention",
     "removed")``, ``("compaction", "dirty_ratio")``, ``("checkpoint", "failed")``, …
+    ``deleted_segments`` and ``deleted_bytes`` count what retention has deleted since the start.
     """
 
     def __init__(
         self, storage: Storage, settings: UpkeepSettings, loop: asyncio.AbstractEventLoop
     ) -> None:
         self.counts: Counter[tuple[Work, str]] = Counter()
+        self.deleted_segments = self.deleted_bytes = 0
         self._failures: dict[Name, Failure] = {}
         self._storage = storage
         self._settings = settings
@@ -191,7 +201,9 @@ class Upkeep:
         its segments as they are.
         """
         now_ns = self._storage.machine.now_ns()
-        self._warn_of_overdue([text for _, text in describe_overdue(logs.values(), now_ns)])
+        revisions = (group.revisions for group in self._storage.groups.states.values())
+        overdue = describe_overdue(logs.values(), revisions, now_ns)
+        self._warn_of_overdue([text for _, text in overdue])
         if any(log.segment.born_ns is None for log in logs.values()):
             _logger.info(
                 "this file system has no birth times, so after each start the age of an active "
@@ -214,13 +226,19 @@ class Upkeep:
         for text in texts[:_NAMED_TOPICS]:
             _logger.warning("%s", safe_text(text, 1000))
         _logger.warning(
-            "the broker closes the overdue segments of %s within a minute. Retention checks every "
-            "%g seconds, and compaction every %g. To keep the records, stop the broker, or change "
-            "the topics with `cursus topic alter`",
+            "the broker closes the overdue segments of %s within a minute, and a restart does not "
+            "undo that. Retention first checks in %g seconds, and compaction in %g. To keep the "
+            "records, raise the limits of each topic before then: `cursus topic alter TOPIC "
+            "--retention-hours 3650d --cleanup-policy delete`, and raise --retention-bytes if "
+            "there is such a limit. To gain a day for this, restart the broker now with "
+            "`log_retention_check_interval_ms: 86400000` and "
+            "`log_compaction_check_interval_ms: 86400000` in its configuration file. Keep this "
+            "list of topics, because the next start may not repeat it",
             counted(len(texts), "topic"),
             self._settings.log_retention_check_interval_ms / 1000,
             self._settings.log_compaction_check_interval_ms / 1000,
         )
+        _logger.warning("%s", HISTORY_ADVICE)
 
     async def forget_producers(self) -> None:
         """Forget producers that have been inactive for a long time."""
@@ -295,11 +313,46 @@ class Upkeep:
 
     async def _retain(self, key: Key) -> str | None:
         result = await self._storage.retain(*key)
+        if result.removed:
+            self._report_deletion(key, result)
         if result.failure is not None:
             raise result.failure
         if result.skipped_reason == "checkpoint_not_written":
             raise _NotDoneError(_NO_CHECKPOINT)
         return "removed" if result.removed else result.skipped_reason or "kept"
+
+    def _report_deletion(self, key: Key, result: RetentionResult) -> None:
+        """Count and log a deletion. The line is a warning if a group has lost unread records."""
+        self.deleted_segments += len(result.removed)
+        self.deleted_bytes += result.removed_bytes
+        first, end = result.removed[0], self._storage.topics.offsets(key)[0]
+        behind = self._find_groups_behind(key, first, end)
+        groups = ", ".join(f"{safe_text(name)} (at {offset})" for name, offset in behind.items())
+        # The broker registers the default group itself, so it may have no consumer at all.
+        is_harmless = behind in ({}, {DEFAULT_GROUP: 0})
+        _logger.log(
+            logging.INFO if is_harmless else logging.WARNING,
+            "retention deleted offsets %d to %d of topic %s, partition %d (%s, %s) because of %s; "
+            "groups that had not read that far: %s",
+            first,
+            end - 1,
+            *key,
+            counted(len(result.removed), "segment"),
+            counted(result.removed_bytes, "byte"),
+            " and ".join(result.limits),
+            groups or "none",
+        )
+
+    def _find_groups_behind(self, key: Key, first: int, end: int) -> dict[str, int]:
+        """Return the committed offset of each group with unread records in a range of offsets."""
+        groups, behind = self._storage.groups, {}
+        for name in sorted(groups.may_refer(key[0])):
+            if groups.get(name) is not None:
+                committed = groups.committed(name, *key) or 0
+                start = min(max(committed, first), end)
+                if end - start > self._storage.topics.markers_between(key, start, end):
+                    behind[name] = committed
+        return behind
 
     async def _compact(self, key: Key) -> str | None:
         if self._storage.topics.partition(*key).log.is_compacted:

@@ -11,7 +11,7 @@ Source: docs/spec/segments.md, sections 7 and 12; docs/spec/README.md, decision 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import inf
 from typing import Final, NamedTuple
 
@@ -24,6 +24,12 @@ _MS: Final = 1_000_000
 _HOUR_NS: Final = 3600 * 1_000_000_000
 _ROLL_CHECK_MS: Final = 60_000
 _UNITS: Final = (("day", 24 * _HOUR_NS), ("hour", _HOUR_NS), ("minute", _HOUR_NS // 60))
+#: For every text about overdue topics. No setting of a topic keeps this history.
+HISTORY_ADVICE: Final = (
+    f"The first compaction of {layout.INTERNAL_TOPIC} removes the history of commits, and leaves "
+    "the latest offsets of each group. To keep the history, build a database first: "
+    "`inspect-db build LOG_DIR -o history.db`"
+)
 
 
 class Segment(NamedTuple):
@@ -61,15 +67,26 @@ def count_expired(
     settings: LogSettings, topic: str, segments: Sequence[Segment], now_ns: int
 ) -> int:
     """How many of the oldest segments of a log must go? The last segment is active, and stays."""
+    return len(find_exceeded_limits(settings, topic, segments, now_ns))
+
+
+def find_exceeded_limits(
+    settings: LogSettings, topic: str, segments: Sequence[Segment], now_ns: int
+) -> list[str]:
+    """Return the limit that removes each expired segment, oldest first: ``retention_hours=24``."""
     if not has_retention(settings, topic):
-        return 0
+        return []
     hours, limit = settings.log_retention_hours, settings.log_retention_bytes
-    total, count = sum(item.size for item in segments), 0
+    total, exceeded = sum(item.size for item in segments), []
     for item in segments[:-1]:
-        if not (0 < hours * _HOUR_NS < now_ns - item.written_ns or 0 < limit < total):
+        if 0 < hours * _HOUR_NS < now_ns - item.written_ns:
+            exceeded.append(f"retention_hours={hours:.10g}")
+        elif 0 < limit < total:
+            exceeded.append(f"retention_bytes={limit}")
+        else:
             break
-        total, count = total - item.size, count + 1
-    return count
+        total -= item.size
+    return exceeded
 
 
 # -- segments that earlier releases have left open -------------------------------------------
@@ -83,20 +100,24 @@ class ActiveLog(NamedTuple):
     segment: Segment
 
 
-def describe_overdue(logs: Iterable[ActiveLog], now_ns: int) -> Iterator[tuple[str, str]]:
+def describe_overdue(
+    logs: Iterable[ActiveLog], revisions: Iterable[Mapping[str, int]], now_ns: int
+) -> Iterator[tuple[str, str]]:
     """Return each topic that will lose records when a long overdue segment is closed.
 
     The text says what a broker that starts at ``now_ns`` does, and when. It is not escaped. The
-    most urgent topics come first, because a reader may see only a few.
+    most urgent topics come first, because a reader may see only a few. The internal topic counts
+    only if there are earlier commits to lose; ``revisions`` has the latest of each group, by topic.
     """
+    has_history = any(revision > 1 for group in revisions for revision in group.values())
     topics: dict[str, list[ActiveLog]] = {}
     for log in logs:
-        if _is_long_overdue(log, now_ns):
+        if _is_long_overdue(log, now_ns) and (has_history or log.topic != layout.INTERNAL_TOPIC):
             topics.setdefault(log.topic, []).append(log)
     notes = []
     for topic, found in topics.items():
         segments = [log.segment for log in found]
-        if removals := list(_predict_removals(found[0].settings, segments, now_ns)):
+        if removals := list(_predict_removals(topic, found[0].settings, segments, now_ns)):
             age = _describe_age(now_ns - min(item.began_ns for item in segments))
             fate = " ".join(text for _, text in removals)
             text = f'Topic "{topic}" has a segment that began {age} ago. {fate}'
@@ -106,7 +127,7 @@ def describe_overdue(logs: Iterable[ActiveLog], now_ns: int) -> Iterator[tuple[s
 
 def _is_long_overdue(log: ActiveLog, now_ns: int) -> bool:
     """Has the segment missed a whole roll time? That cannot happen while a broker runs."""
-    if log.topic == layout.INTERNAL_TOPIC or log.settings.event_sourcing:
+    if log.settings.event_sourcing:
         return False
     if log.segment.written_ns <= 0:  # a copy without times, such as a regression case
         return False
@@ -115,9 +136,12 @@ def _is_long_overdue(log: ActiveLog, now_ns: int) -> bool:
 
 
 def _predict_removals(
-    settings: LogSettings, segments: Sequence[Segment], now_ns: int
+    topic: str, settings: LogSettings, segments: Sequence[Segment], now_ns: int
 ) -> Iterator[tuple[float, str]]:
     """Yield when and how records go. Those within their limit of age were not kept by mistake."""
+    if topic == layout.INTERNAL_TOPIC:
+        yield now_ns, "From its first check, compaction may remove the earlier commits of groups."
+        return
     hours, limit = settings.log_retention_hours, settings.log_retention_bytes
     if DELETE in settings.policies:
         # Older segments go first, so the limit of size removes this one only if it is too large.

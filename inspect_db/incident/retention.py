@@ -16,7 +16,7 @@ from cursus.host.birth import read_birth_ns
 from cursus.replay.finding_limits import listed
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
-from cursus.replay.retention_rules import ActiveLog, Segment, describe_overdue
+from cursus.replay.retention_rules import HISTORY_ADVICE, ActiveLog, Segment, describe_overdue
 from cursus.settings.logs import LogSettings, topic_settings
 from inspect_db.check.assessment import Offer
 
@@ -26,6 +26,7 @@ ADVICE: Final = (
     "records, start it with `log_segment_roll_ms: 0` in its configuration file, and change the "
     "topics with `cursus topic alter`. The times above assume the defaults, unless --config names "
     "that file. Segments younger than twice the roll time (14 days) are not listed, but expire too."
+    f" {HISTORY_ADVICE}"
 )
 _KEYS: Final = ("log_segment_roll_ms", "log_retention_hours", "log_retention_bytes")
 
@@ -35,7 +36,9 @@ def offers(evidence: Evidence, plan: Plan, settings: Mapping[str, Any]) -> Itera
     if plan.after is None:
         return  # no broker starts here, and a recovery writes new segments
     now_ns = plan.as_of - timestamps.from_unix_ns(0)
-    for topic, text in describe_overdue(_read_active_logs(evidence, plan, settings), now_ns):
+    logs = _read_active_logs(evidence, plan, settings)
+    revisions = (group.revisions for group in plan.after.groups.values())
+    for topic, text in describe_overdue(logs, revisions, now_ns):
         yield Offer(KIND, text, None, topic=topic)
 
 

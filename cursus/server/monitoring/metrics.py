@@ -91,6 +91,8 @@ METRICS: Final[Mapping[str, str]] = {
     "cursus_storage_unwritable_partitions": "Partitions that refuse writes, because a write has "
     "failed or their files cannot be opened.",
     "cursus_storage_maintenance_failures": "Maintenance tasks whose last run failed, by kind.",
+    "cursus_storage_retention_deleted_segments": "Segments that retention has deleted.",
+    "cursus_storage_retention_deleted_bytes": "Size of the log files that retention has deleted.",
     "cursus_broker_log_compaction_runs": "Compaction passes over partitions with closed segments.",
     "cursus_storage_filesystem_refused_writes": "Writes that were refused for lack of free space.",
     "cursus_storage_filesystem_total_bytes": "Size of the disk with the log directory.",
@@ -218,6 +220,8 @@ def _upkeep(upkeep: Upkeep) -> Iterator[Metric]:
     for work in get_args(Work):
         failures.add_metric([work], failing[work])
     yield failures
+    yield _total("cursus_storage_retention_deleted_segments", upkeep.deleted_segments)
+    yield _total("cursus_storage_retention_deleted_bytes", upkeep.deleted_bytes)
     runs = _counter("cursus_broker_log_compaction_runs", ["result", "reason"])
     runs.add_metric(["completed", "none"], upkeep.counts["compaction", "rewritten"])
     runs.add_metric(["error", "none"], upkeep.counts["compaction", "failed"])

@@ -16,12 +16,12 @@ Source: docs/spec/segments.md, sections 2 and 12.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from cursus import layout
 from cursus.layout import FileKind
-from cursus.replay.retention_rules import Segment, count_expired, has_retention
+from cursus.replay.retention_rules import Segment, find_exceeded_limits, has_retention
 from cursus.storage.disk.durable import FILE_MODE, FileSystem
 from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log_settings import LogSettings
@@ -38,12 +38,16 @@ class RetentionResult:
     ``removed`` contains the base offsets of the removed segments. ``skipped_reason`` is empty,
     ``policy_disabled``, ``active_readers``, ``no_closed_segments`` or ``checkpoint_not_written``.
     ``failure`` is the error that ended the pass. Even after an error, the segments in ``removed``
-    no longer belong to the log, but their files may still use disk space.
+    no longer belong to the log, but their files may still use disk space. ``removed_bytes`` is the
+    size of their log files, and ``limits`` names the limits that they exceeded.
     """
 
     removed: tuple[int, ...] = ()
     skipped_reason: str = ""
     failure: OSError | None = None
+    # Programs compare a result with one that they build from the fields above.
+    removed_bytes: int = field(default=0, compare=False)
+    limits: tuple[str, ...] = field(default=(), compare=False)
 
 
 def retain(
@@ -66,6 +70,9 @@ def retain(
     if len(bases) < 2:
         return RetentionResult(skipped_reason="no_closed_segments")
     gone: list[int] = []
+    segments: list[Segment] = []
+    limits: list[str] = []
+    failure = None
 
     def tell(base: int) -> None:
         gone.append(base)
@@ -73,14 +80,15 @@ def retain(
 
     try:
         segments = read_segments(fs, paths, bases, now_ns)
-        count = count_expired(settings, paths.topic, segments, now_ns)
+        limits = find_exceeded_limits(settings, paths.topic, segments, now_ns)
         for number, base in enumerate(bases[:-1]):
             _close_mode(fs, paths, base)  # also for the closed segments that remain
-            if number < count and (below is None or base < below):
+            if number < len(limits) and (below is None or base < below):
                 remove_segment(fs, paths, base, tell)
     except OSError as error:
-        return RetentionResult(tuple(gone), failure=error)
-    return RetentionResult(tuple(gone))
+        failure = error
+    size = sum(item.size for item in segments[: len(gone)])
+    return RetentionResult(tuple(gone), "", failure, size, tuple(sorted({*limits[: len(gone)]})))
 
 
 def remove_segment(

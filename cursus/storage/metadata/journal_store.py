@@ -48,6 +48,7 @@ from cursus.replay.checks.transactions import (
 )
 from cursus.replay.startup_config import DEFAULT_EXPIRATION_MS
 from cursus.storage.disk.durable import FileSystem, WritableFile, discard
+from cursus.storage.disk.log_once import Episode
 from cursus.storage.errors import StoreError, reason
 
 #: If this many superseded frames or bytes exist, the next append compacts the journal first.
@@ -104,6 +105,7 @@ class JournalStore:
         self._changes: dict[str, Transaction | None] = {}
         #: The error of the last expiry, or ``None``. The next append tries again.
         self.expiry_warning: str | None = None
+        self._expiry_failure = Episode()
 
     @classmethod
     def open(
@@ -285,12 +287,17 @@ class JournalStore:
         return tuple(sorted(changed, key=layout.name_order))
 
     def _expire_quietly(self) -> None:
-        """Expire transactions after a successful append. Store an error instead of raising it."""
+        """Expire transactions after a successful append. Log an error instead of raising it."""
         try:
             self.expire()
-            self.expiry_warning = None
         except StoreError as error:
             self.expiry_warning = str(error)
+            self._expiry_failure.begin(
+                f"old transactional IDs cannot be expired, and the broker will try again: {error}"
+            )
+        else:
+            self.expiry_warning = None
+            self._expiry_failure.end("old transactional IDs can be expired again")
 
     # -- the file ----------------------------------------------------------------------
 

@@ -2,7 +2,11 @@
 
 import json
 import os
+import re
+import shlex
+import sqlite3
 import time
+from contextlib import closing
 
 import pytest
 from server.running import RunningBroker
@@ -10,7 +14,7 @@ from support.rides import assessed, copy
 from support.upkeep_help import MINUTE, World, store
 
 from cursus.broker.blocking import BlockingRuntime
-from cursus.broker.settings import Settings
+from cursus.broker.settings import Settings, UpkeepSettings
 from cursus.cli.main import main
 from cursus.formats.record import Record
 from cursus.host.birth import read_birth_ns
@@ -101,6 +105,41 @@ def test_the_advice_keeps_the_records(shop, capsys):
             assert len(list(later.storage.partition("orders", 0).records())) == left
             if left:
                 assert len(list(later.storage.partition("prices", 0).records())) == left
+
+
+@pytest.mark.slow
+def test_the_advice_of_a_broker_keeps_the_records_and_the_commits(shop, capsys, caplog):
+    with BlockingRuntime.start("shop") as runtime:
+        for offset in (1, 2, 3):
+            runtime.storage.commit_offsets("billing", "orders", {0: offset})
+    make_older(30, shop)
+    earlier = "From its first check, compaction may remove the earlier commits of groups."
+    assert notes(capsys, shop)["__consumer_offsets"] == earlier
+    assert run(["verdict", str(shop)]) == 0
+    assert "build a database first" in " ".join(capsys.readouterr().out.split())
+    with store(shop, World(), Settings()) as first:
+        first.after(2 * MINUTE)  # the segments are closed now
+    assert earlier in caplog.text
+    unkept = copy(shop, shop.parent / "unkept")
+    alter, *settings, build = re.findall("`(.*?)`", caplog.text)
+    delays = {name: int(value) for name, value in (it.split(": ") for it in settings)}
+    with store(shop, World(), Settings(upkeep=UpkeepSettings(**delays))) as second:
+        second.after(60 * MINUTE)
+    assert run(shlex.split(build.replace("LOG_DIR", "shop"))[1:]) == 0
+    with RunningBroker(shop, **delays) as broker:
+        for topic, more in [("orders", ""), ("prices", ""), ("small", " --retention-bytes 9999")]:
+            words = shlex.split(alter.replace("TOPIC", topic) + more)[1:]
+            main([*words, f"--broker=127.0.0.1:{broker.port}"], standalone_mode=False)
+    for place, left in [(shop, [3, 3, 3]), (unkept, [0, 1, 0])]:
+        with store(place, World(), Settings()) as later:
+            later.after(6 * MINUTE)
+            logs = [later.storage.partition(name, 0) for name in ("orders", "prices", "small")]
+            assert [len(list(log.records())) for log in logs] == left
+    assert run(["build", "shop", "-o", "later.db"]) == 0
+    for name, commits in [("history.db", [(1,), (2,), (3,)]), ("later.db", [(3,)])]:
+        with closing(sqlite3.connect(name)) as database:
+            found = database.execute("select committed_offset from offset_history order by 1")
+            assert found.fetchall() == commits
 
 
 @pytest.mark.slow

@@ -351,7 +351,9 @@ def test_a_large_journal_is_not_rewritten_for_a_small_gain(tmp_path: Path) -> No
     assert store.expire(NOW + WEEK + WEEK // 50) == ("later",)
 
 
-def test_expiry_is_tried_after_each_append_and_never_fails_it(tmp_path: Path) -> None:
+def test_expiry_is_tried_after_each_append_and_never_fails_it(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     now = NOW
     tape = Tape()
     plan = plan_of(tmp_path)
@@ -363,6 +365,9 @@ def test_expiry_is_tried_after_each_append_and_never_fails_it(tmp_path: Path) ->
     tape.fail_at = len(tape.operations) + 2  # behind the write and fsync of the append
     append(store, state("new", at=now))
     assert store.expiry_warning is not None
+    [line] = caplog.messages
+    assert line.startswith("old transactional IDs cannot be expired")
+    assert line.endswith(store.expiry_warning)
     assert set(on_disk(tmp_path)) == {"old", "new"}
     assert not on_disk(tmp_path)["old"].expired
     append(store, state("newer", at=now))

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from cursus.client import CursusError
 from cursus.config import ConnectionConfig, connection_options
-from cursus.connecting import connected_sync
-from cursus.errors import official
+from cursus.connecting import connected_sync, official_errors
 from cursus.types import PartitionOffsetRange
 
 __all__ = ["OffsetClient", "PartitionOffsetRange"]
@@ -35,11 +33,11 @@ class OffsetClient:
 
     def list_offsets(self, topic: str, partition: int | None = None) -> list[PartitionOffsetRange]:
         """Return the offsets of all partitions, or only of ``partition``."""
-        try:
-            with connected_sync(self._brokers, self._options, self._seconds) as client:
-                found = client.offsets(topic)
-        except CursusError as error:
-            raise official(error) from error
+        with (
+            official_errors(),
+            connected_sync(self._brokers, self._options, self._seconds) as client,
+        ):
+            found = client.offsets(topic)
         return [
             PartitionOffsetRange(item.partition, item.earliest, item.latest, item.leo, item.hwm)
             for item in found

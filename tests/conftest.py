@@ -6,6 +6,7 @@ import ctypes
 import gc
 import os
 import signal
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,6 +21,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # Hundreds of programs start here. Compiling their modules takes longer than most of them run, so
 # they may keep the result, as Python usually does.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
 # A verdict survives a bug in its explanation, but no test may. See also pytest_configure.
 UNEXPLAINED = "error:the verdict has no explanation"
 os.environ["PYTHONWARNINGS"] = UNEXPLAINED

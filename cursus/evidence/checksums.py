@@ -64,6 +64,14 @@ def has_changed(findings: Iterable[Finding], path: str) -> bool:
     return paths is None or any(f"{it}/".startswith(f"{path}/") for it in paths)
 
 
+def is_verified(evidence: Evidence, path: str) -> bool:
+    """Has the directory a checksum list, and is this file known to match it?"""
+    if evidence.get(layout.CHECKSUM_LIST) is None:
+        return False
+    found = [item for item in evidence.walk_findings if item.code == _CODE]
+    return not found or (changed_backup(found) is not None and not has_changed(found, path))
+
+
 def _mismatches(evidence: Evidence) -> Generator[Finding]:
     listed: dict[str, tuple[Entry, bytes]] = {}
     try:

@@ -11,7 +11,7 @@ import logging
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from cursus.evidence import confirm, detect
@@ -27,6 +27,7 @@ from cursus.replay.startup_config import StartupConfig
 from cursus.replay.verdicts import StepOutcome, Verdict, first_cause
 from inspect_db import sources
 from inspect_db.check.assessment import Assessment, Impact, Incident, Offer, Step
+from inspect_db.check.scrub_result import Scrub
 from inspect_db.compat import advice
 from inspect_db.db.database import reading
 from inspect_db.db.record_reader import Rows
@@ -58,6 +59,8 @@ class Judgement:
     offers: tuple[Offer, ...] = ()
     #: A named copy has something that the directory lacks, and no deliberate removal explains it.
     behind_copy: bool = False
+    #: The result of comparing every record with the named copies.
+    scrub: Scrub = field(default_factory=Scrub, hash=False)
 
     @classmethod
     def of(cls, plan: Plan) -> Judgement:
@@ -88,7 +91,9 @@ class Judgement:
     @property
     def data_may_be_missing(self) -> bool:
         """Do the files point to data that a broker would not serve?"""
-        if self.behind_copy or (self.assessment is not None and self.assessment.impact):
+        if self.behind_copy or self.scrub.has_findings:
+            return True
+        if self.assessment is not None and self.assessment.impact:
             return True
         return self.verdict == "starts_with_damage" or bool(signs_of_loss(self.findings))
 

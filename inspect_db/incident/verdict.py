@@ -13,7 +13,12 @@ The JSON format is stable::
      "impact": [{"topic", "partition", "group", "aggregate", "measure", "records", "precision"}],
      "way_out": [{"text", "command", "owner", "without"}],
      "data_may_be_missing",
-     "offers": [{"kind", "text", "command", "copy", "topic", "group", "records"}]}
+     "offers": [{"kind", "text", "command", "copy", "topic", "group", "records"}],
+     "comparisons": [{"copy", "compared", "unchecked"}],
+     "differences": [{"topic", "partition", "offset", "path", "position", "copy", "replaced",
+                      "reason"}],
+     "lost_keys": [{"topic", "partition", "keys", "records", "first", "last", "copy", "restored",
+                    "reason"}]}
 
 ``findings`` at the top level lists the findings of all steps, then the findings without a step.
 """
@@ -24,13 +29,14 @@ import re
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
 
 from cursus.console.display import safe_text
 from cursus.console.progress import stage
-from cursus.console.terminal import fits_one_screen
+from cursus.console.terminal import counted, fits_one_screen
 from cursus.evidence.directory import LogDirectory
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
@@ -42,6 +48,7 @@ from cursus.replay.release import Release
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.check.assessment import Assessment, Impact, Incident, Offer
 from inspect_db.check.judgement import Judgement, examined, judge
+from inspect_db.check.scrub_result import Scrub, describe_difference, describe_loss
 from inspect_db.failure import Failure
 from inspect_db.incident import causes, conflicts, host_checks, retention, text
 from inspect_db.sources import Source
@@ -55,6 +62,12 @@ EXIT_CODES: Final[Mapping[str, int]] = {
 }
 #: The advice of a finding is also shown elsewhere, so it sends its reader to this command.
 _REFERRAL: Final = re.compile(r"([Ff]ollow the) way out that `inspect-db verdict` prints[^.]*")
+#: The number of differences and of losses of keys that are shown without ``--all``.
+_DIFFERENCES: Final = 3
+_UNCHOSEN: Final = (
+    "Only the application can tell which record is right. `inspect-db salvage` with the same "
+    "--fill-from saves both, the backup's in the folder differing."
+)
 UNEXPLAINED: Final = "the verdict has no explanation"
 
 
@@ -78,7 +91,7 @@ def assessed(
     with examined(source.log_directory(), config, as_of) as (evidence, plan):
         if is_incremental(plan):
             return Judgement.of(plan)  # files are missing from the archive, not from the broker
-        found, offers, behind = _explained(
+        found, offers, behind, scrub = _explained(
             evidence, plan, config, settings or {}, fill_from, config_file
         )
         if not (found.impact or offers):  # which would say more about the same records
@@ -88,7 +101,8 @@ def assessed(
             if denial := host_checks.explain_denial(plan, found, here):
                 found, offers, behind = denial, (), False
             offers = (*here, *offers, *retention.offers(evidence, plan, settings or {}))
-        return replace(Judgement.of(plan), assessment=found, offers=offers, behind_copy=behind)
+        judged = Judgement.of(plan)
+        return replace(judged, assessment=found, offers=offers, behind_copy=behind, scrub=scrub)
 
 
 def assessment(evidence: LogDirectory, plan: Plan, config: StartupConfig | None) -> Assessment:
@@ -103,12 +117,12 @@ def _explained(
     settings: Mapping[str, Any],
     fill_from: Sequence[str],
     config_file: str | None,
-) -> tuple[Assessment, tuple[Offer, ...], bool]:
+) -> tuple[Assessment, tuple[Offer, ...], bool, Scrub]:
     try:
         if not (
             fill_from or causes.incidents_of(plan, ()) or conflicts.named_like_copies(evidence)
         ):
-            return Assessment(), (), False
+            return Assessment(), (), False, Scrub()
         from inspect_db.incident.assess import assess
         from inspect_db.incident.way_out import CommandContext
 
@@ -116,7 +130,8 @@ def _explained(
             plan.log_dir, settings, fill_from, evidence.location.is_copy, config_file
         )
         with stage("counting the loss"):
-            return assess(evidence, plan, config, at)
+            result = assess(evidence, plan, config, at)
+        return result.assessment, result.offers, result.behind_copy, Scrub()
     except Failure:
         raise
     except Exception as error:  # a bug in the explanation must not cost the verdict
@@ -125,7 +140,7 @@ def _explained(
         said = f"A bug has prevented the incident, the impact and the way out: {error!r:.200}"
         unknown = Impact(measure="possibly_missing", records=None, precision="unknown")
         incident = Incident("unknown", f"{said}. Please report it.")
-        return Assessment((incident,), (unknown,)), (), False
+        return Assessment((incident,), (unknown,)), (), False, Scrub()
 
 
 # -- JSON ----------------------------------------------------------------------------
@@ -216,6 +231,10 @@ def verdict_json(judged: Judgement | Plan) -> dict[str, Any]:
         ],
         "actions": [action_json(action) for action in judged.actions],
         "findings": [finding_json(item) for item in judged.findings],
+        **{
+            name: list(map(msgspec.structs.asdict, getattr(judged.scrub, name)))
+            for name in ("comparisons", "differences", "lost_keys")
+        },
         **assessment_json(judged.assessment),
         "data_may_be_missing": judged.data_may_be_missing,
         "offers": list(map(msgspec.structs.asdict, judged.offers)),
@@ -269,7 +288,13 @@ def _lines(judged: Judgement, *, everything: bool) -> Iterator[str]:
     ]
     late = [item for item in judged.offers if item.kind == retention.KIND]
     section = text.of_overdue(late, retention.ADVICE, everything=everything)
+    compared = list(_describe_scrub(judged.scrub, everything=everything))
+    # The differences must be read before the steps that decide them.
+    if judged.scrub.has_findings:
+        section = chain(compared, section)
     yield from text.lines(found, everything=everything, first=first, overdue=section)
+    if not judged.scrub.has_findings and (everything or not found.incidents):
+        yield from compared
     others = [
         item for item in judged.offers if item.kind not in {*host_checks.KINDS, retention.KIND}
     ]
@@ -282,3 +307,40 @@ def _lines(judged: Judgement, *, everything: bool) -> Iterator[str]:
         for line in verdict_text.briefly(judged):
             code, _, where = line.partition(" in ")
             yield code if where and ", " not in code and f" {where}:" in told else line
+
+
+def _describe_scrub(scrub: Scrub, *, everything: bool) -> Iterator[str]:
+    """The section about the comparison with the named backups, after an empty line."""
+    if scrub.comparisons:
+        yield from ("", f"Comparison with the backup{'s' * (len(scrub.comparisons) > 1)}")
+    differences = [
+        f"{it.topic}/{it.partition}: {describe_difference(it)}. "
+        + (
+            "A recovery takes the backup's record."
+            if it.replaced
+            else f"A recovery keeps the directory's record, because {it.reason}."
+        )
+        for it in sorted(scrub.differences, key=lambda item: item.replaced)
+    ]
+    losses = [
+        f"{it.topic}/{it.partition} lacks {describe_loss(it)}. "
+        + (
+            "A recovery restores what is lost."
+            if it.restored
+            else f"A recovery restores nothing of that, because {it.reason}."
+        )
+        for it in scrub.lost_keys
+    ]
+    for lines in (differences, losses):
+        shown = lines if everything else lines[:_DIFFERENCES]
+        yield from (f"  {safe_text(line)}" for line in shown)
+        if len(lines) > len(shown):
+            yield f"  … and {len(lines) - len(shown):,} more (--all shows them)"
+    if not all(item.replaced for item in scrub.differences):
+        yield f"  {_UNCHOSEN}"
+    for item in scrub.comparisons:
+        equal = ", and none differs" * bool(item.compared and not scrub.differences)
+        yield (
+            f"  Compared {counted(item.compared, 'record')} with {safe_text(item.copy)}{equal}. "
+            f"Unchecked, because they are newer or not in this backup: {item.unchecked:,}."
+        )

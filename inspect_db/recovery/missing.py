@@ -8,8 +8,9 @@ from typing import Final
 from cursus import restore
 from cursus.console.terminal import counted, spanned
 from cursus.formats.recovery.positions import UNPROVEN_NAME, UNPROVEN_RISK
-from cursus.formats.recovery.salvage_report import Report, Salvaged, SavedGroup
+from cursus.formats.recovery.salvage_report import Difference, Report, Salvaged, SavedGroup
 from cursus.replay.finding_limits import listed
+from inspect_db.check.scrub_result import describe_choice
 from inspect_db.recovery.result import Missing, Topic
 
 _NO_TRACE: Final = "Other groups may be lost, and would read from the beginning"
@@ -51,6 +52,14 @@ def _records(report: Report) -> Iterator[Missing]:
         files = (path for it in parts for path in (it.doubtful_file, it.conflicting_file) if path)
         text = f"Only the salvage has {counted(count, 'record')} that may be wrong"
         yield Missing("doubtful", count, text, tuple(files))
+    others = {(it.topic, it.partition): it.differing_file for it in parts}
+    if kept := [
+        f"{_name(it)}, old {describe_choice(it, others.get((it.topic, it.partition)))}"
+        for it in report.differences
+        if not it.replaced
+    ]:
+        text = f"It has {counted(len(kept), 'record')} that may be wrong, because a backup differs"
+        yield Missing("differing", len(kept), text, tuple(kept))
 
 
 def _left_out(report: Report, sent: restore.Plan, topics: Sequence[Topic]) -> Missing:
@@ -104,7 +113,7 @@ def _reasons(groups: Sequence[SavedGroup]) -> Iterator[str]:
         yield listed(them) + f", because {why}" * bool(why)
 
 
-def _name(item: Salvaged) -> str:
+def _name(item: Salvaged | Difference) -> str:
     return f"{item.topic} partition {item.partition}"
 
 

@@ -12,6 +12,7 @@ import msgspec
 
 from cursus.formats.json import user_json
 from cursus.formats.metadata.access_risks import Risk
+from cursus.formats.recovery.salvage_report import Difference, LostKeys
 from inspect_db.check.assessment import Step
 
 
@@ -77,6 +78,9 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     access: tuple[Risk, ...] = ()
     #: The logins that may read each protected topic in which groups have positions.
     logins: dict[str, tuple[str, ...]] = {}
+    #: What the comparison with the backups has found. The offsets are the old ones.
+    differences: tuple[Difference, ...] = ()
+    lost_keys: tuple[LostKeys, ...] = ()
 
 
 def encode(result: Result) -> bytes:

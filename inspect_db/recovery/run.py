@@ -26,6 +26,7 @@ from inspect_db import sources
 from inspect_db.bootstrap import cutover
 from inspect_db.bootstrap.definitions import expectations_of
 from inspect_db.check.assessment import Step
+from inspect_db.check.scrub_result import describe_repairs
 from inspect_db.failure import Failure
 from inspect_db.recovery import finalise, result
 from inspect_db.recovery.missing import missing
@@ -171,6 +172,8 @@ def _build(
         checksum_list=finalise.list_digest(shop.log_dir),
         access=risks,
         logins=logins,
+        differences=report.differences,
+        lost_keys=tuple(item for part in report.partitions for item in part.lost_keys),
     )
 
 
@@ -213,6 +216,7 @@ def _notes(report: Report, sent: restore.Plan) -> Iterator[str]:
     for item in report.partitions:
         name = f"{item.topic} partition {item.partition}"
         yield from (f"{name}: {text}" for text in item.unfilled)
+        yield from (f"{name}: {text}" for text in describe_repairs(item))
         for part in item.filled:
             yield f"{name}: {spanned('offset', part.first, part.last)} came from {part.origin}"
     if count := sum(item.from_journal for item in report.partitions):

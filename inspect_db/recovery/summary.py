@@ -13,7 +13,7 @@ from inspect_db.bootstrap.cutover import BUILT, STOP, Beside
 from inspect_db.recovery.result import Missing, Result
 
 _MOST_DETAILS: Final = 3
-_OF_RECORDS: Final = frozenset({"lost", "possibly_lost", "doubtful", "left_out"})
+_OF_RECORDS: Final = frozenset({"lost", "possibly_lost", "doubtful", "left_out", "differing"})
 #: Other lines name these topics and groups. Why offsets were lost changes no step.
 _WITHOUT_DETAILS: Final = frozenset({"settings", "positions", "groups"})
 #: In the text of a step, this precedes a command that a person must adapt.
@@ -54,6 +54,8 @@ def _answer(result: Result) -> str:
         return "RECOVERED COMPLETELY"
     if not result.missing:
         return "RECOVERED"
+    if all(item.kind == "differing" for item in result.missing):
+        return "RECOVERED, BUT RECORDS MAY BE WRONG"
     if any(item.count is not None for item in result.missing):
         return "RECOVERED, BUT SOMETHING IS MISSING"
     return "RECOVERED, BUT SOMETHING MAY BE MISSING"
@@ -75,6 +77,11 @@ def _lines(result: Result, details: int, explained: int, notes: int) -> Iterator
         counts.append(counted(snapshots, "snapshot"))
     counts.append(counted(len(result.topics), "topic"))
     yield f"It has {', '.join(counts)} and {counted(len(result.groups), 'group')}."
+    if replaced := sum(item.replaced for item in result.differences):
+        records = counted(replaced, "damaged record")
+        yield f"Backups have replaced {records}; see the salvage's folder replaced."
+    if keys := sum(item.keys for item in result.lost_keys if item.restored):
+        yield f"Backups have brought back {counted(keys, 'lost key')}."
     for number, item in enumerate(result.missing):
         yield f"{safe_text(_sentence(item, details if number < explained else 0))}."
     # The owner's step says the same about the groups.

@@ -23,6 +23,7 @@ from cursus.formats.recovery.salvage_report import Filled, Gap
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.plan import Plan
+from inspect_db.check.scrub_result import Scrub
 from inspect_db.salvage import extents
 from inspect_db.salvage.comparison import Comparison, first_difference, near
 from inspect_db.salvage.expiry import Expiry, expiry
@@ -66,6 +67,26 @@ def fill(log: Log, comparisons: Sequence[Comparison], settings: Mapping[str, Any
     log.unfilled += [
         text for start, stop, text in refusals if any(a < stop and start < b for a, b in left)
     ]
+
+
+def repair(log: Log, found: Scrub, named: Sequence[Comparison]) -> None:
+    """Take the records that ``found`` has chosen from the backups, and keep those that lose."""
+    key = log.key
+    log.differences = [it for it in found.differences if (it.topic, it.partition) == key]
+    log.lost_keys = [it for it in found.lost_keys if (it.topic, it.partition) == key]
+    for copy in (each.copy for each in named):
+        own = [item for item in log.differences if item.copy == copy.name]
+        restored = found.restored.get(key, {}).get(copy.name, [])
+        if not (own or restored):
+            continue
+        theirs, replaced = copy.log(key), [item.offset for item in own if item.replaced]
+        log.replaced += log.find_records(replaced).values()
+        log.differing += theirs.find_records([it.offset for it in own if not it.replaced]).values()
+        if restored:
+            log.witnessed_end = max(log.witnessed_end, theirs.after_last)
+        if replaced or restored:
+            log.filled += _ranges(log.take(theirs, [*replaced, *restored]), copy.name)
+    log.filled.sort(key=lambda item: item.first)
 
 
 def has_lost_head(plan: Plan, key: PartitionKey, comparison: Comparison, limits: Expiry) -> bool:
@@ -192,7 +213,8 @@ class _Filling:
             return f"its topic has lifecycle epoch {theirs}, not {ours}"
         if log.good["estimated"].any() or self._theirs.good["estimated"].any():
             return "the offsets of this format are unknown after a loss"
-        offsets = near(self._shared, start, stop)
+        damaged = self._comparison.list_damaged_offsets(log.key)
+        offsets = [offset for offset in near(self._shared, start, stop) if offset not in damaged]
         if offsets and (other := first_difference(log, self._theirs, offsets)) is not None:
             return f"it has another record at offset {other}"
         # Only a later record that both have shows that a range is from before they parted.

@@ -39,6 +39,16 @@ _PART: Final = 1000
 
 def columns_of(segment: Segment, row: Stretch) -> RecordColumns | None:
     """The records of a stretch, ordered by offset, or ``None`` if they must be read one by one."""
+    if (columns := decode_columns(segment, row)) is None:
+        return None
+    wanted = np.arange(row.size, dtype=np.uint64) + np.uint64(row.offset)
+    if not np.array_equal(columns.offset, wanted):
+        columns = columns.rows(np.argsort(columns.offset))
+    return columns if np.array_equal(columns.offset, wanted) else None
+
+
+def decode_columns(segment: Segment, row: Stretch) -> RecordColumns | None:
+    """Like :func:`columns_of`, but in the order of the file, and with any offsets."""
     with segment.evidence.open(segment.ref.path) as source:
         buffer = bytearray(source.pread(row.length, row.position))
     filled, topic, partition = len(buffer), os.fsencode(segment.ref.topic), segment.ref.partition
@@ -62,12 +72,7 @@ def columns_of(segment: Segment, row: Stretch) -> RecordColumns | None:
         columns, alike = decode_frames(*place, prefix)
     else:
         columns, alike = decode_older(*place, prefix, layout, row.offset), True
-    if not alike:
-        return None
-    wanted = np.arange(row.size, dtype=np.uint64) + np.uint64(row.offset)
-    if not np.array_equal(columns.offset, wanted):
-        columns = columns.rows(np.argsort(columns.offset))
-    return columns if np.array_equal(columns.offset, wanted) else None
+    return columns if alike else None
 
 
 def parts(rows: Stretches) -> Iterator[tuple[Stretches, Stretch | None]]:

@@ -7,6 +7,7 @@ stretch can be any. A record with a flaw is always a stretch of its own.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -77,6 +78,14 @@ def holds(rows: Stretches, offsets: NDArray[np.uint64]) -> Mask:
         return np.zeros(len(offsets), np.bool_)
     after = np.searchsorted(rows["offset"], offsets, "right")
     found: Mask = (after > 0) & (offsets <= last_offsets(rows)[after - 1])
+    return found
+
+
+def have_any(rows: Stretches, offsets: Sequence[int]) -> Mask:
+    """Which stretches have one of these offsets?"""
+    wanted = np.sort(np.array(offsets, np.uint64))
+    after = np.searchsorted(wanted, last_offsets(rows), "right")
+    found: Mask = np.searchsorted(wanted, rows["offset"]) < after
     return found
 
 

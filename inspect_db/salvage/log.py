@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import repeat
 
 import numpy as np
@@ -12,7 +12,7 @@ from cursus.findings import FormatError
 from cursus.formats.metadata import checkpoints
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import Record
-from cursus.formats.recovery.salvage_report import Filled, Gap
+from cursus.formats.recovery.salvage_report import Difference, Filled, Gap, LostKeys
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.partial import is_incremental
@@ -62,6 +62,13 @@ class Log:
         self.longer: dict[str, int] = {}
         #: For each copy, the number of its records that are neither taken nor explained.
         self.unused: dict[str, int] = {}
+        #: What ``scrub`` has found, the records that it has replaced, and those that it has left.
+        self.differences: list[Difference] = []
+        self.lost_keys: list[LostKeys] = []
+        self.replaced: list[Record] = []
+        self.differing: list[Record] = []
+        #: The end of the longest log from which lost keys were restored.
+        self.witnessed_end = 0
         self.reasons = Gaps(
             self.own,
             listing,
@@ -88,6 +95,26 @@ class Log:
         cut = apart(self.segments, rows[~whole])
         rows = np.concatenate([rows[whole], cut[(cut["offset"] >= start) & (cut["offset"] < stop)]])
         return rows[np.argsort(rows["offset"], kind="stable")]
+
+    def find_records(self, offsets: Sequence[int]) -> dict[int, Record]:
+        """The good records at these offsets. That of a live segment wins over a deleted one."""
+        wanted = set(offsets)
+        rows = self.good[extents.have_any(self.good, offsets)]
+        return {it.offset: it for _, it in self.records(rows[::-1]) if it.offset in wanted}
+
+    def split_at(self, offsets: Sequence[int]) -> tuple[Stretches, Stretches]:
+        """The good records at these offsets, each as a stretch, and the stretches of all others."""
+        affected = extents.have_any(self.good, offsets)
+        chosen, others = [NO_STRETCHES], [self.good[~affected]]
+        for row in np.flatnonzero(affected).tolist():
+            singles = apart(self.segments, self.good[row : row + 1])
+            singles = singles[np.argsort(singles["offset"], kind="stable")]
+            mask = extents.have_any(singles, offsets)
+            chosen.append(singles[mask])
+            others.append(
+                singles[~mask] if self.older else extents.joined(singles[~mask], older=False)
+            )
+        return np.concatenate(chosen), np.concatenate(others)
 
     @property
     def after_last(self) -> int:
@@ -123,6 +150,13 @@ class Log:
         self._compacted += compacted
         # Retention removes the oldest records first, and it has not removed these.
         self.rule_out_expiry(int(rows["offset"].min(initial=layout.MAX_OFFSET)))
+
+    def take(self, copy: Log, offsets: Sequence[int]) -> Stretches:
+        """Take the records at these offsets from a copy, in place of any own ones. Returns them."""
+        rows = copy.split_at(offsets)[0]
+        self.good = self.split_at(rows["offset"].tolist())[1]
+        self.adopt(copy, rows, [])
+        return rows
 
     def rule_out_expiry(self, start: int) -> None:
         """Count the offsets without a record as missing from ``start`` on, and not as expired."""

@@ -9,7 +9,7 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -27,6 +27,7 @@ from cursus.formats.segment.later_records import ExtendedRecord, checksum_matche
 from cursus.layout import FileKind
 from cursus.replay.checks.aggregates import AggregateIndex, SnapshotRow
 from cursus.replay.finding_limits import listed
+from inspect_db.check.scrub_result import describe_loss
 from inspect_db.salvage import blocks, output
 from inspect_db.salvage.extents import Stretch, Stretches
 from inspect_db.salvage.log import Log
@@ -35,6 +36,7 @@ from inspect_db.salvage.transactions import Decisions, Journal
 #: The folders of a salvage.
 _GOOD, _UNDECIDED, _CONFLICTING, _DOUBTFUL = "", "undecided", "conflicting", "doubtful"
 _SNAPSHOTS, _DOUBTFUL_SNAPSHOTS = "snapshots", "doubtful-snapshots"
+_REPLACED, _DIFFERING = "replaced", "differing"
 _FOLDERS: Final = {"committed": _GOOD, "undecided": _UNDECIDED, "doubtful": _DOUBTFUL}
 #: The folder, the record and the offset of a line.
 _Line = tuple[str, Record, int | None]
@@ -72,7 +74,9 @@ class PartitionSalvage:
 
     def save(self, target: Path, advance: Callable[[int], None]) -> Salvaged:
         """Write the files of this partition. ``advance`` gets the size of each part of the log."""
-        rest = self._encoded(chain(self._other_records(), self._snapshot_lines()))
+        rest = self._encoded(
+            chain(self._other_records(), self._snapshot_lines(), self._unchosen_records())
+        )
         return self._result(*output.write(target, self._name, chain(self._log_text(advance), rest)))
 
     def preview(self, see: See) -> Salvaged:
@@ -95,6 +99,7 @@ class PartitionSalvage:
                 f"{paths[_DOUBTFUL_SNAPSHOTS]}"
             )
         self._check_log()
+        self._check_lost_keys()
         return Salvaged(
             topic=self._files.topic,
             partition=self._files.partition,
@@ -121,6 +126,10 @@ class PartitionSalvage:
             filled=tuple(self._log.filled),
             unfilled=tuple(self._log.unfilled),
             unresolved=self._decisions.unresolved,
+            differences=tuple(self._log.differences),
+            lost_keys=tuple(self._log.lost_keys),
+            replaced_file=paths.get(_REPLACED),
+            differing_file=paths.get(_DIFFERING),
         )
 
     # -- lines -----------------------------------------------------------------------------
@@ -200,6 +209,11 @@ class PartitionSalvage:
             else:
                 yield _DOUBTFUL, record, None if row.estimated else record.offset
         yield from self._journal_lines()
+
+    def _unchosen_records(self) -> _Lines:
+        """Of each record that differs from a backup, the version that the main file lacks."""
+        for folder, records in ((_REPLACED, self._log.replaced), (_DIFFERING, self._log.differing)):
+            yield from ((folder, it, it.offset) for it in sorted(records, key=attrgetter("offset")))
 
     def _log_lines(self, rows: Stretches) -> _Lines:
         """The records of the log. Of several identical copies, only one is included."""
@@ -361,6 +375,17 @@ class PartitionSalvage:
             self._problem(f"the log ends at offset {self._log.end}, but {source} implies {end}")
         elif not any(gap.is_loss for gap in self._log.gaps) and (ahead := self._producers_ahead()):
             self._problem(f"the log lacks the last records of the producers {listed(ahead)}")
+
+    def _check_lost_keys(self) -> None:
+        log = self._log
+        for item in log.lost_keys:
+            if not item.restored:
+                self._problem(f"it lacks {describe_loss(item)}, because {item.reason}")
+        # The loss may also have hit values that no backup has, and compaction hides that.
+        if log.lost_keys and any(
+            gap.reason == "compacted" and gap.last >= log.witnessed_end for gap in log.gaps
+        ):
+            self._problem("it has lost keys, so it may also lack values newer than the backup")
 
     def _producers_ahead(self) -> list[str]:
         checkpoint = self._checked.producers.checkpoint if self._checked else None

@@ -10,6 +10,8 @@
     conflicting/TOPIC-N.jsonl     records with the offset of another, different record
     doubtful/TOPIC-N.jsonl        records that may be wrong
     doubtful-snapshots/TOPIC-N.jsonl
+    replaced/TOPIC-N.jsonl        records of the directory whose place a backup's record has taken
+    differing/TOPIC-N.jsonl       records of a backup that differ, and that were not chosen
 
 All lines have the format of ``record_lines``, and a file exists only if it has lines. Releases that
 wrote no report wrote the same files of records. A reader ignores unknown members of the report.
@@ -62,6 +64,42 @@ class Filled(msgspec.Struct, frozen=True):
     origin: str
 
 
+class Difference(msgspec.Struct, frozen=True):
+    """A record that differs from that of the backup ``copy``, first at a byte of the file ``path``.
+
+    If it is ``replaced``, a salvage has the backup's record. Otherwise it keeps the directory's,
+    and ``reason`` says why nothing shows which one is right.
+    """
+
+    topic: str
+    partition: int
+    offset: int
+    path: str
+    position: int
+    copy: str
+    replaced: bool
+    reason: str | None
+
+
+class LostKeys(msgspec.Struct, frozen=True):
+    """Records that a compacted log lacks, that ``copy`` has, and that compaction would keep.
+
+    They lie between the offsets ``first`` and ``last``. ``keys`` of the ``records`` are the last
+    value of a key. The others have no key, or belong to a transaction. If they are not
+    ``restored``, ``reason`` says why.
+    """
+
+    topic: str
+    partition: int
+    keys: int
+    records: int
+    first: int
+    last: int
+    copy: str
+    restored: bool
+    reason: str | None
+
+
 class Salvaged(msgspec.Struct, frozen=True):
     """The result for one partition. Each ``*_file`` is ``None`` if its count is 0.
 
@@ -103,6 +141,16 @@ class Salvaged(msgspec.Struct, frozen=True):
     unfilled: tuple[str, ...] = ()
     #: Those ``undecided`` records that may have been committed, because their decision is lost.
     unresolved: int = 0
+    #: What the comparison with the backups has found.
+    differences: tuple[Difference, ...] = ()
+    lost_keys: tuple[LostKeys, ...] = ()
+    replaced_file: str | None = None
+    differing_file: str | None = None
+
+    @property
+    def unchosen(self) -> tuple[Difference, ...]:
+        """The differences in which either record may be the right one."""
+        return tuple(item for item in self.differences if not item.replaced)
 
     @property
     def lost(self) -> tuple[Gap, ...]:
@@ -117,7 +165,8 @@ class Salvaged(msgspec.Struct, frozen=True):
     def shows_loss(self, unknown: Collection[str]) -> bool:
         """Is the partition incomplete for another reason than the problems in ``unknown``?"""
         left_out = self.unread_bytes or self.skipped or self.doubtful or self.undecoded
-        return bool(left_out or self.lost or set(self.problems).difference(unknown))
+        problems = set(self.problems).difference(unknown)
+        return bool(left_out or self.lost or self.unchosen or problems)
 
 
 class SavedTopic(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -221,6 +270,14 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     access: tuple[Risk, ...] = ()
     #: The policies that differ from the saved ones, by source and topic.
     other_policies: dict[str, dict[str, Policy]] = {}
+    #: The records of ``__consumer_offsets`` that differ from a backup.
+    group_differences: tuple[Difference, ...] = ()
+
+    @property
+    def differences(self) -> tuple[Difference, ...]:
+        """All records that differ from a backup."""
+        own = (item for part in self.partitions for item in part.differences)
+        return (*self.group_differences, *own)
 
     def risks(
         self, restored: Policies, more: Mapping[str, Policies] = MappingProxyType({})

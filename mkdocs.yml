@@ -27,57 +27,62 @@ markdown_extensions:
       slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
 
 nav:
-  - Start:
+  - Tutorials:
       - Overview: README.md
       - docs/getting-started.md
-      - Tutorial: docs/tutorial.md
-      - docs/glossary.md
-  - Investigate:
-      - docs/questions.md
-      - docs/database.md
-      - docs/browsing.md
-      - docs/evidence.md
-      - docs/regression-cases.md
-      - docs/fleet.md
-  - Operate:
-      - docs/running-a-broker.md
-      - docs/configuration.md
-      - On a server: deploy/README.md
-      - docs/groups-and-offsets.md
-      - SECURITY.md
-      - docs/durability.md
-      - docs/backup.md
-      - docs/upgrading.md
-      - docs/older-databases.md
-  - Recover:
-      - Runbook: docs/runbook.md
-      - docs/salvage.md
-      - docs/recovery-contract.md
-      - docs/older-releases.md
-      - docs/later-releases.md
-  - Program:
-      - docs/client.md
-      - docs/events.md
-      - docs/testing-applications.md
+      - Which group lost its offsets?: docs/tutorial.md
       - docs/shell.md
-      - docs/coming-from-cursus-client.md
-      - docs/embedding.md
+  - How-to guides:
+      - Investigate:
+          - docs/questions.md
+          - docs/browsing.md
+          - docs/regression-cases.md
+          - docs/fleet.md
+      - Operate:
+          - Runbook: docs/runbook.md
+          - docs/backup.md
+          - docs/running-a-broker.md
+          - On a server: deploy/README.md
+          - docs/groups-and-offsets.md
+          - docs/upgrading.md
+      - Write applications:
+          - docs/client.md
+          - docs/events.md
+          - docs/testing-applications.md
+          - docs/coming-from-cursus-client.md
+  - Explanation:
+      - docs/glossary.md
+      - docs/salvage.md
+      - docs/durability.md
+      - docs/design.md
   - Reference:
       - docs/commands.md
-      - docs/broker-reference.md
-      - docs/findings.md
-      - docs/refusals.md
-      - docs/protocol.md
-      - docs/schema.md
-      - docs/queries.md
-      - docs/verdict-json.md
-      - docs/salvage-reference.md
+      - Inspector:
+          - docs/database.md
+          - docs/evidence.md
+          - docs/schema.md
+          - docs/queries.md
+          - docs/findings.md
+          - docs/verdict-json.md
+      - Recovery:
+          - docs/recovery-contract.md
+          - docs/salvage-reference.md
+      - Broker:
+          - docs/configuration.md
+          - docs/broker-reference.md
+          - docs/refusals.md
+          - docs/protocol.md
+          - docs/embedding.md
+          - SECURITY.md
+      - Versions:
+          - docs/compatibility.md
+          - docs/older-releases.md
+          - docs/later-releases.md
+          - docs/older-databases.md
       - docs/performance.md
-      - docs/compatibility.md
+  - Project:
       - CHANGELOG.md
-  - Internals:
       - CONTRIBUTING.md
-      - docs/design.md
       - docs/testing.md
       - Specification:
           - Overview and decisions: docs/spec/README.md

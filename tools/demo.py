@@ -1,10 +1,10 @@
-"""Show what Cursus does, with captured log directories and one running broker.
+"""Run the examples of the README on sample log directories, and then crash and restart a broker.
 
     python tools/demo.py                      run the demonstration, then remove all files
-    python tools/demo.py --into DIR [NAME…]   unpack log directories into DIR and keep them
+    python tools/demo.py --into DIR [NAME…]   unpack the samples into DIR and keep them
 
-NAME is a folder of ``fixtures/`` or ``fixtures/older/``. Without names, ``--into`` unpacks the log
-directories of the demonstration. The exit code is 0 if each verdict is the expected one.
+NAME is a directory in ``fixtures/`` or ``fixtures/older/``. Without names, ``--into`` unpacks the
+samples that the manual uses. The exit code is 1 if a command of the demonstration fails.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
+import textwrap
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -24,24 +25,33 @@ from pathlib import Path
 
 from cursus.formats import timestamps
 from inspect_db import fixtures
-from inspect_db.check import judgement
 
 ROOT = Path(__file__).resolve().parent.parent
-#: The fixtures that the table lists, and what happened to each.
-STORIES = {
-    "small-healthy": "stopped properly",
-    "shop-killed": "killed while writing a record",
-    "damaged-missing-segment": "a closed segment was deleted",
-    "damaged-length-bit-flip": "one bit of a length field flipped",
-    "offset-goes-backwards": "a committed offset goes back",
-    "damaged-older-offsets": "offsets come from an older backup",
-    "legacy-august": "written by an older release",
+#: The samples that the manual uses, and what happened to each.
+SAMPLES = {
+    "small-healthy": "a broker that was stopped properly",
+    "shop-killed": "a broker that was killed while writing a record",
+    "damaged-missing-segment": "a segment file was deleted",
+    "damaged-length-bit-flip": "one bit in the length of a record is flipped",
+    "offset-goes-backwards": "a group's committed offset moves backwards",
+    "damaged-older-offsets": "consumer offsets were restored from an older backup",
+    "legacy-august": "written by upstream Cursus in August 2026",
+    "v010-clean": "written by upstream Cursus 0.1.0",
 }
-#: A directory of fixtures/older, which the first release of the original wrote.
-FIRST_RELEASE = "v010-clean"
-QUERY = """inspect-db query small.db --sql \\
-    "select epoch, max(revision) as revision, max(committed_offset) as reached
-     from offset_history where group_name = 'billing' group by epoch\""""
+OFFSET_LOSSES = """inspect-db query shop.db --sql "
+    select group_name, partition, offset_before, offset_after, cause from offset_losses\""""
+#: The variables that commands inherit. Others, such as LOG_DIR or CURSUS_PROFILE, could point the
+#: demonstration at the user's own data or broker.
+INHERITED = ("HOME", "LANG", "LC_", "LD_", "NO_COLOR", "PYTHON", "TMPDIR")
+NEXT_STEPS = """\
+The files of this demonstration have been removed. To continue on your own:
+
+  make browse                             open a sample in your browser
+  export PATH="$PWD/.venv/bin:$PATH"      put the commands on your PATH
+  python tools/demo.py --into captures    unpack the samples and keep them
+  inspect-db verdict LOG_DIR              check a sample, or your own log directory
+
+Then read docs/getting-started.md and docs/tutorial.md."""
 
 
 def build(names: Sequence[str], target: Path) -> dict[str, int]:
@@ -71,18 +81,14 @@ def bold(text: str) -> str:
     return f"\x1b[1m{text}\x1b[0m" if wanted and os.environ.get("TERM") != "dumb" else text
 
 
-def judge(where: Path, moments: dict[str, int]) -> list[str]:
-    """Print a table of verdicts. Return the fixtures whose verdict is not the expected one."""
-    wrong = []
-    print("Would a Cursus broker start on these log directories?\n")
-    print(bold(f"{'directory':<25}{'verdict':<20}what happened to the broker"))
-    for name, as_of in moments.items():
-        verdict = judgement.judge(str(where / name), as_of=as_of).verdict
-        print(f"{name:<25}{verdict:<20}{STORIES[name]}", flush=True)
-        expected = fixtures.load(ROOT / "fixtures" / name).case["broker"]["effect"]
-        if verdict != {"starts": "starts_clean"}.get(expected, expected):
-            wrong.append(name)
-    return wrong
+def print_heading(title: str) -> None:
+    """Begin a part of the demonstration."""
+    print(bold(f"\n{title}\n{'=' * len(title)}"), flush=True)
+
+
+def explain(text: str) -> None:
+    """Print a paragraph. A colon at its end introduces the commands that follow."""
+    print(f"\n{textwrap.fill(text, 80)}", end="\n\n" if text.endswith(":") else "\n", flush=True)
 
 
 def on_a_terminal(words: Sequence[str], where: Path, environment: Mapping[str, str]) -> str:
@@ -114,7 +120,7 @@ class Shell:
             self._port, health = one.getsockname()[1], two.getsockname()[1]
         self._where = where
         self._environment = {
-            **os.environ,
+            **{name: value for name, value in os.environ.items() if name.startswith(INHERITED)},
             "TERM": os.environ.get("TERM", "dumb") if sys.stdout.isatty() else "dumb",
             "COLUMNS": "80",
             "PATH": f"{sysconfig.get_path('scripts')}:{os.environ['PATH']}",
@@ -124,12 +130,14 @@ class Shell:
             "CURSUS_BROKER": f"127.0.0.1:{self._port}",
         }
 
-    def run(self, command: str, lines: int = 100) -> None:
-        """Run ``command`` and print at most ``lines`` lines of its output."""
+    def run(self, command: str, expected_status: int = 0) -> None:
+        """Run ``command`` and print its output. End the demonstration if the command fails."""
         print(bold(f"$ {command}"), flush=True)
-        printed = on_a_terminal(["sh", "-c", command], self._where, self._environment)
-        output = printed.splitlines(keepends=True)
-        print("".join([*output[:lines], *["[…]\n"] * (len(output) > lines)]), end="")
+        words = ["sh", "-c", f"{command}\nprintf '\\036%s' $?"]
+        output, _, status = on_a_terminal(words, self._where, self._environment).rpartition("\036")
+        print(output, end="", flush=True)
+        if status != str(expected_status):
+            raise SystemExit(f"error: the command exited with {status}, not {expected_status}")
 
     def serve(self) -> subprocess.Popen[bytes]:
         """Start a broker in the background, and wait until it accepts clients."""
@@ -146,77 +154,93 @@ class Shell:
         raise SystemExit("the broker did not start")
 
 
-def show() -> int:
-    """Run the demonstration, and return the exit code."""
-    with tempfile.TemporaryDirectory(prefix="cursus-") as folder:
-        where = Path(folder)
-        moments = build(list(STORIES), where)
-        build([FIRST_RELEASE], where)
-        shell = Shell(where)
-        print("Ask in SQL. This group was deleted and registered again:\n")
-        shell.run("inspect-db build small-healthy -o small.db")
-        shell.run(QUERY)
-        print("\nMay I delete this orphan? Somebody has copied a topic folder by hand:\n")
-        shell.run("cp -r small-healthy copied && cp -r copied/orders copied/orders.bak")
-        shell.run("inspect-db build copied -o copied.db")
-        shell.run("inspect-db query copied.db orphan_contents")
-        print("\nBrowse the inventory. `make browse` opens the pages; this is their JSON:\n")
-        shell.run("datasette small.db --get /-/cursus/small/inventory.json", lines=6)
-        print("\nTurn corrupt storage into a regression test:\n")
-        shell.run("inspect-db fixture new damaged-length-bit-flip flip --into cases --reduce")
-        print("\nRecover. ", end="")
-        wrong = judge(where, moments)
-        print("\nThe original's 0.1.0 needs a clean bootstrap, which begins with a salvage:\n")
-        shell.run(f"inspect-db verdict {FIRST_RELEASE}", lines=4)
-        shell.run(f"inspect-db salvage {FIRST_RELEASE} -o saved 2>&1 | tail -1")
-        print("\nA broker keeps records, offsets and events, even when it is killed.\n")
+def show_inspector(shell: Shell) -> None:
+    """Run the examples of the README, in the same order."""
+    print_heading("Investigate with SQL")
+    explain("Load a sample into SQLite, and find the groups whose offsets went backwards:")
+    shell.run("inspect-db build captures/small-healthy -o shop.db")
+    shell.run(OFFSET_LOSSES)
+    explain(
+        "The group `reporting` was deleted and registered again, so it lost its offsets. The same "
+        "happened to `counter` when its topic was truncated."
+    )
+    print_heading("Browse the data")
+    explain(
+        "`inspect-db serve shop.db` shows the inventory of files, and the topics, groups and "
+        "transactions, in your browser. To try it, run `make browse` after this demonstration."
+    )
+    print_heading("Turn corrupt storage into a test")
+    explain("One flipped bit stops a broker from starting. Make a small, redacted test case of it:")
+    shell.run(
+        "inspect-db fixture new captures/damaged-length-bit-flip flipped-bit --into cases "
+        "--reduce --redact"
+    )
+    explain("Review the draft, and run it. Here, `sed` stands in for your editor:")
+    shell.run("""sed -i 's/"DRAFT[^"]*"/"flipped length field"/' cases/flipped-bit/case.json""")
+    shell.run("pytest -q --cursus-cases cases cases/flipped-bit")
+    print_heading("Diagnose and recover")
+    explain("A segment file has been deleted. Find out what is lost, and what to do next:")
+    shell.run("inspect-db verdict captures/damaged-missing-segment", expected_status=4)
+
+
+def show_broker(shell: Shell) -> None:
+    """Kill a broker between two reads of a consumer group."""
+    print_heading("Crash a broker")
+    explain("Start a broker, send two records, and let a consumer group read the first:")
+    broker = shell.serve()
+    try:
+        shell.run("cursus topic create bills --partitions 1 > /dev/null")
+        shell.run("cursus group register accounting bills")
+        shell.run("printf '42 EUR\\n7 EUR\\n' | cursus produce bills")
+        shell.run("cursus consume bills --group accounting --commit --count 1")
+        explain("Kill the broker and start it again. The group continues with the second record:")
+        print(bold("$ kill -9 $!"), flush=True)
+        broker.kill()
+        broker.wait()
         broker = shell.serve()
-        try:
-            shell.run("cursus topic create bills --partitions 1 --json", lines=3)
-            shell.run("cursus group register accounting bills")
-            shell.run("printf '42 EUR\\n7 EUR\\n' | cursus produce bills")
-            shell.run("cursus consume bills --group accounting --commit --until end")
-            shell.run("cursus offset get accounting")
-            shell.run("cursus topic create accounts --event-sourcing true --json", lines=2)
-            shell.run("cursus aggregate append accounts alice '42 EUR' --type Opened --version 1")
-            print(bold("$ kill -9 %1"), flush=True)
-            broker.kill()
-            broker.wait()
-            shell.run("inspect-db verdict logs", lines=1)
-            broker = shell.serve()
-            shell.run("cursus offset get accounting")
-            shell.run("cursus aggregate read accounts alice")
-        finally:
-            broker.terminate()
-            broker.wait()
-    if wrong:
-        print(f"error: the fixture expects another verdict: {', '.join(wrong)}", file=sys.stderr)
-    return 1 if wrong else 0
+        shell.run("cursus consume bills --group accounting --commit --until end")
+    finally:
+        broker.terminate()
+        broker.wait()
 
 
-def keep(names: Sequence[str], target: Path) -> int:
-    """Unpack fixtures into ``target``. Existing directories are not changed."""
+def show() -> None:
+    """Run the demonstration in a temporary directory."""
+    print("Each sample in captures/ is a log directory, where a broker keeps all its data.")
+    with tempfile.TemporaryDirectory(prefix="cursus-") as directory:
+        captures = Path(directory, "captures")
+        captures.mkdir()
+        build(["small-healthy", "damaged-length-bit-flip", "damaged-missing-segment"], captures)
+        shell = Shell(captures.parent)
+        show_inspector(shell)
+        show_broker(shell)
+    print_heading("What to try next")
+    print(f"\n{NEXT_STEPS}")
+
+
+def keep(names: Sequence[str], target: Path) -> None:
+    """Unpack fixtures into ``target``, and list them. Existing directories are not changed."""
     target.mkdir(parents=True, exist_ok=True)
-    missing = [name for name in names if not os.path.lexists(target / name)]
-    moments = build(missing, target)
+    unpacked = build([name for name in names if not os.path.lexists(target / name)], target)
+    width = max(len(str(target / name)) for name in names)
     for name in names:
-        known = name in moments
-        print(f"{name:<25}{timestamps.canonical(moments[name]) if known else 'exists already'}")
-    return 0
+        description = SAMPLES.get(name, "unpacked") if name in unpacked else "exists already"
+        print(f"{target / name!s:<{width}}  {description}")
 
 
 def main(words: Sequence[str]) -> int:
     """Run the demonstration or unpack fixtures. Return the exit code."""
     parser = argparse.ArgumentParser(description="Show what Cursus does.")
     parser.add_argument("--into", metavar="DIR", type=Path, help="unpack log directories into DIR")
-    parser.add_argument("names", metavar="NAME", nargs="*", help="a folder of fixtures/")
+    parser.add_argument("names", metavar="NAME", nargs="*", help="a directory in fixtures/")
     given = parser.parse_args(words)
     try:
-        status = (
-            keep(given.names or [*STORIES, FIRST_RELEASE], given.into) if given.into else show()
-        )
+        if given.into:
+            keep(given.names or list(SAMPLES), given.into)
+        else:
+            show()
         sys.stdout.flush()
-        return status
+        return 0
     except BrokenPipeError:
         # The program that reads stdout has exited. Redirect stdout, so that buffered output causes
         # no error.

@@ -87,13 +87,11 @@ def test_links_between_pages_lead_somewhere(page: Path) -> None:
             assert anchor in anchors, f"{page.name} links to {name}#{anchor}"
 
 
-def test_the_navigation_of_the_site_and_the_readme_lead_to_every_page() -> None:
+def test_the_navigation_of_the_site_leads_to_every_page() -> None:
     pages = {str(page.relative_to(ROOT)) for page in PAGES}
     specification = {f"docs/spec/{page.name}" for page in ROOT.glob("docs/spec/*.md")}
     listed = re.findall(r"^ +- (?:.*: )?(\S+\.md)$", (ROOT / "mkdocs.yml").read_text("utf-8"), re.M)
     assert sorted(listed) == sorted(pages | specification)
-    linked = re.findall(r"\]\(([^)#]+)\)", (ROOT / "README.md").read_text("utf-8"))
-    assert pages - set(linked) == {"README.md"}
 
 
 def test_the_table_of_upkeep_has_every_setting_with_its_default() -> None:

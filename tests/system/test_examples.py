@@ -32,11 +32,12 @@ BLOCK = re.compile(r"^```(sh|python|text)\n(.*?)^```$", re.MULTILINE | re.DOTALL
 SHOWN = "/srv/cursus"
 COLUMNS = 100
 ELLIPSIS = re.compile(r"^\[….*\]$")
+LINKED = ("tools", "fixtures", "docs")
 UNPACK = "tools/demo.py --into captures"
 #: `make setup` has installed what runs this test. After a block, the shell waits for a broker that
 #: the block started, and prints a mark and the exit status.
 BEGIN = """
-make() { [ "$1" = setup ] || python tools/demo.py; }
+make() { [ "$1" = setup ]; }
 end_of_block() {
     printf '\\036%s\\036' $?
     while [ -n "$(jobs -r)" ] && ! (: < "/dev/tcp/127.0.0.1/$BROKER_PORT") 2> /dev/null; do
@@ -106,6 +107,26 @@ def shows(printed: str, shown: str) -> bool:
     return re.fullmatch("".join(patterns), printed) is not None
 
 
+def run_examples(page: Path) -> tuple[list[tuple[str, int]], set[str]]:
+    """Run the examples of a page in an imitated checkout.
+
+    Return the output and exit status of each block, and any stray files. Examples may leave only
+    what Git ignores, and regression cases, which belong in Git.
+    """
+    blocks = [block for block, _ in examples(page)]
+    # A short path: a longer one would be wrapped in the output.
+    with tempfile.TemporaryDirectory(prefix="d-") as folder:
+        where = Path(folder).resolve()
+        for name in LINKED:
+            (where / name).symlink_to(ROOT / name)
+        if not any(UNPACK in block for block in blocks):
+            shutil.copytree(captures(), where / "captures")
+        found = outputs(blocks, where, warm_commands())
+        left = {path.name for path in where.iterdir() if path.suffix != ".db"}
+    results = [(printed.replace(str(where), SHOWN), status) for printed, status in found]
+    return results, left - {*LINKED, "captures", "cases", ".pytest_cache"}
+
+
 @pytest.mark.parametrize(
     "page", [page for page in PAGES if examples(page)], ids=lambda page: page.name
 )
@@ -115,20 +136,10 @@ def test_examples_print_what_the_page_shows(page: Path) -> None:
         return
     if "pandas" in page.read_text("utf-8"):
         pytest.importorskip("pandas")
-    blocks = examples(page)
-    # A short path: a longer one would be wrapped in the output.
-    with tempfile.TemporaryDirectory(prefix="d-") as folder:
-        where = Path(folder).resolve()
-        for name in ("tools", "fixtures", "docs"):
-            (where / name).symlink_to(ROOT / name)
-        if not any(UNPACK in block for block, _ in blocks):
-            shutil.copytree(captures(), where / "captures")
-        found = outputs([block for block, _ in blocks], where, warm_commands())
-        for (block, shown), (printed, status) in zip(blocks, found, strict=True):
-            printed = printed.replace(str(where), SHOWN)
-            if shown is None:
-                assert status == 0, f"{block}\n{printed}"
-            else:
-                assert shows(printed, shown), f"{block}\n{printed}"
-        left = {path.name for path in where.iterdir() if path.suffix != ".db"}
-        assert left == {"tools", "fixtures", "docs", "captures"}
+    results, left = run_examples(page)
+    for (block, shown), (printed, status) in zip(examples(page), results, strict=True):
+        if shown is None:
+            assert status == 0, f"{block}\n{printed}"
+        else:
+            assert shows(printed, shown), f"{block}\n{printed}"
+    assert not left

@@ -76,7 +76,8 @@ def test_the_projection_continues_and_can_be_rebuilt(tmp_path, monkeypatch) -> N
     with RunningBroker(tmp_path / "logs") as broker:
         address = f"127.0.0.1:{broker.port}"
         page = PAGE.with_name("events.md").read_text("utf-8").replace("localhost:9000", address)
-        (aggregate, booked), (projection, balances) = EXAMPLE.findall(page)
+        (first, events), (aggregate, booked), (projection, balances) = EXAMPLE.findall(page)
+        assert printed_by(first) == events
         assert printed_by(aggregate) == booked
         assert printed_by(projection) == balances
         with sync.Client(address) as client, sync.Producer(client) as producer:

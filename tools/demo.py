@@ -157,12 +157,12 @@ class Shell:
 def show_inspector(shell: Shell) -> None:
     """Run the examples of the README, in the same order."""
     print_heading("Investigate with SQL")
-    explain("Load a sample into SQLite, and find the groups whose offsets went backwards:")
+    explain("Load a sample into SQLite, and find the groups that have lost their offsets:")
     shell.run("inspect-db build captures/small-healthy -o shop.db")
     shell.run(OFFSET_LOSSES)
     explain(
-        "The group `reporting` was deleted and registered again, so it lost its offsets. The same "
-        "happened to `counter` when its topic was truncated."
+        "The groups `billing` and `reporting` were deleted and registered again, so they started "
+        "over. The same happened to `counter` when its topic was truncated."
     )
     print_heading("Browse the data")
     explain(

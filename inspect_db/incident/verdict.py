@@ -131,7 +131,7 @@ def _explained(
         )
         with stage("counting the loss"):
             result = assess(evidence, plan, config, at)
-        return result.assessment, result.offers, result.behind_copy, Scrub()
+        return result.assessment, result.offers, result.behind_copy, result.scrub or Scrub()
     except Failure:
         raise
     except Exception as error:  # a bug in the explanation must not cost the verdict

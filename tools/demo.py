@@ -123,6 +123,7 @@ class Shell:
             **{name: value for name, value in os.environ.items() if name.startswith(INHERITED)},
             "TERM": os.environ.get("TERM", "dumb") if sys.stdout.isatty() else "dumb",
             "COLUMNS": "80",
+            "PYTEST_ADDOPTS": "-q",  # as pyproject.toml sets in a clone
             "PATH": f"{sysconfig.get_path('scripts')}:{os.environ['PATH']}",
             "BROKER_PORT": str(self._port),
             "HEALTH_CHECK_PORT": str(health),
@@ -177,7 +178,7 @@ def show_inspector(shell: Shell) -> None:
     )
     explain("Review the draft, and run it. Here, `sed` stands in for your editor:")
     shell.run("""sed -i 's/"DRAFT[^"]*"/"flipped length field"/' cases/flipped-bit/case.json""")
-    shell.run("pytest -q --cursus-cases cases cases/flipped-bit")
+    shell.run("pytest --cursus-cases cases cases/flipped-bit")
     print_heading("Diagnose and recover")
     explain("A segment file has been deleted. Find out what is lost, and what to do next:")
     shell.run("inspect-db verdict captures/damaged-missing-segment", expected_status=4)

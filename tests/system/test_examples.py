@@ -119,12 +119,14 @@ def run_examples(page: Path) -> tuple[list[tuple[str, int]], set[str]]:
         where = Path(folder).resolve()
         for name in LINKED:
             (where / name).symlink_to(ROOT / name)
-        if not any(UNPACK in block for block in blocks):
+        if any(UNPACK in block for block in blocks):
+            shutil.copy(ROOT / "pyproject.toml", where)  # its options change what pytest prints
+        else:
             shutil.copytree(captures(), where / "captures")
         found = outputs(blocks, where, warm_commands())
         left = {path.name for path in where.iterdir() if path.suffix != ".db"}
     results = [(printed.replace(str(where), SHOWN), status) for printed, status in found]
-    return results, left - {*LINKED, "captures", "cases", ".pytest_cache"}
+    return results, left - {*LINKED, "pyproject.toml", "captures", "cases", ".pytest_cache"}
 
 
 @pytest.mark.parametrize(

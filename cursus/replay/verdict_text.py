@@ -22,13 +22,13 @@ from cursus.replay import partial
 from cursus.replay.losses import SIGN_CODES, signs_of_loss
 from cursus.replay.openings import Action
 from cursus.replay.release import Release, is_of_format
-from cursus.replay.verdicts import StepOutcome, Verdict
+from cursus.replay.verdicts import StepOutcome, Verdict, stops
 
 #: Maximum length of a message, in characters. Names from the log directory can be very long.
 MESSAGE: Final = 400
 #: Maximum number of findings with the same code that are shown without ``--all``.
 PLACES: Final = 3
-#: Maximum number of lines of :func:`briefly`.
+#: Maximum number of lines of :func:`briefly`, unless more kinds of findings prevent startup.
 KINDS: Final = 4
 HEADLINES: Final[Mapping[str, tuple[str, str]]] = {
     "starts_clean": ("STARTS CLEAN", "a broker starts on this directory."),
@@ -167,7 +167,10 @@ def answer(judged: Judged, *, may_lack: bool = False) -> str:
 
 
 def briefly(judged: Judged) -> Iterator[str]:
-    """Return one line for each kind of error and warning. The first cause is first."""
+    """Return one line for each kind of error and warning. The first cause is first.
+
+    Every kind that prevents startup is listed, because the reader must solve all of them.
+    """
     release, cause = Release.of(judged.findings), judged.first_cause
     yield from _never_stored(release)
     signs = signs_of_loss(judged.findings)
@@ -179,15 +182,19 @@ def briefly(judged: Judged) -> Iterator[str]:
         items = [
             item for item in items if "older_release" in item.detail and not is_of_format(item)
         ]
-    groups = sorted(_by_code(items), key=lambda group: not any(it is cause for it in group))
+    groups = sorted(
+        _by_code(items),
+        key=lambda group: (not any(it is cause for it in group), not stops(group[0])),
+    )
+    shown = max(KINDS, sum(stops(group[0]) for group in groups))
     if groups:
         yield ""
         yield "Findings (--all explains them)"
-    for group in groups[:KINDS]:
+    for group in groups[:shown]:
         times = f", {len(group):,} times, first" if len(group) > 1 else ""
         yield f"  {group[0].severity:<8}{group[0].code}{times} in {place(group[0], length=False)}"
-    if len(groups) > KINDS:
-        yield f"  … and {counted(sum(map(len, groups[KINDS:])), 'more finding')}"
+    if len(groups) > shown:
+        yield f"  … and {counted(sum(map(len, groups[shown:])), 'more finding')}"
 
 
 def _never_stored(release: Release) -> Iterator[str]:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from cursus.replay.changes.commit import staged_records
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.copied_folders import MISMATCH, count_records
 from cursus.replay.interfaces import SegmentScan
 from cursus.replay.plan import Partition, Plan
 
@@ -32,9 +33,10 @@ def find_foreign_folders(plan: Plan) -> dict[str, str]:
     """The folders with records of another topic, each with the most common such name."""
     named: dict[str, Counter[str]] = {}
     for item in plan.findings:
-        if item.code == "record_identity_mismatch" and "found_topic" in item.detail:
+        if item.code == MISMATCH and "found_topic" in item.detail:
             folder = item.path.partition("/")[0]
-            named.setdefault(folder, Counter())[str(item.detail["found_topic"])] += 1
+            counts = named.setdefault(folder, Counter())
+            counts[str(item.detail["found_topic"])] += count_records(item.detail)
     return {folder: counts.most_common(1)[0][0] for folder, counts in named.items()}
 
 

@@ -40,7 +40,7 @@ from typing import cast
 from cursus import layout
 from cursus.findings import STEP_NAMES, Finding, Lost, Step, finding
 from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS
-from cursus.replay import older_generations, release
+from cursus.replay import copied_folders, older_generations, release
 from cursus.replay.batches import Batch
 from cursus.replay.changes.commit import Written
 from cursus.replay.changes.planner import Planner
@@ -430,6 +430,13 @@ class _Judge:
         for items in (*self.found.values(), self.without_step):
             items[:] = map(advised, items)
 
+    def _merge_copied_folders(self) -> None:
+        """In a declared topic, each foreign record stops the broker, and so keeps its finding."""
+        declared = self.survey.manifest.by_name
+        logs = (it.log for it in self.parts.values() if it.log.topic not in declared)
+        scans = (scan for log in logs for scan in (*log.segments, *log.deleted))
+        self.found[2] = copied_folders.merge_findings(self.found[2], scans)
+
     def _is_of_another_release(self, consumers: ConsumerResult) -> bool:
         """Decide which release wrote the directory, and record the answer in the findings."""
         findings = [*chain(*self.found.values()), *self.without_step]
@@ -458,6 +465,7 @@ class _Judge:
     ) -> Plan:
         if self.survey.topics.undeclared:
             self._advise(self.survey.topics.advised)
+        self._merge_copied_folders()
         # Other releases keep their offsets in other ways, and a running broker is ahead of itself.
         if not self._is_of_another_release(consumers) and not journal.live:
             told = any(item.code == "committed_offset_behind_journal" for item in self.found[4])

@@ -1,0 +1,61 @@
+"""Report a copied topic directory once, and not once for each of its records."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Final, cast
+
+from cursus.console.terminal import counted
+from cursus.findings import Finding
+from cursus.replay.interfaces import SegmentScan
+
+MISMATCH: Final = "record_identity_mismatch"
+
+
+def merge_findings(findings: Sequence[Finding], scans: Iterable[SegmentScan]) -> list[Finding]:
+    """Replace the findings about the copied segments in ``scans`` with one for each directory.
+
+    A segment is copied if all its records are at home in another topic. Any other mismatch can be
+    damage, and so keeps its finding and its position.
+    """
+    copied = {scan.segment.path: (scan, name) for scan in scans if (name := _find_origin(scan))}
+    if not copied:
+        return list(findings)
+    by_folder: dict[tuple[str, str], list[SegmentScan]] = {}
+    for scan, name in copied.values():
+        by_folder.setdefault((scan.segment.topic, name), []).append(scan)
+    kept: list[Finding] = []
+    for item in findings:
+        if item.code != MISMATCH or item.path not in copied:
+            kept.append(item)
+            continue
+        scan, name = copied[item.path]
+        segments = by_folder.get((scan.segment.topic, name), [])
+        # A finding about a deleted segment is only a note, and cannot stand for live ones.
+        if segments and (not scan.segment.deleted or all(it.segment.deleted for it in segments)):
+            kept.append(_describe_folder(item, name, by_folder.pop((scan.segment.topic, name))))
+    return kept
+
+
+def count_records(detail: Mapping[str, object]) -> int:
+    """The number of records for which a finding with this detail stands."""
+    return cast("int", detail.get("records", detail.get("repeated", 1)))
+
+
+def _find_origin(scan: SegmentScan) -> str | None:
+    """The topic from which a whole segment was copied, or ``None``."""
+    details = [item.detail for item in scan.findings if item.code == MISMATCH]
+    homes = {(it["found_topic"], it["found_partition"]) for it in details if "found_topic" in it}
+    if len(homes) != 1 or sum(map(count_records, details)) != scan.record_count:
+        return None
+    ((topic, partition),) = homes
+    return str(topic) if partition == scan.segment.partition else None
+
+
+def _describe_folder(first: Finding, origin: str, scans: Sequence[SegmentScan]) -> Finding:
+    folder = scans[0].segment.topic
+    text = f'the directory has {counted(len(scans), "segment")} with records of topic "{origin}"'
+    records = sum(scan.record_count for scan in scans)
+    detail = {"topic": folder, "found_topic": origin, "records": records}
+    return replace(first, path=folder, position=None, length=None, message=text, detail=detail)

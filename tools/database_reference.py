@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import groupby
 from typing import Final
 
+from inspect_db.pages.table_list import SUBJECTS
 from inspect_db.schema import (
     PACKED_TABLES,
     column_types,
@@ -19,14 +20,6 @@ def _cell(text: str) -> str:
     return text.replace("|", "\\|")
 
 
-#: The heading for the tables of each schema script.
-_PARTS: Final = {
-    "001_directory.sql": "Files, topics, partitions, and records",
-    "002_consumers.sql": "Groups and offsets",
-    "003_transactions.sql": "Transactions, producers, checkpoints, and aggregates",
-    "004_start.sql": "Findings, the start of a broker, and events",
-    "007_later.sql": "Storage of later releases",
-}
 _INTRODUCTION: Final = """\
 `inspect-db build LOG_DIR -o DATABASE` makes this database. You can delete it and build it
 again at any time. `.schema` in `sqlite3` shows the same descriptions as this page.
@@ -68,7 +61,7 @@ def schema_page(note: str) -> str:
         shown = [item for item in objects.values() if f"create {item.type} {item.name} (" in text]
         if not shown:
             continue
-        lines.append(f"## {_PARTS[script]}\n")
+        lines.append(f"## {SUBJECTS[script]}\n")
         for item in shown:
             lines.append(f"### `{item.name}`\n\n{item.comment}\n")
             lines.append("| Column | Type | Meaning |\n|---|---|---|")

@@ -108,8 +108,10 @@ def _serve(
     sys.setswitchinterval(0.0005)  # switch threads often, so that pages do not wait long
     datasette = server.instance(name, evidence, base_url)
     # This instance does not know the log directory, so none of its pages can reveal a payload.
-    for_others = server.instance(name, None, base_url).app() if own_evidence else None
-    application = rules.guard(datasette.app(), for_others)
+    for_others = None
+    if own_evidence:
+        for_others = server.make_application(server.instance(name, None, base_url))
+    application = rules.guard(server.make_application(datasette), for_others)
     import uvicorn
 
     with server.listen(host, port) as waiting:

@@ -39,7 +39,7 @@ def render(
 ) -> Markup | None:
     """Render a cell as markup. Return ``None`` if Datasette should render it."""
     if isinstance(value, Mapping):  # a foreign key and the label of the row that it refers to
-        return _labelled(column, value, addresses)
+        return _labelled(_Row(row), column, value, addresses)
     if value is None or value == "":
         return None
     if (column, value) in _ABORTS and _Row(row)["initialisation"] == 1:
@@ -102,10 +102,13 @@ def _anchor(address: str, text: str) -> Markup:
     return Markup('<a href="{}">{}</a>').format(address, text)
 
 
-def _labelled(column: str, value: Mapping[str, Any], addresses: Addresses) -> Markup | None:
+def _labelled(
+    row: _Row, column: str, value: Mapping[str, Any], addresses: Addresses
+) -> Markup | None:
     target, label = value.get("value"), value.get("label")
     if column == "file_id" and isinstance(target, int):
-        return _anchor(addresses.file(target), _text(label, NAME))
+        # The label is the path, which must not be in the row twice.
+        return _anchor(addresses.file(target), _text(target if row["path"] else label, NAME))
     if column == "code" and isinstance(target, str):
         return _anchor(addresses.code(target), _text(label, NAME))
     return None

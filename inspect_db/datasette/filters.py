@@ -17,7 +17,8 @@ from cursus.console.terminal import counted
 from cursus.findings import Lost
 from cursus.replay import verdict_text
 from inspect_db.datasette.cells import moment
-from inspect_db.datasette.urls import as_typed
+from inspect_db.datasette.urls import Addresses, as_typed
+from inspect_db.sql.catalogue import named_queries
 from inspect_db.values import SqlName, from_name
 
 #: Default for the maximum length of a name or message, in characters.
@@ -34,10 +35,10 @@ _HIGH_BYTES: Final = "".join(map(chr, range(0xDC80, 0xDD00)))
 _ON_OVERVIEW: Final = (
     (
         "the way out that `inspect-db verdict` prints for the whole log directory",
-        'the <a href="{}#way-out">way out on the overview</a>',
+        'the <a href="{}#way-out">recovery steps on the overview</a>',
     ),
     (". `inspect-db verdict` tells", '. The <a href="{}">overview</a> tells'),
-    (", and prints the way out", ', and shows the <a href="{}#way-out">way out</a>'),
+    (", and prints the way out", ', and shows the <a href="{}#way-out">recovery steps</a>'),
     ("`inspect-db verdict` counts", 'the <a href="{}">overview</a> counts'),
 )
 
@@ -102,6 +103,11 @@ def count(value: Any, noun: str, plural: str = "") -> Any:
     return counted(value, noun, plural) if isinstance(value, int) else f"? {plural or noun + 's'}"
 
 
+def times(number: int) -> str:
+    """How often something has happened: once, twice, 3 times."""
+    return {1: "once", 2: "twice"}.get(number, f"{number:,} times")
+
+
 def sentence(text: Any) -> Any:
     """Begin a message with a capital letter, and end it with a full stop."""
     if not isinstance(text, str) or not text:
@@ -114,6 +120,17 @@ def sentence(text: Any) -> Any:
 def prose(text: Any) -> Markup:
     """Text of the catalogue, in which backticks enclose commands."""
     return Markup(re.sub(r"`([^`]+)`", r"<code>\1</code>", str(escape(safe_text(str(text))))))
+
+
+def link_queries(text: str, at: Addresses) -> Markup:
+    """A note in which the words "query NAME" link to that named query."""
+
+    def link(found: re.Match[str]) -> str:
+        if found[1] not in named_queries() or named_queries()[found[1]].databases:
+            return found[0]
+        return str(Markup('query <a href="{}">{}</a>').format(at.query(found[1]), found[1]))
+
+    return Markup(re.sub(r"\bquery (\w+)\b", link, str(escape(text))))
 
 
 def advice(text: Any, overview: str | None) -> Markup:
@@ -257,8 +274,10 @@ FILTERS: Final[dict[str, Callable[..., Any]]] = {
     "when": when,
     "duration": duration,
     "count": count,
+    "times": times,
     "sentence": sentence,
     "prose": prose,
+    "link_queries": link_queries,
     "advice": advice,
     "command": command,
     "payload": payload,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 import sys
 from collections.abc import Callable, Generator, Iterable
-from typing import Any
+from typing import Any, Final
 
 from datasette import hookimpl
 
@@ -14,14 +14,17 @@ from inspect_db.datasette import (
     cells,
     csv_files,
     databases,
+    filters,
     metadata,
     middleware,
     permissions,
     routes,
+    table_pages,
     versions,
 )
 from inspect_db.datasette.connections import current_cost
 from inspect_db.datasette.urls import QUERY, Addresses, addresses_in
+from inspect_db.pages import table_list
 
 __all__ = [
     "actor_from_request",
@@ -114,8 +117,11 @@ def render_cell(
 
 
 @hookimpl
-def extra_css_urls(database: str | None, datasette: Any) -> list[str]:
+def extra_css_urls(database: str | None, view_name: str | None, datasette: Any) -> list[str]:
     """The style sheets for Datasette's own pages about our databases."""
+    if view_name == "index":  # it is ours only if it lists no other database
+        listed = datasette.databases.keys() - {"_internal"}
+        database = min(listed) if listed and listed == _overviews(datasette).keys() else None
     return _static(datasette, database, "theme.css", "datasette.css", "tables.css")
 
 
@@ -126,8 +132,12 @@ def extra_js_urls(database: str | None, datasette: Any) -> list[str]:
 
 
 @hookimpl
-def extra_template_vars(database: str | None, datasette: Any) -> dict[str, Any]:
+def extra_template_vars(
+    database: str | None, view_name: str | None, datasette: Any
+) -> dict[str, Any]:
     """What our templates add to a page of Datasette: the navigation bar, notes and headings."""
+    if view_name == "index":
+        return {"cursus_overviews": _overviews(datasette)}
     name = _ours(datasette, database)
     if name is None:
         return {}
@@ -136,8 +146,24 @@ def extra_template_vars(database: str | None, datasette: Any) -> dict[str, Any]:
     at = addresses_in(datasette, datasette.databases[name])
     bar = {"at": at, "section": section, "list": datasette.urls.path("/-/cursus")}
     notes = [safe_text(note) for note in request.remarks.notes] if request else []
-    more = {"occasions": metadata.occasions(), "from_first_row": csv_files.from_first_row}
-    return {"cursus": bar | {"notes": notes} | more}
+    return {"cursus": bar | {"notes": notes, "occasions": metadata.occasions()} | _FOR_TEMPLATES}
+
+
+_FOR_TEMPLATES: Final[dict[str, Any]] = {
+    "arrange_columns": table_pages.arrange_columns,
+    "choose_first_query": table_list.choose_first_query,
+    "fill_editor": table_pages.fill_editor,
+    "format_descriptions": table_pages.format_descriptions,
+    "from_first_row": csv_files.from_first_row,
+    "group_tables": table_list.group_tables,
+    "link_queries": filters.link_queries,
+    "prose": filters.prose,
+}
+
+
+def _overviews(datasette: Any) -> dict[str, str]:
+    """The URL of the overview of each of our databases."""
+    return {name: addresses_in(datasette, item).home for name, item in databases.ours(datasette)}
 
 
 def _ours(datasette: Any, database: str | None) -> str | None:

@@ -25,17 +25,13 @@ from inspect_db.check.judgement import stored_headline
 from inspect_db.compat.unconverted import NEEDS_PACKAGE, runnable
 from inspect_db.datasette.urls import Addresses, query_name
 from inspect_db.db.database import SCHEMA_VERSION, as_stored, reading
+from inspect_db.pages.table_list import FIRST
 from inspect_db.schema import RECORD_VIEWS, hidden_tables, schema_objects
 from inspect_db.schema.coverage import Coverage, coverage_of
 from inspect_db.sql.catalogue import NamedQuery, Parameter, by_occasion, named_queries
 
 Address = Callable[[str], str]
 Given = Callable[[Parameter], str]
-#: The most important tables, in the order in which an investigator needs them.
-_FIRST: Final = (
-    *("findings", "recovery_steps", "topics", "partitions", "damage"),
-    *("consumer_groups", "committed_offsets", "transactions"),
-)
 #: Default parameters for the pages of tables. Row counts and facets of records are turned off,
 #: because they would read every record.
 DEFAULTS: Final[dict[str, dict[str, str]]] = {
@@ -118,12 +114,12 @@ def description_in(addresses: Addresses) -> str:
     return (
         f'<p>The <a href="{escape(addresses.home)}">overview</a> says whether a broker would '
         f'start, and the <a href="{escape(addresses.page("queries"))}">named queries</a> answer '
-        f"common questions.</p><p>{_first_tables(addresses.table)}</p>"
+        "common questions.</p>"
     )
 
 
 def _first_tables(table: Address) -> str:
-    links = (f'<a href="{escape(table(name))}">{name}</a>' for name in _FIRST)
+    links = (f'<a href="{escape(table(name))}">{name}</a>' for name in FIRST)
     return f"Tables to begin with: {', '.join(links)}"
 
 
@@ -259,6 +255,7 @@ def _plain(item: Parameter) -> str:
 def _help(query: NamedQuery) -> str:
     advice = re.sub(r"`([^`]+)`", r"<code>\1</code>", escape(query.how_to_read))
     lines = [f"<p>{escape(query.question)}</p>", f"<p>{advice}</p>"]
+    lines.append(f"<p>In a terminal: <code>inspect-db query DATABASE {query.name}</code></p>")
     if query.parameters:
         items = "".join(
             f"<li><code>{escape(item.name)}</code>: {escape(item.help)}{_wanted(item)}</li>"
@@ -270,5 +267,5 @@ def _help(query: NamedQuery) -> str:
 
 def _wanted(item: Parameter) -> str:
     if item.required:
-        return " Without it there is no answer."
-    return f" {escape(item.default)} without it." if item.default is not None else ""
+        return " It is required."
+    return f" The default is {escape(item.default)}." if item.default is not None else ""

@@ -1,7 +1,8 @@
 """Draw the committed offsets of a group over time as SVG.
 
-Each partition is a line of steps, and each lifecycle epoch is a band. A snapshot that a broker
-rejects is not part of a line. It has rings instead, which link to its record.
+Each partition is a line of steps, and each lifecycle epoch is a band. A dashed line marks where
+the group began again without its offsets. A snapshot that a broker rejects is not part of a line.
+It has rings instead, which link to its record.
 
 Horizontal positions are percentages, so the chart fills the page and its text keeps its size. Paths
 cannot use percentages, so the lines are in an inner SVG that is stretched.
@@ -70,13 +71,14 @@ def offsets(timeline: Object, at: Addresses, *, by_time: bool) -> Markup:
     return Markup(
         '<svg class="chart" width="100%" height="{height}" role="group" aria-label="Committed '
         'offsets over time">{bands}{grid}<svg viewBox="0 0 100 {height}" height="{height}" '
-        'preserveAspectRatio="none" aria-hidden="true">{lines}</svg>{labels}{marks}</svg>'
+        'preserveAspectRatio="none" aria-hidden="true">{lines}</svg>{labels}{restarts}{marks}</svg>'
     ).format(
         height=_HEIGHT,
         bands=Markup("").join(_bands(timeline, axes)),
         grid=Markup("").join(_grid(axes)),
         lines=Markup("").join(_lines(timeline, axes)),
         labels=Markup("").join(_labels(axes)),
+        restarts=Markup("").join(_draw_restarts(timeline, axes)),
         marks=Markup("").join(_marks(timeline, axes, at)),
     )
 
@@ -145,6 +147,21 @@ def _bands(timeline: Object, axes: _Axes) -> Iterator[Markup]:
             )
 
 
+def _draw_restarts(timeline: Object, axes: _Axes) -> Iterator[Markup]:
+    """Without a mark, a high first commit of a new epoch would look like ordinary progress."""
+    for life in timeline["lives"]:
+        if not life.get("began_again"):
+            continue
+        points = zip(timeline["points"], axes.places, strict=True)
+        place = min((at for it, at in points if it["epoch"] >= life["epoch"]), default=100 - MARGIN)
+        if axes.begin is not None and (began := parsed(life["began"])):
+            place = axes.x(began)
+        yield Markup(
+            '<line class="restart" x1="{0:.2f}%" x2="{0:.2f}%" y1="{1}" y2="{2}">'
+            "<title>The group began again in epoch {3}</title></line>"
+        ).format(place, TOP - 14, BOTTOM, f"{life['epoch']:,}")
+
+
 def _grid(axes: _Axes) -> Iterator[Markup]:
     for offset in range(0, axes.highest + 1, axes.step):
         yield Markup('<line class="grid" x1="0" x2="100%" y1="{0:.1f}" y2="{0:.1f}"/>').format(
@@ -185,7 +202,12 @@ def _lines(timeline: Object, axes: _Axes) -> Iterator[Markup]:
                 path = "M{:.2f} {:.1f}".format(*steps[0])
                 path += "".join(f"H{x:.2f}V{y:.1f}" for x, y in steps[1:])
                 path += f"h{axes.slot:.2f}"  # even with length 0, round ends show a single commit
-                yield Markup('<path class="series s{}" d="{}"/>').format(index, path)
+                is_dot = (
+                    len({y for _, y in steps}) == 1 and steps[-1][0] + axes.slot < steps[0][0] + 1
+                )
+                yield Markup('<path class="series s{}{}" d="{}"/>').format(
+                    index, " dot" * is_dot, path
+                )
 
 
 def _marks(timeline: Object, axes: _Axes, at: Addresses) -> Iterator[Markup]:

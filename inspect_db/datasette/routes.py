@@ -47,7 +47,7 @@ from inspect_db.pages import (
     transactions,
 )
 from inspect_db.pages.pagination import one_of
-from inspect_db.sql import checks, name_lookup
+from inspect_db.sql import checks, name_lookup, notes
 from inspect_db.sql.catalogue import QueryError, named_queries
 from inspect_db.values import SIGNED_MAX, SqlName, SqlNumber, number
 
@@ -154,7 +154,9 @@ def _finding(page: Page) -> Any:
 
 
 def _inventory(page: Page) -> Any:
-    return page.answer("inventory.html", inventory.inventory(page.rows, page.choice))
+    found = inventory.inventory(page.rows, page.choice)
+    unread = if_known(lambda: notes.on_unread_folders(page.rows)) if page.shows_optional else None
+    return page.answer("inventory.html", found | {"notes": list(unread or ())})
 
 
 def _directory(page: Page) -> Any:
@@ -257,7 +259,12 @@ def _topic(page: Page) -> Any:
     if page.shows_optional:
         found |= topic_history.history(page.rows, name)
         found["contents"] = inventory.orphan_contents(page.rows, name)
-    return page.answer("topic.html", found, unreachable=topics.unreachable(page.rows))
+    return page.answer(
+        "topic.html",
+        found,
+        unreachable=topics.unreachable(page.rows),
+        older_settings=notes.OLDER_SETTINGS,
+    )
 
 
 def _address(page: Page) -> tuple[SqlName, SqlNumber]:
@@ -407,8 +414,8 @@ ROUTES: Final[list[tuple[str, Callable[..., Any]]]] = [
     (rf"{_BASE}/inventory\.json$", on_database(_inventory_report)),
     (rf"{_BASE}/consumer-records\.json$", on_database(_consumer_report)),
     (rf"{_BASE}/orphans\.json$", on_database(_orphan_report)),
-    (rf"{_BASE}/inventory$", on_database(_inventory)),
-    (rf"{_BASE}/inventory/page(?P<json>\.json)$", on_database(_inventory)),
+    (rf"{_BASE}/inventory$", on_database(_inventory, optional=["files"])),
+    (rf"{_BASE}/inventory/page(?P<json>\.json)$", on_database(_inventory, optional=["files"])),
     _page(r"directory/(?P<topic>[^/.]+)", _directory),
     _page("findings", _findings, optional=_WAY_OUT),
     _page(r"findings/(?P<code>[^/.]+)", _code, optional=_WAY_OUT),

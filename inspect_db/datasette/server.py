@@ -130,6 +130,26 @@ def home(datasette: Any) -> str:
     return next(addresses_in(datasette, item).home for _, item in databases.ours(datasette))
 
 
+def make_application(datasette: Any) -> Any:
+    """The ASGI application of an :func:`instance`, whose first page leads to the overview.
+
+    The plugin does not redirect, because the first page of another Datasette is not ours.
+    """
+    from datasette.utils.asgi import Response
+
+    application, roots = datasette.app(), {"/", datasette.setting("base_url")}
+    overview = home(datasette)
+
+    async def handle(scope: Any, receive: Any, send: Any) -> None:
+        is_read = scope["type"] == "http" and scope["method"] in {"GET", "HEAD"}
+        if is_read and scope["path"] in roots and not scope.get("query_string"):
+            await Response.redirect(overview).asgi_send(send)
+        else:
+            await application(scope, receive, send)
+
+    return handle
+
+
 def listen(host: str, port: int) -> socket.socket:
     """Open a listening socket. Raises :class:`Failure`."""
     try:

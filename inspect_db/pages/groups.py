@@ -57,13 +57,13 @@ _REASONS: Final = {
     "snapshot_stale_revision": "the registration carries newer offsets",
     "snapshot_equals_initial": "the registration carries the same offsets",
     "snapshot_duplicate": "the same commit is in the log already",
-    "rejected": "a broker refuses this record",
+    "rejected": "a broker rejects this record",
     "evidence": "a broker stops before it, or does not read this segment",
 }
 
 GROUPS: Final = Listing(
     "g.group_name, g.state, g.topic, g.epoch, g.disputed, s.lag, s.bytes, s.last_activity, "
-    "s.outside, s.unexplained, g.partition_count",
+    "s.outside, s.unexplained, s.lost, g.partition_count",
     "consumer_groups as g cross join _group_totals as s using (group_name)",
     searched="g.group_name || ' ' || coalesce(g.topic, '')",
     key="g.group_name",
@@ -76,7 +76,7 @@ GROUPS: Final = Listing(
     },
     filters={
         "behind": "s.lag > 0",
-        "troubled": "g.disputed or g.state = 'conflict' or s.outside or s.unexplained",
+        "troubled": "g.disputed or g.state = 'conflict' or s.outside or s.unexplained or s.lost",
         "live": "g.state = 'live'",
         "deleted": "g.state = 'deleted'",
     },
@@ -117,12 +117,15 @@ def group(rows: Rows, name: SqlName) -> Object | None:
         **_committed(rows, name),
         "totals": first(
             rows,
-            "select lag, bytes, last_activity from _group_totals where group_name = ?",
+            "select lag, bytes, last_activity, lost from _group_totals where group_name = ?",
             (name,),
         ),
         **lost,
         "timeline": timeline(rows, name, lost["losses"]),
         "epochs": _epochs(rows, name, lives),
+        "recreations": total(
+            rows, "select max(count(*) - 1, 0) from group_lives where group_name = ?", (name,)
+        ),
         "revisions_total": snapshots,
         "historical_offsets": old,
         "later_records": newer,
@@ -257,7 +260,7 @@ def _epochs(rows: Rows, name: SqlName, lives: list[Object]) -> list[Object]:
     ]
 
 
-# The consumer records that only later releases write (docs/later-releases.md).
+# The consumer records that only later releases write (docs/older-releases.md).
 
 
 def count(rows: Rows) -> int | None:

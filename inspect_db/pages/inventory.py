@@ -21,7 +21,7 @@ from inspect_db.pages import (
     total,
 )
 from inspect_db.pages.pagination import Choice, Listing
-from inspect_db.pages.topics import TOPICS
+from inspect_db.pages.topics import TOPICS, TORN_TAIL
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.values import SqlName, from_name, name, number
 
@@ -82,6 +82,7 @@ def _parts(rows: Rows, topic: SqlName) -> Object:
         rows,
         "select partition, log_start, log_end, live_records, live_segments + deleted_segments "
         "as segments_total, damaged_offsets, missing_offsets, unreachable_records, "
+        f"{TORN_TAIL} as torn_tail, "
         "data_records, unreachable_data_records, (select coalesce(sum(size), 0) from segments as s "
         "where (s.topic, s.partition) = (p.topic, p.partition)) as bytes "
         f"from partitions as p where topic = ? order by partition limit {_PARTITIONS}",

@@ -1,4 +1,4 @@
-"""The committed offsets of a group over time, and the commits at which the group went back.
+"""The committed offsets of a group over time, and the offsets that it lost.
 
 A group can have millions of snapshots. So the timeline looks up evenly spaced revisions, and adds
 every revision that a reader must not miss.
@@ -10,6 +10,7 @@ from typing import Final
 
 from inspect_db.db.record_reader import Rows
 from inspect_db.pages import LINES, Object, first, objects, total
+from inspect_db.sql.notes import on_older_losses
 from inspect_db.values import SqlName, name, number
 
 #: Number of evenly spaced snapshots in a timeline.
@@ -27,25 +28,27 @@ _IN_HISTORY: Final = f"{_SNAPSHOT} and topic = ? and epoch = ?"
 
 
 def losses(rows: Rows, group: SqlName) -> Object:
-    """The offsets that a group lost, each with the snapshot that has the lower offset."""
+    """The offsets that a group lost, each with the first snapshot after the loss."""
     found = objects(
         rows,
         "select topic, partition, epoch_before, offset_before, committed_before, epoch_after, "
-        "offset_after, committed_after, cause from offset_losses where group_name = ? "
+        "offset_after, committed_after, cause, began_again, repeated_at_most, explanation "
+        "from offset_losses where group_name = ? "
         "order by cause not in ('moved_back', 'unexplained'), epoch_after desc, "
         f"committed_after desc, topic, partition limit {LINES}",
         (group,),
     )
     return {
-        "losses": [item | {"snapshot": _lowered(rows, group, item)} for item in found],
+        "losses": [item | {"snapshot": _find_snapshot_after(rows, group, item)} for item in found],
         "losses_total": total(
             rows, "select count(*) from offset_losses where group_name = ?", (group,)
         ),
+        "losses_notes": list(on_older_losses(rows, group)),
     }
 
 
-def _lowered(rows: Rows, group: SqlName, loss: Object) -> Object | None:
-    """The snapshot with the lower offset. It begins a run, because no run goes back."""
+def _find_snapshot_after(rows: Rows, group: SqlName, loss: Object) -> Object | None:
+    """The first snapshot after a loss. It begins a run, because no run goes back."""
     if loss["offset_after"] is None:
         return None
     return first(
@@ -93,8 +96,10 @@ def timeline(rows: Rows, group: SqlName, lost: list[Object]) -> Object:
         "sampled": len(histories) > len(shown) or not all(whole for _, whole in sampled),
         "lives": objects(
             rows,
-            "select epoch, state, began, ended from group_lives where group_name = ? "
-            f"and epoch >= ? order by epoch desc limit {_HISTORIES}",
+            "select epoch, state, began, ended, epoch in (select epoch_after from offset_losses "
+            "where group_name = ?1 and began_again) as began_again "
+            "from group_lives where group_name = ?1 "
+            f"and epoch >= ?2 order by epoch desc limit {_HISTORIES}",
             (group, number(oldest)),
         )[::-1],
     }
@@ -117,14 +122,14 @@ def _notable(rows: Rows, group: SqlName, lost: list[Object]) -> list[Object]:
     found = []
     for marked in ("code is not null", "disputed = 1"):  # each has an index of its own
         found += objects(rows, f"{_SNAPSHOT} and {marked} limit {LINES}", (group,))
-    for loss in lost:
-        if loss["snapshot"] is not None:
-            key = (group, name(loss["topic"]), number(loss["epoch_after"]))
-            found += objects(
-                rows,
-                f"{_IN_HISTORY} and revision <= ? order by revision desc limit 2",
-                (*key, number(loss["snapshot"]["revision"])),
-            )
+    after = dict.fromkeys(
+        (name(loss["topic"]), number(loss["epoch_after"]), number(loss["snapshot"]["revision"]))
+        for loss in lost
+        if loss["snapshot"] is not None
+    )
+    for key in after:
+        sql = f"{_IN_HISTORY} and revision <= ? order by revision desc limit 2"
+        found += objects(rows, sql, (group, *key))
     return found
 
 

@@ -28,7 +28,7 @@ from inspect_db.schema.coverage import journal_lack
 from inspect_db.sql import limit_notes
 from inspect_db.sql import search as searching
 from inspect_db.sql.catalogue import QueryError, named_queries
-from inspect_db.sql.notes import on_losses
+from inspect_db.sql.notes import on_losses, on_unread_folders
 from inspect_db.values import name, number
 
 #: Each query stops after this many rows.
@@ -97,6 +97,9 @@ def search(
             place = "journal" if query == _JOURNAL else _place(hit, orphans)
             address = (hit.get("path"), hit["position"], hit.get("item"))
             hits[place].setdefault(address, hit | {"matches": []})["matches"].append(parameter)
+    if text and (unread := if_known(lambda: on_unread_folders(rows))):
+        notes += unread
+        complete = False
     if text and lost:
         notes += on_losses(rows)
         for query in ("payload_search", _JOURNAL):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Final
 
 from inspect_db.db.record_reader import Rows
@@ -23,6 +24,15 @@ from inspect_db.values import SqlName, from_name
 
 #: Maximum number of partitions or segments on one page.
 PARTS: Final = 100
+#: The only damage of a partition is an unfinished last record that was never acknowledged.
+TORN_TAIL: Final = (
+    "(cut_position is not null and damaged_offsets = 1 and readable and not missing_offsets "
+    "and not unreachable_records and coalesce(hwm_checkpoint, 0) <= log_end)"
+)
+_DAMAGED_PARTITIONS: Final = (
+    "from partitions as p where p.topic = t.topic "
+    "and (p.damaged_offsets or p.missing_offsets or p.unreachable_records or not p.readable)"
+)
 _PARTITION: Final = (
     "topic, partition, log_start, log_end, next_offset, hwm_checkpoint, hwm_effective, "
     "live_segments, deleted_segments, live_records, unreachable_records, missing_offsets, "
@@ -34,9 +44,8 @@ TOPICS: Final = Listing(
     "t.topic, t.state, t.declared, t.declared_partitions, t.partitions_on_disk, "
     "t.missing_partitions, t.segments, t.lifecycle_epoch, t.marker_epoch, t.cleanup_policy, "
     "s.bytes, s.records, s.data_records, s.groups, s.lag, s.last_activity, "
-    "exists (select 1 from partitions as p "
-    "where p.topic = t.topic and (p.damaged_offsets or p.missing_offsets "
-    "or p.unreachable_records or not p.readable)) as damaged",
+    f"exists (select 1 {_DAMAGED_PARTITIONS}) as damaged, "
+    f"(select coalesce(min({TORN_TAIL}), 0) {_DAMAGED_PARTITIONS}) as torn_tail",
     "topics as t join _topic_totals as s using (topic)",
     searched="t.topic",
     key="t.topic",
@@ -77,14 +86,20 @@ def topic(rows: Rows, name: SqlName, page: int = 1) -> Object | None:
         "select declared, state, lifecycle_epoch, marker_epoch, revision, declared_partitions, "
         "missing_partitions, "
         "partitions_on_disk, replication_factor, idempotent, event_sourcing, cleanup_policy, "
-        "partitioner, auth_policy, retention_hours, retention_bytes from topics where topic = ?",
+        "partitioner, auth_policy, retention_hours, retention_bytes, read_acl, write_acl, "
+        "min_in_sync_replicas, instance_id, truncate_revision, truncate_epoch, aggregate_replay, "
+        "retention_time from topics where topic = ?",
         (name,),
     )
+    for key in ("read_acl", "write_acl"):
+        if definition and definition[key] is not None:
+            definition[key] = json.loads(definition[key])
     count = total(rows, "select count(*) from partitions where topic = ?", (name,))
     position = paged(page, count, PARTS)
     parts = objects(
         rows,
-        f"select {_PARTITION}, (select coalesce(sum(size), 0) from segments as s "
+        f"select {_PARTITION}, {TORN_TAIL} as torn_tail, "
+        "(select coalesce(sum(size), 0) from segments as s "
         "where (s.topic, s.partition) = (p.topic, p.partition)) as bytes from partitions as p "
         f"where topic = ? order by partition limit {PARTS} offset {position['skipped']}",
         (name,),
@@ -125,7 +140,7 @@ def _groups(rows: Rows, name: SqlName) -> Object:
     return {
         "groups": objects(
             rows,
-            "select group_name, state, epoch, partition_count, lag, last_activity "
+            "select group_name, state, epoch, partition_count, lag, last_activity, lost "
             "from consumer_groups left join _group_totals using (group_name) "
             f"where topic = ? order by group_name limit {LINES}",
             (name,),
@@ -153,12 +168,15 @@ def partition(rows: Rows, name: SqlName, number: int | str, page: int = 1) -> Ob
     """
     address = (name, number)
     found = first(
-        rows, f"select {_PARTITION} from partitions where topic = ? and partition = ?", address
+        rows,
+        f"select {_PARTITION}, {TORN_TAIL} as torn_tail from partitions "
+        "where topic = ? and partition = ?",
+        address,
     )
     if found is None:
         if not _expected(rows, name, number):
             return None
-        found = dict.fromkeys(_PARTITION.split(", "))
+        found = dict.fromkeys((*_PARTITION.split(", "), "torn_tail"))
         found |= {"partition": plain("partition", number)}
     where = "s.topic = ? and s.partition = ?"
     count = total(rows, f"select count(*) from segments as s where {where}", address)

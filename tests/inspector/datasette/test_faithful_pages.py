@@ -79,7 +79,7 @@ def test_a_damaged_offset_is_named_on_the_page_of_the_next_record(damaged):
 
 def test_unreachable_records_are_counted_apart_on_every_page(damaged):
     own, written = damaged
-    apart = f", and {written - 3} unreachable"
+    apart = f"; {written - 3} more after damage"
     for path in ("inventory", "topic/orders/0"):
         assert f"0 to 1 | 2{apart} |" in words(own.page(f"{HOME}/{path}"))
     for path in ("", "topics", "topic/orders", "topic/orders/0/records", "directory/orders"):

@@ -347,7 +347,7 @@ def test_the_storage_of_a_later_release(tmp_path):
     assert [it["payload"] for it in found] == [f"parcel {n}" for n in range(len(found))] != []
     found = own.json("/-/cursus/b/topic/ledger/0/aggregate/a.json")
     assert [it["payload"] for it in found["snapshots"]] == ["three", "two", "one"]
-    assert "Records of a later release" in own.page("/-/cursus/b/group/audit")
+    assert "Records of a later upstream release" in own.page("/-/cursus/b/group/audit")
     waiting, seen = ["/-/cursus/b"], set()
     while waiting:
         path = waiting.pop()

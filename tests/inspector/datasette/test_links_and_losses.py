@@ -41,7 +41,7 @@ def test_every_incident_and_every_figure_has_a_link_that_opens(name):
     text, found = own.page(home), own.json(f"{home}/overview.json")
     assert found["incidents"]
     assert all(item["place"] for item in found["incidents"])
-    impact = links(between(text, "<h2>Impact", "</table>"))
+    impact = links(between(text, "<h2>Data loss", "</table>"))
     for item in found["impact"]:
         if item["partition"] is not None:
             where = f"{item['topic']}/{item['partition']}"
@@ -55,7 +55,7 @@ def test_every_incident_and_every_figure_has_a_link_that_opens(name):
 def test_the_findings_link_to_the_way_out():
     home = f"/-/cursus/{FLIPPED}"
     text = site(FLIPPED).page(f"{home}/findings")
-    assert links(text)["way out on the overview"] == f"{home}#way-out"
+    assert links(text)["recovery steps on the overview"] == f"{home}#way-out"
     assert "inspect-db verdict" not in text
     assert 'id="way-out"' in site(FLIPPED).page(home)
 
@@ -111,5 +111,5 @@ def test_a_csv_file_that_lacks_rows_says_so(settings, monkeypatch):
 
 def test_the_impact_has_a_space_between_a_group_and_its_topic():
     name = "damaged-older-offsets"
-    impact = between(site(name).page(f"/-/cursus/{name}"), "<h2>Impact", "</table>")
+    impact = between(site(name).page(f"/-/cursus/{name}"), "<h2>Data loss", "</table>")
     assert re.search(r"group mailer on\s+orders", re.sub("<[^>]+>", "", impact))

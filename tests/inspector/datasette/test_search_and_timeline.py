@@ -89,7 +89,9 @@ def test_the_filter_of_a_table_warns_about_escaped_letters(tmp_path):
         load.BuildOptions(0, payload_bytes=65535),
     )
     own, address = Site({"a": tmp_path / "a.db"}), "/a/committed_records?payload__contains="
-    assert re.search("Note: [^<]*payload_search", own.page(address + "K%C3%B6ln"))
+    assert re.search(
+        'Note: [^<]*<a href="/a/query-payload_search">', own.page(address + "K%C3%B6ln")
+    )
 
 
 def test_the_text_of_users_stays_text(small):

@@ -200,7 +200,10 @@ def test_a_database_of_an_earlier_release_says_unknown_and_why(logs):
     with closing(sqlite3.connect(path)) as connection:
         connection.executescript(
             "drop table orphan_contents; pragma user_version = 7; "
-            "update build set schema_version = 7"
+            "update build set schema_version = 7; "
+            # That release reported the records of a copy in their segments.
+            "update findings set file_id = (select max(file_id) from segments "
+            "where topic = 'spare') where code = 'record_identity_mismatch'"
         )
     (row,) = asked(path)
     assert counts(row) == ("unknown", "rides", 30, None, None)
@@ -281,5 +284,4 @@ def test_the_page_of_the_topic_says_which_offsets_exist_only_here(logs):
     page = Site({"case": built(logs)}).page("/-/cursus/case/topic/spare")
     assert "Do not delete it." in page
     assert "Offsets only here: 2 to 3 of partition 0, 7 of partition 0." in page
-    assert "findings, by kind" in page
-    assert "/finding/" not in page
+    assert page.count("/finding/") == 2, "one for the orphan, and one for all its records"

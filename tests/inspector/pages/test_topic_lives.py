@@ -348,7 +348,7 @@ def test_the_pages_answer_both_questions(world):
     site = Site(paths)
     topic = text_of(site.page("/-/cursus/a/topic/orders"))
     assert "Deleted, and created again probably 2 groups ended at once" in topic
-    assert "mail 0: 5 no sign of it" in topic
+    assert "mail 0: 5 not on disk" in topic
     assert "billing reads 1 of 2 partitions" in topic
     assert "billing reads 1 of 2 partitions" in text_of(site.page("/-/cursus/a/groups"))
     page = site.page("/-/cursus/a/group/billing")
@@ -357,11 +357,12 @@ def test_the_pages_answer_both_questions(world):
     assert f"orders / 0 5 to {start - 1} {start - 5} retention probably" in group
     assert f"orders / 0 5 to {start + 1} {start - 3} Revision 2" in group
     assert "cannot tell a reset" in group
+    assert "Records this group missed" in group
     link = "/-/cursus/a/topic/orders/0/offset/5"
     assert link in page
     assert link in site.page("/a/query-forward_steps?group=billing")
     closed = Site(paths, metadata={"databases": {"a": {"tables": {"damage": {"allow": False}}}}})
-    assert "never got" not in closed.page("/-/cursus/a/group/billing")
+    assert "group missed" not in closed.page("/-/cursus/a/group/billing")
     assert "What happened" not in closed.page("/-/cursus/a/topic/orders")
 
 
@@ -425,7 +426,7 @@ def test_the_page_of_a_long_history_says_which_steps_it_has_searched(world, monk
     site = Site({"a": world.directory.with_name("a.db")})
     page = text_of(site.page("/-/cursus/a/group/billing"))
     assert "Remarks orders / 0 3 to 4,999 4,997 Revision 4" in page
-    assert "steps below 10 offsets were not searched" in page
+    assert "commits of less than 10 offsets were not searched" in page
 
 
 def test_a_commit_of_the_highest_offset_is_counted_exactly(world):

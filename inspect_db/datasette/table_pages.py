@@ -1,0 +1,83 @@
+"""What our templates change on Datasette's own pages. JSON, CSV and SQL stay as they are."""
+
+from __future__ import annotations
+
+import copy
+import re
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import Any, Final, NamedTuple
+
+from datasette.utils import path_with_added_args
+from markupsafe import Markup, escape
+
+from inspect_db.datasette.filters import prose
+from inspect_db.schema import SchemaObject, schema_objects
+
+#: Columns that a page shows first, because they would be beyond the right edge of the window.
+_LEADING: Final = {
+    "findings": ("finding_id", "severity", "code", "message", "path"),
+    "committed_offsets": ("group_name", "topic", "partition", "committed_offset", "unread"),
+    "offset_revisions": (
+        *("group_name", "topic", "partition", "epoch", "revision", "committed_offset"),
+        *("change", "committed_at"),
+    ),
+}
+_EDITOR: Final = re.compile(r'(<textarea id="sql-editor"[^>]*>)[^<]*')
+
+
+class Shown(NamedTuple):
+    """The ``columns`` and ``rows`` of a page, and the names of the ``hidden`` columns.
+
+    ``url`` is the same page with all columns.
+    """
+
+    columns: Sequence[Any]
+    rows: Sequence[Any]
+    hidden: Sequence[str] = ()
+    url: str = ""
+
+
+def arrange_columns(request: Any, table: str, columns: Sequence[Any], rows: Sequence[Any]) -> Shown:
+    """Hide the deprecated columns that the request does not use, and put the main ones first."""
+    described = _find_table(table)
+    if described is None or "_col" in request.args:
+        return Shown(columns, rows)
+    asked = {key.partition("__")[0] for key in request.args}
+    asked |= {request.args.get("_sort"), request.args.get("_sort_desc")}
+    names = [column["name"] for column in columns]
+    hidden = [name for name in names if name in described.deprecated and name not in asked]
+    own = [name for name in names if name in described.columns or name in described.deprecated]
+    links = [name for name in names if name in {"Link", "rowid"}]
+    order = dict.fromkeys((*links, *_LEADING.get(table, ()), *names))
+    places = [names.index(name) for name in order if name in names and name not in hidden]
+    arranged = [copy.copy(row) for row in rows]
+    for row in arranged:
+        row.cells = [row.cells[place] for place in places]
+    # An attribute cannot have markup.
+    headings = [
+        columns[place] | {"description": (columns[place].get("description") or "").replace("`", "")}
+        for place in places
+    ]
+    url = path_with_added_args(request, [("_col", name) for name in own])
+    return Shown(headings, arranged, hidden, url)
+
+
+@cache
+def _find_table(name: str) -> SchemaObject | None:
+    return schema_objects().get(name)
+
+
+def format_descriptions(metadata: Mapping[str, Any], hidden: Sequence[str]) -> dict[str, Any]:
+    """The metadata of a table without its ``hidden`` columns. Backticks become code."""
+    found = dict(metadata)
+    if found.get("description") and not found.get("description_html"):
+        found["description_html"] = prose(found["description"])
+    columns = found.get("columns") or {}
+    found["columns"] = {name: prose(text) for name, text in columns.items() if name not in hidden}
+    return found
+
+
+def fill_editor(content: str, sql: str) -> Markup:
+    """Put ``sql`` into the editor of a page. Datasette has no variable for its first query."""
+    return Markup(_EDITOR.sub(lambda found: found[1] + str(escape(sql)), str(content), count=1))

@@ -1,0 +1,70 @@
+"""The list of tables and views, grouped by subject."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from functools import cache
+from typing import Any, Final
+
+from inspect_db.pages import Object
+from inspect_db.schema import schema_objects, schema_scripts
+
+#: The heading for the tables of each schema script. The reference in ``docs/`` uses it too.
+SUBJECTS: Final = {
+    "001_directory.sql": "Files, topics, partitions, and records",
+    "002_consumers.sql": "Groups and offsets",
+    "003_transactions.sql": "Transactions, producers, checkpoints, and aggregates",
+    "004_start.sql": "Findings, the start of a broker, and events",
+    "007_later.sql": "Storage of later releases",
+}
+#: The most important tables, in the order in which an investigator needs them.
+FIRST: Final = (
+    *("lifecycle_epochs", "group_lives", "offset_revisions", "offset_losses"),
+    *("orphan_directories", "orphan_contents", "records", "findings"),
+)
+_EPOCHS: Final = """\
+select group_name, topic, epoch, state, began, ended
+from group_lives
+order by group_name, epoch
+limit 100"""
+_FINDINGS: Final = """\
+select finding_id, severity, code, path, message
+from findings
+limit 100"""
+
+
+@cache
+def _describe_tables() -> dict[str, tuple[str, str]]:
+    """The heading and the first sentence of each table and view, in the order of the list."""
+    objects = schema_objects()
+    headings = dict.fromkeys(FIRST, "Start here: epochs, revisions, orphans, and records")
+    for script, text in schema_scripts():
+        for name in re.findall(r"^create (?:table|view) (\w+)", text, re.MULTILINE):
+            if name in objects:
+                headings.setdefault(name, SUBJECTS[script])
+    return {
+        name: (heading, re.split(r"(?<=\.) ", objects[name].comment)[0])
+        for name, heading in headings.items()
+    }
+
+
+def group_tables(listed: Iterable[Mapping[str, Any]]) -> dict[str, list[Object]]:
+    """The tables and views that Datasette lists, by heading, and each with a ``summary``.
+
+    Datasette has already left out those that the user may not view.
+    """
+    left = {item["name"]: item for item in listed}
+    groups: dict[str, list[Object]] = {}
+    for name, (heading, summary) in _describe_tables().items():
+        if name in left:
+            groups.setdefault(heading, []).append({**left.pop(name), "summary": summary})
+    if left:
+        groups["Other tables"] = [{**item, "summary": ""} for item in left.values()]
+    return groups
+
+
+def choose_first_query(listed: Iterable[Mapping[str, Any]]) -> str:
+    """The SQL with which the editor opens. A database can be without groups."""
+    has_groups = any(it["name"] == "group_lives" and it.get("count") != 0 for it in listed)
+    return _EPOCHS if has_groups else _FINDINGS

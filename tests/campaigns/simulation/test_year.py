@@ -22,3 +22,4 @@ def test_a_year_with_default_settings(tmp_path, monkeypatch, size, seed):
         winter = [value for day, value in values if day >= 364 - 105]
         assert min(winter) < max(spring), (name, values)
         assert mean(winter) < CHANCE[name] * mean(spring), (name, values)
+    year.run_upheavals()

@@ -6,6 +6,7 @@ The broker's own timers do all maintenance. These laws must hold on every day:
 *bound*    no record is older than the roll time, its retention and six minutes together
 *early*    no record is gone that is younger than its retention
 *verdict*  a strict verdict with last week's backup is clean, and asks nothing
+*witness*  no backup of the year calls a record damaged or a key lost, also after an upheaval
 
 ``Year.sizes`` has the numbers that must stop growing.
 """
@@ -30,11 +31,12 @@ from pathlib import Path
 from support.upkeep_help import HOUR, MINUTE, World, store
 
 from cursus import layout
+from cursus.backup.staging import back_up
 from cursus.broker.coordinator.transaction_coordinator import Owner, Published
 from cursus.broker.machine import Machine
 from cursus.broker.partition.fetch import fetch
 from cursus.broker.settings import Settings
-from cursus.formats.record import Record, decode
+from cursus.formats.record import Record, decode, encode_frame
 from cursus.storage.blocking_loop import CallersLoop
 from inspect_db.cli.program import run
 
@@ -90,7 +92,10 @@ class Year:
     """One seed. Raises ``AssertionError`` with the name of a broken law."""
 
     def __init__(self, root: Path, seed: int, monkeypatch) -> None:
-        self.logs, self.backup = root / "logs", root / "backup"
+        self.root, self.logs = root, root / "logs"
+        #: Each backup with the number of events that it has. The last one can await its verdict.
+        self.backups: dict[Path, int] = {}
+        self._unchecked: Path | None = None
         self.rng = random.Random(seed)
         self.world = Calendar(monkeypatch)
         #: The time and the payload of each record, by partition.
@@ -150,12 +155,61 @@ class Year:
         self.sizes["bytes"].append((day, sum(it.stat().st_size for it in logs)))
         self.sizes["journal"].append((day, (self.logs / layout.JOURNAL).stat().st_size))
         self.world.stamp()
-        if self.backup.exists():
-            self._check_verdict()
-            shutil.rmtree(self.backup)
+        if self._unchecked:
+            status, document = self._judge(self._unchecked)
+            assert (status, document["offers"]) == (0, []), f"verdict: {document}"
+            self._unchecked = None
         if day // 7 % verdict_every == 0:
-            subprocess.run(["cp", "-a", self.logs, self.backup], check=True)
+            self._unchecked = self._back_up(f"backup-{day}")
         self._start()
+
+    def _back_up(self, name: str) -> Path:
+        back_up(str(self.logs), str(self.root / name))
+        self.backups[self.root / name] = len(self.sent["carts", 0])
+        return self.root / name
+
+    # -- after the year --------------------------------------------------------------------
+
+    def run_upheavals(self) -> None:
+        """Do everything that removes records or reuses offsets, and ask each backup about it."""
+        self._back_up("backup-last")
+        self._check_witnesses(has_all_events=True)
+
+        with self._life:
+            self._start()
+            self.storage.truncate_topic("clicks", self.storage.topics["clicks"].revision)
+            self.storage.delete_topic("prices")
+            self.storage.create_topic("prices", TOPICS["prices"])
+            self._work_for_days("recreated")
+        with max((self.logs / "orders").glob("*.log")).open("ab") as active:
+            active.write(encode_frame(Record(topic=b"orders", payload=b"torn"))[:-9])
+        self._back_up("backup-torn")
+        with self._life:
+            self._start()
+            self._work_for_days("repaired")
+        self._check_witnesses(has_all_events=True)
+
+        restored, events = list(self.backups.items())[-3]
+        shutil.rmtree(self.logs)
+        subprocess.run(["cp", "-a", restored, self.logs], check=True)
+        (self.logs / layout.CHECKSUM_LIST).unlink()
+        del self.sent["carts", 0][events:]
+        with self._life:
+            self._start()
+            self._work_for_days("restored")
+        self._back_up("backup-restored")
+        self._check_witnesses(has_all_events=False)
+
+        with redirect_stdout(StringIO()):
+            assert run(["recover", str(self.logs), "-o", str(self.root / "recovered")]) == 0
+        self.logs = self.root / "recovered"
+        self._check_witnesses(has_all_events=False)
+
+    def _work_for_days(self, name: str) -> None:
+        for day in range(6):
+            self._jump_to(self.world.now + HOUR)
+            self._work(f"{name}-{day}".encode(), crash=False)
+        self.world.stamp()
 
     # -- the applications ------------------------------------------------------------------
 
@@ -247,12 +301,22 @@ class Year:
         assert {it.key: it.payload for it in prices} == self.prices, "ledger: prices"
         assert [it.payload for it in carts] == [it for _, it in self.sent["carts", 0]], "ledger"
 
-    def _check_verdict(self) -> None:
-        words = ["verdict", str(self.logs), "--strict", "--json", f"--fill-from={self.backup}"]
+    def _check_witnesses(self, *, has_all_events: bool) -> None:
+        """Events never expire, so within one history, each backup must have compared its own."""
+        _, document = self._judge(*self.backups)
+        found = [document[name] for name in ("differences", "lost_keys", "incidents")]
+        assert found == [[], [], []], f"witness: {document}"
+        counts = {Path(item["copy"]): item["compared"] for item in document["comparisons"]}
+        assert counts.keys() == self.backups.keys(), "witness"
+        for backup, events in self.backups.items() if has_all_events else ():
+            assert counts[backup] >= events, f"witness: {backup}"
+
+    def _judge(self, *backups: Path) -> tuple[int, dict]:
+        named = [f"--fill-from={backup}" for backup in backups]
+        words = ["verdict", str(self.logs), "--strict", "--json", *named]
         with redirect_stdout(StringIO()) as printed:
             status = run(words)
-        document = json.loads(printed.getvalue())
-        assert (status, document["offers"]) == (0, []), f"verdict: {document}"
+        return status, json.loads(printed.getvalue())
 
 
 def _measure_memory(storage) -> int:

@@ -213,7 +213,8 @@ def test_a_doubt_keeps_the_record_of_the_directory(logs, monday, tmp_path, stage
     kept = read_values(saved / "orders-0.jsonl")[60]
     assert kept in (logs / LONG).read_bytes()
     assert read_values(saved / "differing/orders-0.jsonl")[0] in (copies[0] / LONG).read_bytes()
-    assert not (report.complete or (saved / "replaced").exists())
+    assert not report.complete
+    assert not (saved / "replaced").exists()
 
 
 def test_a_changed_last_record_proves_neither_damage_nor_another_history(logs, monday):

@@ -100,9 +100,10 @@ class Pair:
 
     @property
     def decoded_alike(self) -> bool:
-        """Would equal files give equal rows? Each schema decodes more of other releases' files."""
+        """Would equal files give equal rows? Each schema up to 8 decodes more of them."""
         newer = max(self.sides, key=_schema)
-        return self.a.schema == self.b.schema or Release.of(newer.judged.findings).age == "current"
+        same = min(self.a.schema, 8) == min(self.b.schema, 8)
+        return same or Release.of(newer.judged.findings).age == "current"
 
     def note(self, text: str) -> None:
         """Record what could not be compared, and why."""

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import json
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from cursus import layout
 from cursus.catalogue import Trait, codes_with
 from cursus.console.terminal import counted, spanned
-from cursus.findings import Finding, FormatError
-from cursus.formats.metadata import manifest as topic_manifest
+from cursus.findings import Finding
 from cursus.replay import verdict_text
-from cursus.replay.interfaces import UnreadableError
 from inspect_db.diff.result import Change, Values
 from inspect_db.diff.sides import Pair, Side
 from inspect_db.incident.verdict import lost_json
@@ -24,8 +23,7 @@ _TOPIC: Final = (
     "event_sourcing cleanup_policy partitioner auth_policy retention_hours retention_bytes "
     "instance_id"
 )
-#: Settings that only the manifest has, and not the table ``topics``.
-_ONLY_IN_MANIFEST: Final = ("read_acl", "write_acl", "min_in_sync_replicas")
+_ACCESS_LISTS: Final = ("read_acl", "write_acl")
 _TRANSACTION: Final = "state producer producer_epoch revision staged_records staged_offsets"
 #: These findings describe the reading, the clock or an ignored file, and not the copy.
 _OF_THE_MOMENT: Final = codes_with(Trait.TRANSIENT, Trait.BY_CLOCK, Trait.NOT_COMPARED)
@@ -141,30 +139,18 @@ def _topics(pair: Pair) -> Iterator[Change]:
     for side in blind:
         pair.note(f"topic settings: {side.label} has no readable manifest")
     settings = pair.whole and not blind and pair.sees(layout.MANIFEST)
-    first, second = (_read(side, "topics", "topic", _TOPIC * settings) for side in pair.sides)
+    columns = _TOPIC * settings
     digest = f"select content from files where path = '{layout.MANIFEST}'"
     if settings and list(pair.a.rows(digest)) != list(pair.b.rows(digest)):
-        of_a, of_b = _policies(pair.a), _policies(pair.b)
-        if of_a is None or of_b is None:
-            pair.note("the access lists of topics: they need the manifests of both log directories")
+        if older := [side.label for side in pair.sides if side.schema < 9]:
+            pair.note(f"the access lists of topics: an earlier release built {older[0]}")
         else:
-            for table, policies in ((first, of_a), (second, of_b)):
-                for (topic,), row in table.items():
-                    policy = policies.get(topic)
-                    row |= {name: getattr(policy, name, None) for name in _ONLY_IN_MANIFEST}
+            columns += f" {' '.join(_ACCESS_LISTS)} min_in_sync_replicas"
+    first, second = (_read(side, "topics", "topic", columns) for side in pair.sides)
+    for row in (*first.values(), *second.values()):
+        row |= {name: tuple(json.loads(row[name])) for name in _ACCESS_LISTS if row.get(name)}
     found = _differences("topic", "topic", first, second, _topic)
     return (item for item in found if pair.sees(item.key["topic"]))
-
-
-def _policies(side: Side) -> Mapping[str, topic_manifest.Policy] | None:
-    if side.directory is None:
-        return None
-    try:
-        data = side.directory.read(layout.MANIFEST, topic_manifest.MAX_BYTES)
-        manifest = topic_manifest.decode(data, whole_definition_rules=False)
-    except (UnreadableError, FormatError):
-        return None
-    return {item.name: item.policy for item in manifest.definitions}
 
 
 def _topic(key: Values, a: Values | None, b: Values | None) -> str:

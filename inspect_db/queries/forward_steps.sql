@@ -7,7 +7,9 @@
 --   `first_commit` (the first of a partition, counted from offset 0), or `several_commits` if the
 --   commits in between are no longer on disk. `removed` counts the offsets of the step that are before
 --   the present log start. It is null for an earlier epoch, which may have read an earlier log. A
---   `min_step` makes a long history fast, but can miss a step that the group later took back.
+--   `min_step` makes a long history fast, but can miss a step that the group later took back. If
+--   `at_start` is 1, the step is no skip: it came within five seconds of the registration, when a new
+--   group commits the place at which it begins.
 -- if commits are missing: A step can consist of several commits
 -- parameter group: Name of the group. (required)
 -- parameter topic: Name of the topic; all topics if omitted.
@@ -118,7 +120,11 @@ select
         where (g.group_name, g.epoch, p.topic, p.partition) = (:group, b.epoch, b.topic, b.partition)
     ) as removed,
     b.file_id,
-    b.position
+    b.position,
+    b.before = 0 and exists (
+        select 1 from group_lives as l
+        where (l.group_name, l.epoch) = (:group, b.epoch) and @is_start(l.began, b.committed_at)
+    ) as at_start
 from steps as b
 order by offsets desc, b.epoch desc, b.revision desc, b.topic, b.partition
 limit :limit

@@ -10,8 +10,9 @@
 --   offsets, because no file shows how many records a truncation or deletion of the topic removed.
 --   The answer goes by the commits of the group: a consumer can have fetched records without
 --   committing them. If a group has passed offsets that are gone now, the files do not show which
---   came first, so the `certainty` is `unknown` or `probably`. Records that compaction replaced are
---   not listed. For records that a reset skipped, see `forward_steps`.
+--   came first, so the `certainty` is `unknown` or `probably`. It is `unknown` for the offsets before
+--   the place at which a new group began. Records that compaction replaced are not listed.
+--   For records that a reset skipped, see `forward_steps`.
 -- if commits are missing: What the group got between two distant commits is unknown
 -- parameter group: Name of the group; all groups that are not deleted if omitted.
 with recursive readers as materialized (
@@ -77,16 +78,24 @@ search (group_name, topic, partition, epoch, log_start, low, before, high, after
     from search as b
     where high - low > 1
 ),
+-- A consumer that is reset reads on from the log start, so its next commit is after that. A commit of
+-- exactly the log start is what a group leaves that had read everything before it expired.
 crossings as materialized (
     select b.*,
-        (low = 0 or exists (
-            select 1 from snapshots as s
-            where (s.group_name, s.topic, s.epoch, s.revision) = (b.group_name, b.topic, b.epoch, low)
-        )) and log_start - before > max(after - log_start, (
+        after > log_start and log_start - before > max(after - log_start, (
             select records from segments as s
             where (s.topic, s.partition, s.base_offset) = (b.topic, b.partition, b.log_start)
               and s.state = 'live'
-        )) as leap
+        )) and (low = 0 or exists (
+            select 1 from snapshots as s
+            where (s.group_name, s.topic, s.epoch, s.revision) = (b.group_name, b.topic, b.epoch, low)
+        )) as leap,
+        iif(before = 0, (
+            select @is_start(l.began, s.committed_at)
+            from snapshots as s
+            cross join group_lives as l using (group_name, epoch)
+            where (s.group_name, s.topic, s.epoch, s.revision) = (b.group_name, b.topic, b.epoch, high)
+        ), 0) as start
     from search as b
     where high - low = 1
 ),
@@ -114,14 +123,17 @@ ranges (group_name, topic, partition, first_offset, bound, past, records, reason
     where committed < log_start
     union all
     select group_name, topic, partition, before, log_start, 1, 0, 'retention',
-        iif(leap, 'probably', 'unknown'),
-        iif(
-            leap,
-            'One commit passed more than a segment of removed offsets, from ' || before || ' to '
-            || after || '. Fast work before the removal would look the same.',
-            'The group passed them on its way from ' || before || ' to ' || after
-            || ', before or after their removal.'
-        )
+        iif(leap and start is not 1, 'probably', 'unknown'),
+        case
+            when start
+            then 'The group committed ' || after || ' as soon as it was registered. It began there, '
+                || 'or read them before their removal.'
+            when leap
+            then 'One commit passed more than a segment of removed offsets, from ' || before || ' to '
+                || after || '. Fast work before the removal would look the same.'
+            else 'The group passed them on its way from ' || before || ' to ' || after
+                || ', before or after their removal.'
+        end
     from crossings
     union all
     select group_name, topic, partition, 0, before, 1, 0, 'retention', 'unknown',

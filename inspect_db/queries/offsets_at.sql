@@ -5,7 +5,7 @@
 -- how to read: `committed_at` is the time of the commit. If compaction removed a group's last
 --   commit before the given time, the query shows an earlier commit or none, so the offset can be
 --   too low or missing. If compaction removed the tombstone of a deleted group, the group is still
---   shown.
+--   shown. Groups and partitions that had no commit at that time have no row, but a note names them.
 -- if commits are missing: An offset at this moment can be too low or missing
 -- parameter moment: A time, for example 2026-09-08T08:00:00Z. (required) [time]
 -- parameter group: Name of the group; all groups if omitted.
@@ -21,7 +21,7 @@ lives as materialized (
         select group_name, epoch, 0 as ended from begun
         union all
         select group_name, epoch, type = 'group_tombstone' from lifecycle_records
-        where written_at <= :moment and state <> 'deleted'
+        where written_at <= :moment and state <> 'deleted' and (:group is null or group_name = :group)
     )
     group by group_name
     having max(epoch) is not max(iif(ended, epoch, null))

@@ -9,6 +9,9 @@ views need are macros. Their arguments are column names or literals.
     A stored time without trailing zeros, which is the form of schema 2.
 ``@json_number(object, key)``
     The stored form of an unsigned number in a JSON object.
+``@is_start(registered, committed)``
+    Can a first commit at this time be the place at which a new group began? The consumer that
+    creates a group commits that place at once, and nothing else marks the commit.
 """
 
 from __future__ import annotations
@@ -59,7 +62,11 @@ def _json_number(document: str, key: str) -> str:
     return f"iif(typeof({value}) = 'real', substr('0' || {digits}, -20), {value})"
 
 
-_CALL: Final = re.compile(r"@(minus|short_time|json_number)\(([^()]+)\)")
+def _is_start(registered: str, committed: str) -> str:
+    return f"((julianday({committed}) - julianday({registered})) * 86400 between 0 and 5)"
+
+
+_CALL: Final = re.compile(r"@(minus|short_time|json_number|is_start)\(([^()]+)\)")
 
 
 def _expand(call: re.Match[str]) -> str:
@@ -69,6 +76,8 @@ def _expand(call: re.Match[str]) -> str:
             return _minus(*arguments)
         case "short_time":
             return _short_time(*arguments)
+        case "is_start":
+            return _is_start(*arguments)
         case _:
             return _json_number(*arguments)
 

@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from itertools import islice
 from typing import Final
 
+from cursus.console.display import shorten
+from cursus.console.name_lists import MAX_NAMES
 from cursus.console.terminal import counted
 from cursus.replay.finding_limits import listed
 from inspect_db.schema import Rows
@@ -35,6 +38,7 @@ _WHOLE: Final = {
 }
 #: The searches count the lost offsets in a note of their own.
 _COUNTING_LOSSES: Final = frozenset(("records_of_key", "payload_search"))
+_OF_FOLDERS: Final = frozenset(("orphan_contents", "orphan_directories", "copies"))
 _UNRECORDED: Final = {
     "forward_steps": "the files cannot tell a reset, which skips records, from fast work.",
     "never_received": "a reset can have skipped more records. See the query forward_steps.",
@@ -46,6 +50,43 @@ where kind <> 'watermark' and (:id is null or transactional_id = :id)
 group by transactional_id
 having min(revision) > 1 and coalesce(:since < min(updated_at), true)
 order by transactional_id
+"""
+#: This continues the common table expressions of ``offsets_at``. All snapshots of a run have the
+#: same partitions, so the last one stands for the one at that moment.
+_UNCOMMITTED: Final = """,
+subscriptions as materialized (
+    select group_name, epoch, topic, max(partition_count) as partition_count
+    from lives cross join lifecycle_records using (group_name, epoch)
+    where type = 'group_registration' and state <> 'deleted'
+    group by group_name
+),
+expected as (
+    select * from subscriptions where topic not glob '*[*?]*'
+    union all
+    select g.group_name, g.epoch, t.topic, g.partition_count
+    from subscriptions as g
+    cross join topics as t on t.topic glob replace(substr(g.topic, 1, 10000), '[', '[[]')
+    where g.topic glob '*[*?]*' and t.topic <> '__consumer_offsets' and t.declared is not 0
+)
+select e.group_name, e.topic, e.partition_count, (
+    select group_concat(o.partition)
+    from snapshots as s cross join snapshot_offsets as o using (file_id, position)
+    where (s.group_name, s.topic, s.epoch, s.revision) = (b.group_name, b.topic, b.epoch, b.at_most)
+)
+from expected as e
+left join begun as b using (group_name, topic, epoch)
+where not exists (
+    select 1 from snapshots as s
+    where (s.group_name, s.topic, s.epoch, s.revision) = (b.group_name, b.topic, b.epoch, b.at_most)
+      and e.partition_count = (
+        select count(*) from snapshot_offsets as o
+        where (o.file_id, o.position) = (s.file_id, s.position) and o.partition < e.partition_count
+      )
+)
+union all
+select distinct group_name, null, null, null from group_lives
+where (:group is null or group_name = :group) and group_name not in (select group_name from lives)
+order by 1, 2
 """
 
 
@@ -93,8 +134,9 @@ def on_gaps(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
             said.append(
                 f"{schema}: "
                 * (schema != "main")
-                + f"the answer can lack {'data' if others else contents}, because of a problem in "
-                f"the log directory: {gaps.summary(cutting)}. See the query findings_by_code."
+                + f"this list may be incomplete. It can lack {'data' if others else contents}, "
+                f"because of a problem in the log directory: {gaps.summary(cutting)}. See the "
+                "query findings_by_code."
             )
     return tuple(map(Cut, said))
 
@@ -157,6 +199,75 @@ def on_unassigned(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, .
     return (Cut(note),)
 
 
+def on_uncommitted(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+    """The note on the groups and partitions that had no commit at the time of ``offsets_at``."""
+    if query.name != "offsets_at":
+        return ()
+    sql = named_queries()[query.name].sql.partition("\nselect ")[0] + _UNCOMMITTED
+    found = rows.execute(sql, {"group": values.get("group"), "moment": values["moment"]})
+    places: dict[str, list[str]] = {}
+    absent = []
+    for group, topic, count, committed in found:
+        if topic is None:
+            absent.append(from_name(group))
+        else:
+            places.setdefault(from_name(group), []).append(
+                _describe_uncommitted(from_name(topic), count, committed)
+            )
+    said = []
+    if places:
+        where = {group: f" ({_join_first(each)})" for group, each in places.items()}
+        said.append(
+            "the answer leaves out the partitions that had no commit on disk at that time, for "
+            f"group{'s' * (len(places) > 1)} {listed(list(places), where)}."
+        )
+    if absent:
+        said.append(
+            f"the answer leaves out group{'s' * (len(absent) > 1)} {listed(absent)}, which had no "
+            "registration or commit in force at that time. See the query group_lives."
+        )
+    return tuple(said)
+
+
+def _describe_uncommitted(topic: str, count: int, committed: str | None) -> str:
+    """Name the partitions below ``count`` that the comma-separated list ``committed`` lacks."""
+    if committed is None:
+        return f"all of {shorten(topic)}"
+    held = {int(it) for it in committed.split(",") if int(it) < count}
+    first = islice((it for it in range(count) if it not in held), MAX_NAMES)
+    return _join_first([f"{shorten(topic)}/{it}" for it in first], count - len(held))
+
+
+def _join_first(items: list[str], total: int = 0) -> str:
+    more = max(total, len(items)) - MAX_NAMES
+    return ", ".join(items[:MAX_NAMES]) + f" and {more:,} more" * (more > 0)
+
+
+def on_lost_partitions(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+    """The note on a lag, if a partition of a group has lost its log."""
+    if query.name != "unread":
+        return ()
+    sql = "select group_name from _group_totals where lost and coalesce(group_name = ?, 1)"
+    if not (groups := [from_name(name) for (name,) in rows.execute(sql, (values.get("group"),))]):
+        return ()
+    note = (
+        f"the lag of group{'s' * (len(groups) > 1)} {listed(groups)} is unknown in the partitions "
+        "whose place is no_log, because their logs are lost. There, 0 does not mean that all "
+        "records were read."
+    )
+    return (Cut(note),)
+
+
+def on_older_losses(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
+    """The note on lost offsets that the database of an earlier release lacks."""
+    return notes.on_older_losses(rows, values.get("group")) if query.name == "offset_losses" else ()
+
+
+def on_unread_folders(rows: Rows, query: NamedQuery, _: Values) -> tuple[str, ...]:
+    """The note on a list of orphans or copies, if other folders have segments too."""
+    return notes.on_unread_folders(rows) if query.name in _OF_FOLDERS else ()
+
+
 def on_unrecorded(_rows: Rows, query: NamedQuery, _values: Values) -> tuple[str, ...]:
     """The note on what no log directory records."""
     return (_UNRECORDED[query.name],) if query.name in _UNRECORDED else ()
@@ -170,5 +281,9 @@ CHECKS: Final[tuple[Check, ...]] = (
     on_rewritten_journal,
     on_unsearched,
     on_unassigned,
+    on_uncommitted,
+    on_lost_partitions,
+    on_older_losses,
+    on_unread_folders,
     on_unrecorded,
 )

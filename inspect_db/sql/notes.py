@@ -87,6 +87,7 @@ _OLDER_FRAMES: Final = (
     "an earlier release built this database. It cannot always tell an initialisation from an "
     "abort, and lacks the topics of aborted transactions. Build it again from the log directory."
 )
+_NEWER_SETTINGS: Final = {"read_acl", "write_acl", "min_in_sync_replicas", "retention_time"}
 OLDER_SETTINGS: Final = (
     "an earlier release built this database, so it lacks the access lists of topics, "
     "min_in_sync_replicas and retention_time. Build it again from the log directory."
@@ -220,8 +221,8 @@ def on_older_losses(rows: Rows, group: SqlValue = None) -> tuple[str, ...]:
     return (Cut(note),)
 
 
-def _read_schema_version(rows: Rows, schema: str = "main") -> int:
-    ((version,),) = rows.execute(f'select schema_version from "{schema}".build').fetchall()
+def _read_schema_version(rows: Rows) -> int:
+    ((version,),) = rows.execute("select schema_version from build").fetchall()
     return int(version)
 
 
@@ -256,8 +257,21 @@ def on_statement(rows: Rows, sql: str) -> tuple[str, ...]:
     others = sorted(name for name in attached if name.lower() in words)
     return (
         *_on_records(rows, words, {name.lower() for name in attached}),
+        *_on_omissions(rows, words),
         *_on_evidence(rows, others),
     )
+
+
+def _on_omissions(rows: Rows, words: list[str]) -> Iterator[str]:
+    """Say so if the build left rows or values out of the tables that a statement reads."""
+    tables = {table for schema, table in tables_of(words) if schema == "main"}
+    if tables & {"records", "orphan_contents", "orphan_directories"}:
+        yield from on_unread_folders(rows)
+    if "offset_losses" in tables:
+        yield from on_older_losses(rows)
+    reads_settings = "topics" in tables and (_has_star(words) or _NEWER_SETTINGS & {*words})
+    if reads_settings and _read_schema_version(rows) < 9 and not coverage_of(rows):
+        yield OLDER_SETTINGS
 
 
 def _attached(rows: Rows) -> set[str]:

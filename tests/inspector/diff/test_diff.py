@@ -190,7 +190,8 @@ def test_a_restore_that_brings_back_a_topic_and_undoes_a_truncation(tmp_path):
         "gone/0 gains 2 records: offsets 0 to 1",
         "kept/0 gains 30 records: offsets 0 to 29",
     ]
-    assert "access lists" in diff(built(now, tmp_path / "now.db"), backup).not_compared[0]
+    stored = diff(built(now, tmp_path / "now.db"), backup)
+    assert "read_acl changes from [ann] to []" in messages(stored, "topic")[1]
 
 
 def test_an_older_journal_shows_in_the_transactions(copy):

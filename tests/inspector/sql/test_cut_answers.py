@@ -84,7 +84,9 @@ def test_a_loss_elsewhere_gets_no_note():
 
 def test_a_loss_in_the_other_database_is_named():
     found = ask(database(), "backup_offsets", backup=str(database("__consumer_offsets/*.log")))
-    assert [note[:40] for note in found.notes] == ["backup: the answer can lack commits and "]
+    assert [note[:61] for note in found.notes] == [
+        "backup: this list may be incomplete. It can lack commits and "
+    ]
 
 
 @pytest.mark.parametrize("name", named_queries())

@@ -140,7 +140,8 @@ def test_every_named_query_has_the_same_answer_everywhere(kind, name):
 @pytest.mark.parametrize("front_end", [command, shell, python, datasette])
 def test_each_front_end_warns_and_refuses(front_end):
     said = front_end("compacted", "offsets_at", {"group": "mailer", "moment": RIGHT["moment"]})
-    assert ["no longer on disk" in note for note in said.notes] == [True]
+    assert ["no longer on disk" in note for note in said.notes] == [True, False]
+    assert 'no commit on disk at that time, for group "mailer" (all of orders)' in said.notes[1]
     said = front_end("compacted", "unread", {"group": "mailr"})
     assert said.error == "the database has no group 'mailr'; did you mean 'mailer'?"
     for question in ("segment_seams", "select count(*) from segments"):

@@ -1,0 +1,299 @@
+"""Answers about epochs, expiry, settings and copied folders are whole, or say what they lack."""
+
+import json
+import os
+import shutil
+import sqlite3
+from contextlib import closing
+from dataclasses import fields
+from random import Random
+
+import pytest
+from support.released_databases import OLDER, content, kinds_of, recorded, stored
+from support.topic_lives import SECOND, World, wander
+
+import inspect_db
+from cursus import layout
+from cursus.formats.metadata import later_manifest, manifest
+from inspect_db.compat.unconverted import runnable
+from inspect_db.db.database import as_stored, reading
+from inspect_db.sql.catalogue import named_queries
+
+
+@pytest.fixture
+def world(tmp_path):
+    made = World(tmp_path / "data")
+    yield made
+    made.runtime.close()
+
+
+def build(log_dir, name="a.db"):
+    inspect_db.build(log_dir, log_dir.with_name(name), payload_bytes=200)
+    return inspect_db.open(log_dir.with_name(name))
+
+
+def pick(answer, columns):
+    return [tuple(row[column] for column in columns.split()) for row in answer.dicts()]
+
+
+def read_seventy(world):
+    world.create("orders", 2)
+    world.send("orders", 0, 100)
+    world.register("billing", "orders")
+    world.read("billing", 0, 70)
+
+
+# -- groups that began again -----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("first", [None, 40, 70, 100])
+@pytest.mark.parametrize("deleted_again", [False, True])
+def test_a_group_that_began_again_has_a_loss(first, deleted_again, world):
+    read_seventy(world)
+    world.delete_group("billing")
+    world.register("billing", "orders")
+    world.read("billing", 0, first or 0)
+    if deleted_again:
+        world.delete_group("billing")
+    with build(world.close()) as database:
+        answer = database.query("offset_losses")
+    columns = "partition offset_before offset_after epoch_after began_again repeated_at_most"
+    assert pick(answer, columns) == [(0, 70, first, 3, 1, 70)]
+
+
+def test_repeats_in_a_new_log_are_unknown(world):
+    read_seventy(world)
+    world.truncate("orders")
+    world.send("orders", 0, 80)
+    world.register("billing", "orders")
+    world.read("billing", 0, 80)
+    with build(world.close()) as database:
+        (row,) = database.query("offset_losses").dicts()
+    assert (row["cause"], row["began_again"], row["repeated_at_most"]) == (
+        *("topic_truncated", 1, None),
+    )
+    assert "whether producers sent the earlier records again" in row["explanation"]
+
+
+@pytest.mark.slow
+@pytest.mark.sample(every=4)
+@pytest.mark.parametrize("seed", range(12))
+def test_the_losses_are_those_of_the_ledger(seed, world):
+    wander(world, Random(seed), 160)
+    last = {life.group: life.epoch for life in world.lives}
+    lives = {(life.group, life.epoch): life for life in world.lives}
+    with build(world.close()) as database:
+        rows = list(database.query("offset_losses").dicts())
+    names = ("group_name", "topic", "epoch_before", "partition", "offset_before")
+    assert sorted(tuple(row[name] for name in names) for row in rows) == sorted(
+        (life.group, life.topic, life.epoch, partition, offset)
+        for life in world.lives
+        if life.epoch < last[life.group]
+        for partition, offset in life.offsets.items()
+    )
+    for row in rows:
+        got = lives[row["group_name"], row["epoch_before"]].got[row["partition"]]
+        assert row["repeated_at_most"] is None or row["repeated_at_most"] >= len(got)
+
+
+# -- expiry ----------------------------------------------------------------------------------------
+
+
+def expire(world):
+    """Remove all 100 records, as retention does in a quiet topic."""
+    world.storage.partition("orders", 0).roll()
+    *closed, (base, _) = world.segments("orders", 0)
+    assert base == 100
+    return lambda: [os.unlink(it) for _, log in closed for it in (log, log.with_suffix(".index"))]
+
+
+@pytest.mark.parametrize(
+    ("commits", "pause", "certainty", "at_start"),
+    [
+        pytest.param((50, 100), 60, "unknown", 0, id="read everything"),
+        pytest.param((50, 100, 103), 60, "unknown", 0, id="read everything and went on"),
+        pytest.param((100, 103), 0.01, "unknown", 1, id="began at the start"),
+        pytest.param((103,), 0.01, "unknown", 1, id="began at the end"),
+        pytest.param((103,), 60, "probably", 0, id="waited at 0"),
+        pytest.param((5, 103), 0.01, "probably", 0, id="fell behind"),
+    ],
+)
+def test_only_a_group_that_leapt_has_probably_missed_records(
+    commits, pause, certainty, at_start, world
+):
+    world.create("orders")
+    world.send("orders", 0, 100)
+    remove = expire(world)
+    world.send("orders", 0, commits[-1] - 100)
+    world.pause = pause
+    world.register("billing", "orders")
+    for offset in commits:
+        world.storage.commit_offsets("billing", "orders", {0: offset})
+    log_dir = world.close()
+    remove()
+    with build(log_dir) as database:
+        never = pick(database.query("never_received"), "last_offset certainty")
+        steps = pick(database.query("forward_steps", group="billing"), "at_start")
+    assert max(never) == (99, certainty)
+    assert steps[0] == (at_start,)
+
+
+@pytest.mark.parametrize(("unread", "lag"), [(0, None), (3, 3)])
+def test_a_group_with_a_lost_partition_has_no_lag_of_zero(unread, lag, world):
+    read_seventy(world)
+    world.send("orders", 1, unread)
+    world.create("other")
+    world.storage.register_group("wide", "other", 3)
+    log_dir = world.close()
+    for path in log_dir.glob("orders/partition_0*"):
+        path.unlink()
+    with build(log_dir) as database:
+        totals = database.sql("select group_name, lag, lost from _group_totals").rows
+        assert totals == [("billing", lag, 1), ("wide", 0, 0)]
+        assert database.sql("select lag from _topic_totals where topic = 'orders'").rows == [(lag,)]
+        said = 'the lag of group "billing" is unknown'
+        assert any(said in note for note in database.query("unread").notes)
+        assert not any(said in note for note in database.query("unread", group="wide").notes)
+
+
+# -- offsets at a time -----------------------------------------------------------------------------
+
+
+def test_offsets_at_names_what_had_no_commit(world):
+    read_seventy(world)
+    world.send("orders", 1, 5)
+    world.register("idle", "orders")
+    world.storage.register_group("pattern", "ord*", 2)
+    world.register("gone", "orders")
+    world.read("gone", 0, 1)
+    moment = world.delete_group("gone").end
+    world.now += SECOND
+    world.read("billing", 1, 5)
+    later = world.register("late", "orders").end
+    with build(world.close()) as database:
+        answer = database.query("offsets_at", moment=moment)
+        assert pick(answer, "group_name partition") == [("billing", 0)]
+        partial, absent = answer.notes
+        assert '"billing" (orders/1), "idle" (all of orders), "pattern" (all of orders).' in partial
+        assert 'groups "gone", "late", which' in absent
+        assert not database.query("offsets_at", moment=later, group="billing").notes
+
+
+# -- folders that a broker ignores -----------------------------------------------------------------
+
+
+@pytest.mark.parametrize("folder", ["orders copy", "old/orders", "orders/old", "commandes é"])
+def test_answers_name_a_folder_that_was_not_read(folder, world, tmp_path):
+    world.create("orders")
+    world.send("orders", 0, 3)
+    shutil.copytree(world.directory / "orders", tmp_path / "saved")
+    world.truncate("orders")
+    log_dir = world.close()
+    (log_dir / "my notes").mkdir()
+    (log_dir / "my notes" / "partition_plan.txt").write_text("no segment")
+    shutil.copytree(tmp_path / "saved", log_dir / folder)
+    with build(log_dir) as database:
+        for answer in (
+            database.query("payload_search", text="xxx"),
+            database.query("records_of_key", key="a", topic="orders"),
+            database.query("orphan_contents"),
+            database.query("orphan_directories"),
+            database.sql("select * from orphan_contents"),
+        ):
+            (note,) = (note for note in answer.notes if "leaves out" in note)
+            assert f'the folder "{folder}", which' in note
+    assert "give the copy the name of its topic, and run `inspect-db build` on the copy" in note
+    with build(shutil.copytree(log_dir / folder, tmp_path / "orders"), "copy.db") as database:
+        assert pick(database.query("payload_search", text="xxx"), "record_offset") == [
+            *((0,), (1,), (2,))
+        ]
+
+
+# -- settings --------------------------------------------------------------------------------------
+
+POLICY = {
+    "retention_hours": 5,
+    "retention_bytes": 6,
+    "cleanup_policy": "delete",
+    "partitioner": "round_robin",
+    "auth_policy": "acl",
+    "read_acl": ['a "b"', "é"],
+    "write_acl": ["shop"],
+    "min_in_sync_replicas": 2,
+}
+TOPIC = {
+    "name": "orders",
+    "revision": 9,
+    "lifecycle_epoch": 4,
+    "partitions": 7,
+    "replication_factor": 3,
+    "idempotent": True,
+    "instance_id": "i" * 16,
+    "truncate_revision": 8,
+    "truncate_epoch": 4,
+}
+
+
+@pytest.mark.parametrize("events", [False, True])
+def test_the_table_topics_has_every_setting_of_the_manifest(events, tmp_path):
+    # An event-sourcing topic has no retention limit, and only such a topic has a replay.
+    limits = {"retention_hours": 0, "retention_bytes": 0} if events else {}
+    policy = POLICY | limits | {"aggregate_replay": events}
+    topic = TOPIC | {"event_sourcing": events}
+    settings = topic | policy | {"retention_time": True}
+    decoded = (
+        *(manifest.Policy, manifest.TopicDefinition),
+        *(later_manifest.LaterTopic, later_manifest.LaterManifest),
+    )
+    members = {field.name for kind in decoded for field in fields(kind)}
+    assert members - {"version", "topics", "definition", "policy"} == settings.keys()
+    document = {"version": 4, "retention_time": True, "topics": [topic | {"policy": policy}]}
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data" / layout.MANIFEST).write_text(json.dumps(document))
+    with build(tmp_path / "data") as database:
+        (row,) = database.sql("select * from topics").dicts()
+    row |= {name: json.loads(row[name]) for name in ("read_acl", "write_acl")}
+    row |= {"name": row["topic"], "partitions": row["declared_partitions"]}
+    row["aggregate_replay"] = bool(row["aggregate_replay"])
+    assert {name: row[name] for name in settings} == settings
+
+
+# -- databases of earlier releases -----------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("schema", [2, 4, 5, 6, 7, 8, 9])
+def test_an_older_database_says_what_it_lacks(schema):
+    with inspect_db.open(str(stored(schema, OLDER))) as database:
+        losses = database.query("offset_losses")
+        assert len(losses.rows) == (schema == 9)
+        for answer in (losses, database.sql("select * from offset_losses")):
+            said = any('left out offsets that group "billing" lost' in it for it in answer.notes)
+            assert said == (schema < 9)
+        notes = database.query("offset_losses", group="counter").notes
+        assert not any("earlier release" in it for it in notes)
+        lists = database.sql("select distinct write_acl from topics")
+        assert lists.rows == [(None if schema < 9 else "[]",)]
+        assert any("lacks the access lists" in it for it in lists.notes) == (schema < 9)
+        assert not database.sql("select auth_policy from topics").notes
+
+
+def test_the_losses_of_schema_8_can_be_asked_without_conversion():
+    name = "offset-goes-backwards"
+    with reading(str(stored(8, name))) as connection, as_stored(connection) as old:
+        sql, empty = runnable(old, named_queries()["offset_losses"].sql)
+        rows = [list(row[:10]) for row in old.execute(sql, {"group": None})]
+    assert empty == ["began_again", "explanation", "repeated_at_most"]
+    assert rows == recorded(8, name)["queries"]["offset_losses"]["rows"]
+
+
+@pytest.mark.slow
+def test_an_update_replaces_a_database_of_schema_8(tmp_path):
+    path = tmp_path / "old.db"
+    path.write_bytes(content(8, OLDER))
+    log_dir = kinds_of("0.7.0") / "logs"
+    with closing(sqlite3.connect(path)) as connection, connection:
+        connection.execute("update build set log_dir = ?", (str(log_dir),))
+    inspect_db.build(log_dir, path, update=True)
+    with inspect_db.open(path) as database:
+        assert database.sql("select distinct read_acl from topics").rows == [("[]",)]

@@ -2,14 +2,20 @@
 
 Windows has the client, and reads built databases. Whatever touches a log directory needs locks,
 directory descriptors and signals that it lacks, and calls :func:`require_unix` first.
+
+This module also detects forks, for the engine and the clients: see :func:`detect_fork`.
 """
 
 from __future__ import annotations
 
+import _thread
+import atexit
 import errno
 import os
+import sys
 from collections.abc import Callable
-from typing import Final
+from contextlib import suppress
+from typing import Any, Final, Protocol
 
 UNIX: Final = hasattr(os, "O_NOFOLLOW")
 
@@ -67,7 +73,77 @@ def raise_descriptor_limit(wanted: int) -> int:
     return wanted
 
 
-def call_at_fork(**hooks: Callable[[], object]) -> None:
-    """Call ``os.register_at_fork``, if this system can fork."""
-    if UNIX:
-        os.register_at_fork(**hooks)
+# -- forks ---------------------------------------------------------------------------------
+
+#: Linux gives a forked child zeros in place of this memory. ``mmap`` has no name for the advice.
+_MADV_WIPEONFORK: Final = 18
+
+
+class _Mark(Protocol):
+    """A flag that a fork clears in the child."""
+
+    value: bool
+
+
+class _ProcessMark:
+    """A mark for systems that cannot clear memory at a fork. Each test is a call of ``getpid``."""
+
+    def __init__(self) -> None:
+        self._process: int | None = None
+
+    def __bool__(self) -> bool:
+        return self._process == os.getpid()
+
+    def _set(self, value: bool) -> None:
+        self._process = os.getpid() if value else None
+
+    value: Any = property(__bool__, _set)
+
+
+def _create_mark() -> _Mark:
+    if sys.platform == "linux":
+        with suppress(ImportError, OSError):
+            import ctypes
+            import mmap
+
+            page = mmap.mmap(-1, 1, flags=mmap.MAP_PRIVATE)
+            try:
+                page.madvise(-1)  # an emulator that accepts this may ignore all advice
+            except OSError:
+                page.madvise(_MADV_WIPEONFORK)
+                return ctypes.c_bool.from_buffer(page)
+    return _ProcessMark()
+
+
+#: False in a forked child until :func:`detect_fork` has run there. Code that runs for each record
+#: tests this first, which on Linux takes only a few nanoseconds.
+SAME_PROCESS: Final = _create_mark()
+SAME_PROCESS.value = True
+_fork_handlers: Final[list[Callable[[], object]]] = []
+#: One lock for each process, because a fork can copy a lock that another thread holds.
+_fork_locks: Final[dict[int, _thread.RLock]] = {}
+
+
+def call_after_fork(handler: Callable[[], object]) -> None:
+    """Call ``handler`` once in each forked child, from :func:`detect_fork`."""
+    _fork_handlers.append(handler)
+
+
+def detect_fork() -> None:
+    """Run the handlers of :func:`call_after_fork` if this is a child that has not run them yet.
+
+    A fork from C, as in uWSGI, runs no hook of ``os.register_at_fork``. So call this before you
+    read what a handler changes, and before you create an object that a handler would change.
+    """
+    if SAME_PROCESS:
+        return
+    with _fork_locks.setdefault(os.getpid(), _thread.RLock()):
+        if not SAME_PROCESS.value:  # or another thread was faster
+            for handler in _fork_handlers:
+                handler()
+            SAME_PROCESS.value = True
+
+
+if UNIX:
+    os.register_at_fork(before=detect_fork, after_in_child=detect_fork)
+    atexit.register(detect_fork)  # before the interpreter collects the objects of the parent

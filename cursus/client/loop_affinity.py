@@ -20,7 +20,7 @@ from weakref import WeakSet
 
 from cursus.client.errors import ClientClosed, CursusError, InvalidRequest
 from cursus.client.introspection import running_loop
-from cursus.system import call_at_fork
+from cursus.system import SAME_PROCESS, call_after_fork, detect_fork
 
 #: How long the close of a daemon waits for the parent to end.
 _PARENT_SECONDS: Final = 0.5
@@ -68,6 +68,7 @@ class Owner:
         stays: bool = False,
         forked: Callable[[], None] = lambda: None,
     ) -> None:
+        detect_fork()
         #: The loop of the last call.
         self.loop: asyncio.AbstractEventLoop | None = None
         self._name = name
@@ -85,12 +86,15 @@ class Owner:
 
     def enter(self) -> None:
         """Begin a call. Raises :class:`InvalidRequest` or :class:`ClientClosed` to refuse it."""
+        if not SAME_PROCESS:
+            detect_fork()
         loop, client = running_loop(), self._client
         if loop is not self._admitted or (client is not None and loop is not client._admitted):
             self._change(loop, self._stays)
 
     def enter_to_close(self) -> bool:
         """Begin a close. Return False if the object is a copy that its parent will close."""
+        detect_fork()
         loop = running_loop()
         if self._parent is not None and self.loop is not None:
             is_daemon = loop is self.loop and self._is_busy() and _ends_soon(self._parent)
@@ -103,6 +107,7 @@ class Owner:
     @property
     def is_inherited(self) -> bool:
         """Was the last call made before this process was forked?"""
+        detect_fork()
         return self._parent is not None and self.loop is not None
 
     @property
@@ -199,4 +204,4 @@ def _after_fork() -> None:
         owner._after_fork(parent)
 
 
-call_at_fork(after_in_child=_after_fork)
+call_after_fork(_after_fork)

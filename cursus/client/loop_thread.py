@@ -21,7 +21,7 @@ from weakref import WeakSet
 from cursus.client import gevent_support
 from cursus.client.errors import ClientClosed, InvalidRequest
 from cursus.client.loop_affinity import belongs_to_parent
-from cursus.system import call_at_fork
+from cursus.system import call_after_fork, detect_fork
 
 log = logging.getLogger("cursus.client")
 _Result = TypeVar("_Result")
@@ -71,10 +71,9 @@ class _Call(Generic[_Result]):
 class Portal:
     """An event loop that runs in a separate thread."""
 
-    #: Was this process forked from the one that runs the loop?
-    inherited = False
-
     def __init__(self) -> None:
+        detect_fork()
+        self._inherited = False
         self._in_greenlet = gevent_support.replace_threads()
         # The program's own choice of a loop, such as uvloop, could block gevent.
         self.loop = (
@@ -83,7 +82,7 @@ class Portal:
         self._stopped = False
         _portals.add(self)
         self._ending = False
-        #: Would :meth:`require_running` pass? This is quicker to ask.
+        #: Would :meth:`require_running` pass? This is quicker to ask, but needs ``SAME_PROCESS``.
         self.is_open = True
         #: No call may begin after the last tasks were cancelled, because it would wait for ever.
         self._beginning = threading.RLock()
@@ -103,9 +102,16 @@ class Portal:
         self.loop.stop()
 
     @property
+    def inherited(self) -> bool:
+        """Was this process forked from the one that runs the loop?"""
+        detect_fork()
+        return self._inherited
+
+    @property
     def is_current(self) -> bool:
         """Is the caller running in the thread of the loop?"""
-        return threading.current_thread() is self._thread
+        # After a fork from C, a new thread can get the identity of the loop's thread.
+        return threading.current_thread() is self._thread and not self.inherited
 
     def require_running(self) -> None:
         """Raise :class:`ClientClosed` unless the loop runs in this process."""
@@ -208,10 +214,10 @@ _portals: Final[WeakSet[Portal]] = WeakSet()
 
 def _forked() -> None:
     for portal in _portals:
-        portal.inherited, portal.is_open = True, False
+        portal._inherited, portal.is_open = True, False
 
 
-call_at_fork(after_in_child=_forked)
+call_after_fork(_forked)
 
 
 def _log_elsewhere(record: logging.LogRecord) -> bool:

@@ -57,6 +57,7 @@ from cursus.client.producer.record_queue import (
     invalid,
 )
 from cursus.client.producer.sender import Receipt
+from cursus.system import SAME_PROCESS
 
 _Result = TypeVar("_Result")
 _Given = ParamSpec("_Given")
@@ -267,7 +268,7 @@ class Producer:
         :meth:`flush` raises an error if records were lost or invalid.
         """
         line, portal = self._line, self.portal
-        if line.closed or not portal.is_open:
+        if line.closed or not (portal.is_open and SAME_PROCESS):
             self._require_open()
         wants = NOTHING
         if line.bytes >= self.inner._room and line.holds(self._backlog) and not portal.is_current:
@@ -388,7 +389,7 @@ class Consumer:
         portal, taking, take = self.portal, self._taking, self._cursor.take
         current_thread = threading.current_thread
         self._thread = None  # it may have begun to run tasks
-        while not portal.inherited:
+        while (portal.is_open and SAME_PROCESS) or not portal.inherited:
             thread = current_thread()
             with taking:
                 record = take(thread if thread is self._thread else self._reader(thread))

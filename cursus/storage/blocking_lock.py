@@ -12,6 +12,9 @@ engine's state and of its locks, and nobody can know yet which of them will go o
 
 So a daemon's child goes on, a parent is never refused because of its children, and of several
 workers only one writes. Reading and closing take the turn from nobody.
+
+The record exists from the start, because a fork from C gives no notice. Its lock is taken only once
+a fork is known.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from weakref import WeakValueDictionary
 from cursus.storage.disk.locks import TurnRecord, Writer
 from cursus.storage.disk.loop_affinity import forked_error
 from cursus.storage.errors import StoreError
+from cursus.system import SAME_PROCESS, call_after_fork, detect_fork
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -41,13 +45,17 @@ class Turns:
     """
 
     def __init__(self, *, inheritable: bool = True) -> None:
+        detect_fork()
         self.inheritable = inheritable
         self.reopen: Callable[[], None] | None = None
-        #: Does another process have a copy of the engine?
+        #: Is another process known to have a copy of the engine?
         self.forked = False
         #: Has this process, and not only its parent, used the engine to write?
         self.has_written = True
         self._record: TurnRecord | None = None
+        if inheritable:
+            with suppress(OSError):  # without a record, a child is refused
+                self._record = TurnRecord()
         self._seen = self._depth = 0
         #: True from the moment the old state is dropped until the new one is complete.
         self._reopening = False
@@ -64,22 +72,30 @@ class Turns:
 
     def write(self, work: Callable[..., T], /, *arguments: Any) -> T:
         """Wait for the turn, and call ``work``. Raises ``storage_not_owned``."""
+        if not SAME_PROCESS:
+            detect_fork()
         lock = self._lock
         if self._gate.locked() or not lock.acquire(False):
             self._wait()
         try:
-            if self.forked and not self._claimed:
-                return self._in_file_lock(partial(self._claim, partial(work, *arguments)))
-            return work(*arguments)
+            record = self._record
+            if self._claimed or (not self.forked and (record is None or record.count_solo())):
+                return work(*arguments)
+            self.forked = True
+            return self._in_file_lock(partial(self._claim, partial(work, *arguments)))
         finally:
             lock.release()
 
     def look(self, work: Callable[..., T], /, *arguments: Any) -> T:
         """Call ``work``, which writes nothing, between the calls of other threads."""
+        if not SAME_PROCESS:
+            detect_fork()
         lock = self._lock
         if self._gate.locked() or not lock.acquire(False):
             self._wait()
         try:
+            if self._record is not None and self._record.is_shared:
+                self.forked = True
             if self.forked and not self._claimed and (self._reopening or self._is_left_behind()):
                 return self.write(work, *arguments)
             return work(*arguments)
@@ -103,10 +119,11 @@ class Turns:
                 self._seen = self._count(record, last)
             close()
 
+        detect_fork()
         lock = self._lock
         self._wait()
         try:
-            if not self.forked or self._claimed:
+            if self._claimed or (self._record is None and not self.forked):
                 close()
             elif self._record is None:
                 forsake()
@@ -150,6 +167,8 @@ class Turns:
         if record is None:
             raise forked_error()
         with record:
+            if self._depth and not record.end_solo():
+                self._seen = -1
             self._claimed = True
             try:
                 return step(record)
@@ -177,15 +196,14 @@ class Turns:
         return last.calls + 1
 
     def _before_fork(self) -> None:
-        if self.inheritable and not self.forked:
-            with suppress(OSError):  # without a record, the child is refused
-                record = TurnRecord()
-                if self._record is None:  # or another thread has just forked, too
-                    self._record, self.forked = record, True
+        if self.inheritable and self._record is not None:
+            self.forked = True  # so that the reads of this process outdate no copy
 
     def _in_child(self) -> None:
         if self.is_mine() or not self._lock.acquire(False):
             self._seen = -1  # this copy was made in the middle of a call
+        if not self.inheritable:
+            self._record = None
         self._new_locks()
         self._depth += 1
         self.forked, self.has_written = True, False
@@ -223,7 +241,5 @@ def _for_each(step: Callable[[Turns], None]) -> None:
             step(turns)
 
 
-os.register_at_fork(
-    before=partial(_for_each, Turns._before_fork),
-    after_in_child=partial(_for_each, Turns._in_child),
-)
+os.register_at_fork(before=partial(_for_each, Turns._before_fork))
+call_after_fork(partial(_for_each, Turns._in_child))

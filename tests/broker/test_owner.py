@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from support.forks import Child, outcome
+from support.forks import Child, fork_from_c, outcome
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.coordinator.transaction_coordinator import Owner
@@ -140,6 +140,12 @@ def runtime(tmp_path):
         yield found
 
 
+@pytest.fixture(params=["from Python", "from C"])
+def both_forks(request, monkeypatch):
+    if request.param == "from C":
+        monkeypatch.setattr(os, "fork", fork_from_c)
+
+
 @pytest.fixture
 def objects(runtime):
     storage = runtime.storage
@@ -195,6 +201,7 @@ def test_a_blocking_call_inside_an_event_loop_works_or_changes_nothing(objects, 
     assert put(objects[1], "last") == 3  # after the two records that were enqueued
 
 
+@pytest.mark.usefixtures("both_forks")
 def test_every_blocking_call_works_in_a_child_that_goes_on_alone(objects, tmp_path):
     works = calls(objects)
     with Child(lambda: {name: done(work) for name, work in works.items()}) as child:
@@ -204,6 +211,7 @@ def test_every_blocking_call_works_in_a_child_that_goes_on_alone(objects, tmp_pa
     assert payloads(tmp_path)[0] == b"first"
 
 
+@pytest.mark.usefixtures("both_forks")
 def test_a_child_writes_nothing_beside_a_parent_that_writes(objects, tmp_path):
     works = calls(objects) | {"close a log": objects[2].close, "close": objects[0].close}
     with Child(lambda: {name: done(work) for name, work in works.items()}) as child:
@@ -218,8 +226,11 @@ def test_a_child_writes_nothing_beside_a_parent_that_writes(objects, tmp_path):
     assert put(objects[1], "third") == 2
 
 
-@pytest.mark.parametrize("where", ["thread", "loop", "process"])
-def test_an_engine_on_a_loop_refuses_others(objects, tmp_path, where):
+@pytest.mark.parametrize("where", ["thread", "loop", "process", "process from C"])
+def test_an_engine_on_a_loop_refuses_others(objects, tmp_path, where, monkeypatch):
+    if where == "process from C":
+        where = "process"
+        monkeypatch.setattr(os, "fork", fork_from_c)
     objects[0].close()
 
     async def in_a_loop(work):
@@ -279,6 +290,7 @@ def test_a_stopped_loop_takes_calls_and_can_move_to_another_thread(runtime, tmp_
         run(engine.close())
 
 
+@pytest.mark.usefixtures("both_forks")
 def test_of_two_workers_one_writes_and_the_parent_can_always_go_on(runtime, tmp_path):
     storage, log = runtime.storage, runtime.storage.partition("t", 0)
     with Child(lambda: put(storage, "a")) as one, Child(lambda: put(storage, "b")) as two:
@@ -292,6 +304,28 @@ def test_of_two_workers_one_writes_and_the_parent_can_always_go_on(runtime, tmp_
     assert payloads(tmp_path) == [b"first", b"a", b"a", b"a", b"parent", b"b"]
 
 
+@pytest.mark.usefixtures("both_forks")
+def test_a_child_is_refused_until_a_parent_that_wrote_after_the_fork_has_closed(runtime, tmp_path):
+    storage = runtime.storage
+    with Child(lambda: put(storage, "child")) as child:
+        assert [put(storage, "parent"), child(), put(storage, "parent")] == [1, REFUSED, 2]
+        runtime.close()
+        assert child() == 3
+    assert payloads(tmp_path) == [b"first", b"parent", b"parent", b"child"]
+
+
+@pytest.mark.usefixtures("both_forks")
+def test_an_engine_that_a_child_has_started_is_its_own(tmp_path):
+    async def main():
+        async with await Runtime.start(tmp_path, upkeep=False) as runtime:
+            await runtime.storage.lifecycle.create_topic("t", {"partitions": 1})
+            return await runtime.storage.publish("t", 0, ONE).durable()
+
+    with Child(lambda: asyncio.run(main())) as child:
+        assert child() == range(1)
+
+
+@pytest.mark.usefixtures("both_forks")
 def test_closing_a_child_leaves_the_waiting_records_to_the_parent(runtime, tmp_path):
     runtime.storage.enqueue("t", 0, ONE)
     before = files(tmp_path)
@@ -301,6 +335,7 @@ def test_closing_a_child_leaves_the_waiting_records_to_the_parent(runtime, tmp_p
         assert payloads(tmp_path) == [b"first", b"one"]  # the child has no lock any more
 
 
+@pytest.mark.usefixtures("both_forks")
 def test_a_process_hears_of_enqueued_records_that_may_be_lost(runtime):
     storage = runtime.storage
     log = storage.partition("t", 0)
@@ -317,6 +352,7 @@ def test_an_idle_child_does_not_keep_a_partition_locked(runtime):
         assert put(runtime.storage, "second") == 1
 
 
+@pytest.mark.usefixtures("both_forks")
 def test_a_copy_from_the_middle_of_a_call_is_refused(runtime):
     inside, leave = threading.Event(), threading.Event()
 
@@ -334,12 +370,14 @@ def test_a_copy_from_the_middle_of_a_call_is_refused(runtime):
             assert (refusal, child()) == (REFUSED, 1)
 
 
+@pytest.mark.usefixtures("both_forks")
 def test_the_threaded_interface_refuses_a_child(runtime, tmp_path):
     runtime.close()
     with Runtime.start(tmp_path) as old, Child(lambda: put(old.storage, "x"), old.close) as child:
         assert [child(0), child(1), put(old.storage, "parent")] == [REFUSED, None, 1]
 
 
+@pytest.mark.usefixtures("both_forks")
 def test_a_log_of_its_own_has_one_writer(tmp_path):
     log = BlockingLog.open(real_file_system(), tmp_path, "t", 0)
     with Child(lambda: log.append(ONE[0])) as one, Child(lambda: log.append(ONE[0])) as two:

@@ -1,10 +1,9 @@
 """The client without asyncio refuses work that its thread would never do."""
 
-import subprocess
-import sys
-
 import pytest
+from support.forks import BY_PROCESS_ID, FROM_C
 
+from client.producer.test_producers import python
 from cursus.client import ClientClosed, sync
 
 FORKING = """
@@ -22,8 +21,8 @@ with sync.Client(sys.argv[1]) as client, sync.Producer(client) as producer:
         if os.fork() == 0:
             signal.alarm(60)
             for call in (
-                client.topics,
                 lambda: producer.put("t", "lost"),
+                client.topics,
                 lambda: producer.send("t", "lost"),
                 producer.flush,
                 lambda: next(records),
@@ -52,9 +51,9 @@ def transport():
 
 
 @pytest.mark.slow
-def test_a_forked_process_gets_an_error_and_leaves_its_parent_alone(served):
-    words = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKING, served.address]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)
+@pytest.mark.parametrize("fork", ["", FROM_C, BY_PROCESS_ID + FROM_C], ids=["Python", "C", "by ID"])
+def test_a_forked_process_gets_an_error_and_leaves_its_parent_alone(served, fork):
+    done = python("-W", "ignore::DeprecationWarning", "-c", fork + FORKING, served.address)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.splitlines() == [*["forked"] * 8, "0", "before child parent 1"]
 

@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import enum
 import json
+import sys
 import typing
 from pathlib import Path
 from pkgutil import resolve_name
@@ -12,6 +13,7 @@ import msgspec
 import pytest
 from record_interface import read
 from support.broker_process import BrokerProcess
+from support.forks import FROM_C
 
 from client.help import run
 from client.producer.test_producers import python, stored
@@ -36,6 +38,8 @@ REFUSING = {
     "closing child": set(),
     "daemon": THREADED,
 }
+REFUSING |= {f"{way} from C": REFUSING[way] for way in ("child", "closing child", "daemon")}
+both_forks = pytest.mark.parametrize("fork", ["", FROM_C], ids=["Python", "C"])
 
 
 @pytest.fixture
@@ -69,7 +73,9 @@ def test_a_visitor_is_served_or_refused_and_the_owner_goes_on(served, way):
             for value in WAITING if "Consumer" in name else ():
                 producer.put(topic_for(name), value)
         producer.flush()
-        done = python("-W", "ignore", "-m", "client.visiting", served.address, way)
+        way, from_c, _ = way.partition(" from C")
+        program = "import runpy; runpy.run_module('client.visiting', run_name='__main__')"
+        done = python("-W", "ignore", "-c", FROM_C * bool(from_c) + program, served.address, way)
         assert (done.returncode, done.stderr) == (0, "")
         topics, refusing = client.topics(), set()
         for name, said in json.loads(done.stdout).items():
@@ -151,13 +157,44 @@ asyncio.run(until_left(os.getpid()))
 
 
 @pytest.mark.slow
-def test_a_child_that_leaves_the_blocks_of_its_parent_changes_nothing(served):
+@both_forks
+def test_a_child_that_leaves_the_blocks_of_its_parent_changes_nothing(served, fork):
     with sync.Client(served.address) as client:
         client.create_topic("t", 1)
         sync.Producer(client).send("t", "old")
-        done = python("-W", "ignore", "-c", LEAVING, served.address)
+        done = python("-W", "ignore", "-c", fork + LEAVING, served.address)
         assert (done.stdout, done.stderr) == ("0 1 1 0\n", "")
         assert [record.value for record in stored(client)] == [b"old", b"put", b"staged"]
+
+
+IN_A_BATCH = """
+import asyncio, os, sys
+from cursus.client import Client, ClientClosed, Producer
+
+async def main():
+    async with Client(sys.argv[1]) as client, Producer(client, linger=20) as producer:
+        for value in "abc":
+            await producer.put("t", value)
+        if os.fork() == 0:
+            try:
+                await producer.put("t", "child")
+            except ClientClosed as error:
+                print(error.code, flush=True)
+            os._exit(0)
+        os.wait()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="the child keeps the loop, as a daemon")
+def test_a_fork_from_c_inside_a_task_adds_nothing_to_the_batch_of_its_parent(served):
+    with sync.Client(served.address) as client:
+        client.create_topic("t", 1)
+        done = python("-c", FROM_C + IN_A_BATCH, served.address)
+        assert (done.stdout, done.stderr) == ("forked\n", "")
+        assert [record.value for record in stored(client)] == [b"a", b"b", b"c"]
 
 
 DAEMON = """
@@ -178,10 +215,11 @@ runner.run(client.close())
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("first", "values"), [("put", ["before", "after"]), ("close", ["before"])])
-def test_a_daemon_sends_what_its_parent_has_put(served, first, values):
+@both_forks
+def test_a_daemon_sends_what_its_parent_has_put(served, first, values, fork):
     with sync.Client(served.address) as client:
         client.create_topic("t", 1)
-        assert python("-W", "ignore", "-c", DAEMON, served.address, first).stderr == ""
+        assert python("-W", "ignore", "-c", fork + DAEMON, served.address, first).stderr == ""
         assert [record.value.decode() for record in stored(client)] == values
 
 

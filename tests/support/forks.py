@@ -2,10 +2,26 @@
 
 from __future__ import annotations
 
+import ctypes
 import multiprocessing
 import os
 import signal
+import time
 import warnings
+
+#: Put this before a program to replace its ``os.fork`` with :func:`fork_from_c`.
+FROM_C = "import os, support.forks; os.fork = support.forks.fork_from_c\n"
+#: Put this before a program to make it detect forks as it does on macOS, by its process ID.
+BY_PROCESS_ID = (
+    "import sys; real, sys.platform = sys.platform, 'darwin'\n"
+    "import cursus.system; sys.platform = real\n"
+)
+
+
+def fork_from_c():
+    """Fork as uWSGI does, without the hooks of ``os.register_at_fork``."""
+    time.sleep(0.05)  # the child would hang if another thread were waiting for the GIL
+    return ctypes.PyDLL(None).fork()
 
 
 class Child:

@@ -33,6 +33,7 @@ from cursus.client.errors import (
     refused,
     unsendable,
 )
+from cursus.system import detect_fork
 from cursus.wire.command import CommandPayload
 from cursus.wire.connection import ClientConnection, Negotiated, Reply, State, Violation
 from cursus.wire.error_reply import ErrorReply
@@ -174,6 +175,7 @@ class Link(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the buffer for the next received bytes."""
+        detect_fork()  # a child that runs its parent's loop must let go of the socket first
         self._room = self._wire.get_buffer()
         return self._room
 
@@ -288,6 +290,7 @@ class Link(asyncio.BufferedProtocol):
 
     def _write(self) -> None:
         """Pass frames to the transport until its buffer is full."""
+        detect_fork()
         transport = self._transport
         while self._waiting and not self._paused and transport is not None:
             if transport.is_closing():
@@ -373,6 +376,7 @@ class Link(asyncio.BufferedProtocol):
 
     def abort(self, reason: BaseException | None = None) -> None:
         """Close the connection immediately. Requests without an answer get an error."""
+        detect_fork()
         self._fail(reason or ConnectionResetError("the broker closed the connection"))
         if self._transport is not None:
             self._transport.abort()

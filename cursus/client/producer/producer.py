@@ -51,6 +51,7 @@ from cursus.client.producer.sender import NOBODY, Batch, Delivery, Lane, Receipt
 from cursus.console.terminal import counted
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import MAX_TEXT
+from cursus.system import SAME_PROCESS
 
 #: After this many bytes, :meth:`Producer.put` lets other tasks run, so that lanes can send.
 _TURN: Final = 1 << 17
@@ -235,6 +236,7 @@ class Producer:
             and not self._line.bytes
             and batch.coroutine.cr_running  # quicker than asking for the task and its loop
             and batch.thread._is_owned()
+            and SAME_PROCESS
         ):
             batch.left = left
         elif (batch := self._at_once(batch, topic, key or b"", partition, size)) is None:
@@ -250,7 +252,7 @@ class Producer:
     ) -> Batch | None:
         """Reserve a place for a record that needs no line, which keeps :meth:`send` fast."""
         task = None
-        if batch is not None and batch.open and batch.thread._is_owned():
+        if batch is not None and batch.open and batch.thread._is_owned() and SAME_PROCESS:
             task = asyncio.current_task(batch.lane.loop)
         if task is None:
             self._owner.enter()

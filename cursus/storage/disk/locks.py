@@ -11,10 +11,12 @@ Source: docs/spec/segments.md, section 17; docs/spec/README.md, decision 15.
 from __future__ import annotations
 
 import fcntl
+import mmap
 import os
 import stat
 import struct
 import tempfile
+import time
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -119,6 +121,10 @@ class TurnRecord:
 
     This uses POSIX record locks, because a child does not inherit them. The first byte is the lock
     of a call. A writer also locks the byte at its process ID, until it closes the file or ends.
+
+    The process that created the record cannot see a fork from C. So until a child calls
+    :meth:`end_solo`, it takes no lock, and counts its calls in shared memory (:meth:`count_solo`).
+    Each side first stores its own word and then loads the other's, so at least one sees the other.
     """
 
     _FORMAT: Final = struct.Struct("qqq")
@@ -132,7 +138,34 @@ class TurnRecord:
         self.close = weakref.finalize(self, os.close, self._descriptor)
         self.close.atexit = False  # a program can close its engine in an exit handler
         self._announced = 0
+        #: The number of solo calls, and whether a child has ended them.
+        self._solo = memoryview(mmap.mmap(-1, 16)).cast("q")
+        #: The number of solo calls whose results this process has.
+        self._solo_calls = 0
         self.write(0, 0)
+
+    @property
+    def is_shared(self) -> bool:
+        """Has a child called :meth:`end_solo`?"""
+        return self._solo[1] != 0
+
+    def count_solo(self) -> bool:
+        """Count a call before it writes. Return False if the call needs the lock after all."""
+        solo = self._solo
+        solo[0] = self._solo_calls = self._solo_calls + 1
+        return not solo[1]
+
+    def end_solo(self) -> bool:
+        """Make the first process take the lock from now on. The caller holds the lock.
+
+        Returns False, once, if that process has begun a solo call since the fork.
+        """
+        solo = self._solo
+        if not solo[1]:
+            solo[1] = 1
+            time.sleep(0.001)  # Python has no memory barrier, and a CPU can delay a store
+        seen, self._solo_calls = self._solo_calls, -1
+        return seen in {-1, solo[0]}
 
     def read(self) -> Writer:
         """Return the last writer."""

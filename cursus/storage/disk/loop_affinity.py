@@ -10,13 +10,13 @@ Source: docs/design.md, principle 12.
 from __future__ import annotations
 
 import asyncio
-import os
 from asyncio import _get_running_loop
 from collections.abc import Callable
 from threading import get_ident
 from typing import Any
 
 from cursus.storage.errors import StoreError
+from cursus.system import SAME_PROCESS, call_after_fork, detect_fork
 
 _forks = 0
 
@@ -26,30 +26,34 @@ def _count_fork() -> None:
     _forks += 1
 
 
-os.register_at_fork(after_in_child=_count_fork)
+call_after_fork(_count_fork)
 
 
 class ProcessDoor:
     """A door that works only in the process that made it, because a fork copies no threads."""
 
     def __init__(self, door: Callable[[Any, Any], None]) -> None:
+        detect_fork()
         self._door = door
         self.forks = _forks
 
     def __call__(self, job: Callable[[], Any], done: Callable[[Any, Exception], None]) -> None:
-        if self.forks == _forks:
-            self._door(job, done)
-        else:
+        if is_inherited(self):
             done(None, forked_error())
+        else:
+            self._door(job, done)
 
 
 def is_inherited(door: object) -> bool:
     """Does this door belong to the process from which this one was forked?"""
+    detect_fork()
     return type(door) is ProcessDoor and door.forks != _forks
 
 
 def is_on_loop(loop: Any, door: object) -> bool:
     """Does the calling thread run ``loop``, or have its turn, in the process of ``door``?"""
+    if not SAME_PROCESS:
+        detect_fork()
     if type(door) is ProcessDoor and door.forks != _forks:
         return False
     # Up to Python 3.11, asking for the running loop is a system call. Only uvloop needs that.

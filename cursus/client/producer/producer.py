@@ -30,7 +30,7 @@ from weakref import WeakSet
 
 from cursus.client.batches import Extras
 from cursus.client.client import Client, Shared
-from cursus.client.errors import CursusError, OutcomeUnknown, RecordsLost
+from cursus.client.errors import ClientClosed, CursusError, OutcomeUnknown, RecordsLost
 from cursus.client.loop_affinity import Move, Owner, belongs_to_parent, cancel, pin_thread
 from cursus.client.network.backoff import log
 from cursus.client.network.requests import exact, topic_to_publish
@@ -149,7 +149,8 @@ class Producer:
         trace: TracebackType | None,
     ) -> None:
         try:
-            if not await self._call_override(self.close, _CLOSE):
+            # If the block has closed the producer, a subclass's close() has done its work.
+            if self._line.closed or not await self._call_override(self.close, _CLOSE):
                 await _CLOSE(self)
         except RecordsLost as lost:
             if error is None:
@@ -461,9 +462,12 @@ class Producer:
 
     async def _call_override(self, method: Callable[[], Awaitable[object]], base: object) -> bool:
         """Call a method of a subclass, if there is one. If it fails, send the rest and close."""
+        was_closed = self._line.closed
         try:
             return await call_override(method, base)
         except BaseException as error:
+            if was_closed and isinstance(error, ClientClosed):
+                return False  # the first close has sent the records that the method puts
             if self._owner.enter_to_close():
                 try:  # after a cancellation, the program wants to wait no longer
                     await self._end(partial(_FLUSH, self) if isinstance(error, Exception) else None)

@@ -448,7 +448,7 @@ def test_a_record_that_comes_late_gets_half_of_its_time(served, client):
 # -- subclasses, pools and commits --------------------------------------------------------------
 
 
-@pytest.mark.parametrize("ending", ["block", "exception", "client"])
+@pytest.mark.parametrize("ending", ["block", "exception", "client", "call in the block"])
 def test_the_end_calls_close_and_flush_of_a_subclass(served, client, ending):
     class Collecting(Producer):
         async def close(self):
@@ -467,6 +467,8 @@ def test_the_end_calls_close_and_flush_of_a_subclass(served, client, ending):
                     async with producer:
                         if ending == "exception":
                             raise KeyError
+                        if ending == "call in the block":
+                            await producer.close()
 
     run(main())
     assert values(client) == ["from close", "from flush"]

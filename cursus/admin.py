@@ -6,11 +6,10 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from typing import TypeVar
 
-from cursus.client import CursusError, sync
+from cursus.client import sync
 from cursus.client.network import responses
 from cursus.config import ConnectionConfig, connection_options, local
-from cursus.connecting import connected_sync
-from cursus.errors import official
+from cursus.connecting import connected_sync, official_errors
 from cursus.types import TopicCleanupPolicy
 
 _Result = TypeVar("_Result")
@@ -126,11 +125,9 @@ class AdminClient:
             config.auth_token,
         )
         seconds = config.request_timeout_ms / 1000
-        try:
-            with connected_sync(config.brokers, connection_options(given), seconds) as client:
-                return work(client)
-        except CursusError as error:
-            raise official(error) from error
+        options = connection_options(given)
+        with official_errors(), connected_sync(config.brokers, options, seconds) as client:
+            return work(client)
 
     def create_topic(self, topic: str, definition: TopicDefinitionPatch) -> TopicDefinition:
         """Create a topic, or change an existing topic."""

@@ -9,7 +9,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from cursus.client import Client, ConnectionFailed, CursusError, Producer, sync
+from cursus.client import (
+    AuthenticationFailed,
+    Client,
+    ConnectionFailed,
+    CursusError,
+    Producer,
+    sync,
+)
 from cursus.client.sync import ClientOptions
 from cursus.config import LOCAL
 from cursus.errors import also_official, official
@@ -32,7 +39,8 @@ async def connected(
 ) -> Client:
     """Connect to the first broker in the list that answers.
 
-    Raises :class:`cursus.errors.ConnectionError` if no broker answers.
+    Raises :class:`cursus.errors.ConnectionError` if no broker answers, and
+    :class:`cursus.errors.ProtocolError` if the login fails.
     """
     addresses = list(brokers or LOCAL)
     options["timeout"] = seconds
@@ -40,6 +48,8 @@ async def connected(
         client = Client(addresses.pop(0), **options)
         try:
             return await client.__aenter__()
+        except AuthenticationFailed as error:
+            raise also_official(error) from error
         except ConnectionFailed as error:
             if not addresses:
                 raise official(error) from error
@@ -55,6 +65,8 @@ def connected_sync(
         client = sync.Client(addresses.pop(0), **options)
         try:
             return client.__enter__()
+        except AuthenticationFailed as error:
+            raise also_official(error) from error
         except ConnectionFailed as error:
             if not addresses:
                 raise official(error) from error

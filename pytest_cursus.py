@@ -4,7 +4,8 @@ See docs/regression-cases.md and docs/testing-applications.md.
 
 pytest loads this module in every project that has Cursus installed, and such a project can have
 its own ``inspect_db.py``. So this module is outside of our packages, and imports them only when a
-case or a broker is used.
+case or a broker is used. Until then, it also needs nothing that is private or newer than
+pytest 6.2, the first release that runs on Python 3.11.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from functools import cached_property
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 import pytest
 
@@ -26,14 +28,16 @@ if TYPE_CHECKING:
     from inspect_db.fixtures import Fixture
     from inspect_db.opened import Database
 
+# These three do the work of pytest's stash, which came with pytest 7.
 #: The real path of each case, and the path by which it was found.
-_FOLDERS = pytest.StashKey[dict[Path, Path]]()
+_FOLDERS: WeakKeyDictionary[pytest.Config, dict[Path, Path]] = WeakKeyDictionary()
 #: The cases that the command line names by their ID or their ``case.json``.
-_NAMED = pytest.StashKey[list[Path]]()
+_NAMED: WeakKeyDictionary[pytest.Config, list[Path]] = WeakKeyDictionary()
+_BROKERS: WeakKeyDictionary[pytest.Item, Broker] = WeakKeyDictionary()
 _UPDATED = "cursus_updated"
 _NOT_CHECKED = "cursus_not_checked"
-_BROKER = pytest.StashKey["Broker"]()
 _SHOWN_LOG_LINES = 200
+_PYTEST = getattr(pytest, "version_tuple", (6,))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -47,7 +51,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="show the differences of Cursus cases, and rewrite the expected values that differ",
     )
-    parser.addini("cursus_cases", text, type="paths")
+    kind: Any = "paths" if _PYTEST >= (7,) else "pathlist"
+    parser.addini("cursus_cases", text, type=kind)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -56,9 +61,9 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "cursus_broker(case=None, **settings): how the fixture cursus_broker starts"
     )
-    config.stash[_FOLDERS] = {}
+    _FOLDERS[config] = {}
     if roots := _find_roots(config):
-        _require_inspector()
+        _require_cases()
         from inspect_db.failure import Failure
         from inspect_db.fixtures.case import folders
 
@@ -66,13 +71,14 @@ def pytest_configure(config: pytest.Config) -> None:
             found = {folder.resolve(): folder for root in roots for folder in folders(root)}
         except Failure as error:
             raise pytest.UsageError(f"Cursus cases: {error}") from None
-        config.stash[_FOLDERS] = found
+        _FOLDERS[config] = found
     # pytest refuses these arguments, because no collector of its own knows them.
-    named = {word: case for word in config.args if (case := _find_named_case(config, word))}
+    words = getattr(config, "args", ())  # an old pytest has none with --help
+    named = {word: case for word in words if (case := _find_named_case(config, word))}
     if named:
-        _require_inspector()
+        _require_cases()
         config.args[:] = [word for word in config.args if word not in named]
-    config.stash[_NAMED] = list(named.values())
+    _NAMED[config] = list(named.values())
     if config.getoption("cursus_update") and not (roots or named):
         raise pytest.UsageError("--cursus-update needs --cursus-cases or the setting cursus_cases")
 
@@ -86,7 +92,7 @@ def _find_named_case(config: pytest.Config, word: str) -> Path | None:
     """The case with this ID, which is ``DIR::NAME``, or with this ``case.json``."""
     above, _, name = word.partition("::")
     path = config.invocation_params.dir / word
-    if path.name == "case.json" and path.parent.resolve() in config.stash[_FOLDERS]:
+    if path.name == "case.json" and path.parent.resolve() in _FOLDERS[config]:
         return path.parent.resolve()
     # pytest prints IDs relative to the working directory in some places, and else to its root.
     found = (base / above / name for base in (config.invocation_params.dir, config.rootpath))
@@ -95,11 +101,11 @@ def _find_named_case(config: pytest.Config, word: str) -> Path | None:
 
 def _select_cases(config: pytest.Config, items: list[pytest.Item]) -> list[Path]:
     """The cases that the arguments name. If they name none, a folder of tests brings them all."""
-    cases, here = config.stash[_FOLDERS], config.invocation_params.dir
-    words = config.args if config.args_source is config.ArgsSource.ARGS else []
+    cases, here = _FOLDERS[config], config.invocation_params.dir
+    words = config.args if config.getoption("file_or_dir") else []  # not testpaths
     places = [Path(os.path.abspath(here / word)) for word in words if "::" not in word]
     roots = {root.resolve() for root in _find_roots(config)}
-    selected = config.stash[_NAMED].copy()
+    selected = _NAMED[config].copy()
     named = bool(selected)
     for place in places:
         real = place.resolve()
@@ -120,18 +126,33 @@ def _select_cases(config: pytest.Config, items: list[pytest.Item]) -> list[Path]
 def _is_ignored(config: pytest.Config, case: Path, start: Path) -> bool:
     """Do ``--ignore`` or ``--ignore-glob`` hide something on the way from ``start`` to a case?
 
-    pytest's own hook would also apply ``norecursedirs``, which projects use to keep pytest out of
-    the data of their cases.
+    Projects keep pytest out of the data of their cases by ignoring a folder above them, or with
+    ``norecursedirs``, which pytest's own hook would apply. So only a path at or inside a folder of
+    cases counts.
     """
     here = config.invocation_params.dir
     ignored = {(here / path).resolve() for path in config.getoption("ignore") or ()}
     patterns = [os.path.abspath(here / it) for it in config.getoption("ignore_glob") or ()]
-    return bool(ignored or patterns) and any(
+    if not (ignored or patterns):
+        return False
+    roots = [case, *(it for root in _find_roots(config) for it in (root, root.resolve()))]
+    return any(
         path.resolve() in ignored or any(fnmatch(str(path), it) for it in patterns)
-        for folder in (case, config.stash[_FOLDERS][case])
+        for folder in (case, _FOLDERS[config][case])
         for path in (folder, *folder.parents)
-        if not start.resolve().is_relative_to(path.resolve())
+        if any(map(path.is_relative_to, roots))
+        and not start.resolve().is_relative_to(path.resolve())
     )
+
+
+def _require_cases() -> None:
+    if _PYTEST < (7,):
+        raise pytest.UsageError(f"Cursus cases need pytest 7 or later, not {pytest.__version__}")
+    _require_inspector()
+
+
+def _has_cases(config: pytest.Config) -> bool:
+    return bool(_FOLDERS.get(config) or _NAMED.get(config))
 
 
 def _require_inspector() -> None:
@@ -154,6 +175,8 @@ def _require_system(what: str) -> None:
 @pytest.hookimpl(tryfirst=True)  # before -k and --deselect choose among the tests
 def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.Item]) -> None:
     """Add the cases, wherever they are."""
+    if not _has_cases(session.config):
+        return
     root = session.config.rootpath
     selected = _select_cases(session.config, items)
     for folder in selected:
@@ -172,6 +195,8 @@ def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.It
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
     """Show what was updated, and name the members that passed without being compared."""
+    if not _has_cases(terminalreporter.config):
+        return
     updated = 0
     for report in (it for kind in ("passed", "failed") for it in terminalreporter.getreports(kind)):
         # These properties are all that a worker of xdist sends back.
@@ -185,6 +210,17 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
         terminalreporter.write_line(f"Cursus cases updated: {updated}")
 
 
+def _is_known_to_fail(item: pytest.Item) -> bool:
+    """Does a mark ``xfail`` apply? Then the expected values are right, and today's result is wrong.
+
+    A condition that is a string counts as true, because only private code of pytest evaluates it.
+    """
+    return any(
+        any([mark.kwargs["condition"]] if "condition" in mark.kwargs else mark.args or [True])
+        for mark in item.iter_markers("xfail")
+    )
+
+
 class CaseItem(pytest.Item):
     """The test of one case."""
 
@@ -195,7 +231,8 @@ class CaseItem(pytest.Item):
         from inspect_db.fixtures.runner import check
         from inspect_db.fixtures.update import update_case
 
-        outcome = (update_case if self.config.getoption("cursus_update") else check)(self.path)
+        updates = self.config.getoption("cursus_update") and not _is_known_to_fail(self)
+        outcome = (update_case if updates else check)(self.path)
         if not outcome.passed:
             pytest.fail("\n".join(outcome.lines()), pytrace=False)
         if outcome.changes:
@@ -245,7 +282,7 @@ def cursus_case(
     def copy(case: str | Path) -> CaseCopy:
         if not isinstance(case, str | os.PathLike):
             pytest.fail(f"a case is named by a text or a path, not by {case!r}", pytrace=False)
-        known = request.config.stash[_FOLDERS]
+        known = _FOLDERS[request.config]
         named = [folder for folder in known if folder.name == case]
         folder = named[0] if named else request.config.rootpath / case
         if len(named) > 1:
@@ -306,23 +343,29 @@ def _run_broker(request: pytest.FixtureRequest, temporary: Path) -> Iterator[Bro
         except BrokerFailure as error:
             text = "\n\n".join([str(error), *getattr(error, "__notes__", ())])
             raise pytest.fail.Exception(f"cursus_broker: {text}", pytrace=False) from None
-        request.node.stash[_BROKER] = broker
+        _BROKERS[request.node] = broker
         yield broker
 
 
 @pytest.hookimpl(trylast=True)  # after pytest has collected the fixtures of all plugins
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Offer ``cursus_broker``, unless it would hide the one of a plugin that was loaded earlier."""
-    place: Any = session if pytest.version_tuple >= (8, 1) else ""
-    others = session._fixturemanager.getfixturedefs("cursus_broker", place) or ()
-    if all("cursus_broker" in other.argnames for other in others):  # such a one extends ours
-        session.config.pluginmanager.register(_BrokerPlugin())
+    plugins = session.config.pluginmanager
+    try:  # only a private part of pytest knows the names and arguments of fixtures
+        place: Any = session if _PYTEST >= (8, 1) else ""
+        others = session._fixturemanager.getfixturedefs("cursus_broker", place) or ()
+        # A fixture that asks for its own name extends ours.
+        is_taken = any("cursus_broker" not in other.argnames for other in others)
+    except Exception:
+        is_taken = any(hasattr(plugin, "cursus_broker") for plugin in plugins.get_plugins())
+    if not is_taken:
+        plugins.register(_BrokerPlugin())
 
 
 @pytest.hookimpl(trylast=True)  # after the test, which can also ask for a fixture while it runs
 def pytest_runtest_call(item: pytest.Item) -> None:
     """The mark alone starts no broker. That of a module or class need not concern every test."""
-    used = _BROKER in item.stash or "cursus_broker" in getattr(item, "fixturenames", ())
+    used = item in _BROKERS or "cursus_broker" in getattr(item, "fixturenames", ())
     if not used and any(mark.name == "cursus_broker" for mark in item.own_markers):
         text = "the mark cursus_broker has no effect, unless the test has the fixture cursus_broker"
         item.warn(pytest.PytestWarning(text))
@@ -332,8 +375,8 @@ def pytest_runtest_call(item: pytest.Item) -> None:
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
     """Show the end of the broker's log after a failure."""
     outcome = yield
-    if _BROKER in item.stash and (report := outcome.get_result()).failed:
-        lines = item.stash[_BROKER].log.splitlines()
+    if item in _BROKERS and (report := outcome.get_result()).failed:
+        lines = _BROKERS[item].log.splitlines()
         if (omitted := len(lines) - _SHOWN_LOG_LINES) > 0:
             lines[:omitted] = [f"(the first {omitted:,} of {len(lines):,} lines are left out)"]
         report.sections.append(("Captured log of cursus_broker", "\n".join(lines)))

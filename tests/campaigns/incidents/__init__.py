@@ -7,9 +7,11 @@ directory, and ``laws`` compares the salvage with the ledger, the files and a br
 
 For the verdict's advice, ``days`` runs the ``application``, ``mishaps`` damages its directory, and
 ``traces`` tells whether the files show it. ``recovery`` runs the printed commands with a real
-broker (``service``), and the modules ``*_laws`` compare the result with the ledger. ``pairs`` adds
-further accidents, and compares only the verdicts::
+broker (``service``), and the modules ``*_laws`` compare the result with the ledger. ``witnesses``
+has the incidents beside two backups. ``pairs`` adds further accidents, and compares only the
+verdicts::
 
     cd tests && python -m campaigns.incidents.advice --first 0 --count 500
+    cd tests && python -m campaigns.incidents.advice --first 1000000 --count 500
     cd tests && python -m campaigns.incidents.pairs --first 0 --count 300
 """

@@ -11,11 +11,12 @@ from itertools import groupby
 from multiprocessing import get_context
 from pathlib import Path
 
-from campaigns.incidents import access_laws, copy_laws, figure_laws, step_laws
+from campaigns.incidents import access_laws, copy_laws, figure_laws, step_laws, witness_laws
 from campaigns.incidents import advice_laws as laws
-from campaigns.incidents.days import live
-from campaigns.incidents.mishaps import AFTER_A_RECOVERY, PER_HISTORY, WEIGHTS, Mishap, is_at
+from campaigns.incidents.days import PER_HISTORY, WITNESSED_FROM, live
+from campaigns.incidents.mishaps import AFTER_A_RECOVERY, WEIGHTS, Mishap, is_at
 from campaigns.incidents.recovery import Operator, carry_on, changes_the_broker, recover_and_live_on
+from campaigns.incidents.witnesses import WitnessedMishap
 
 RECORDS = ("lost", "recoverable", "missing_versions")
 GROUPS = ("read_again", "never_read")
@@ -31,14 +32,18 @@ def history(number, recovered=False):
 
 
 def mishap_of(seed, only=WEIGHTS):
-    return Mishap(seed, history(seed // PER_HISTORY, is_at(AFTER_A_RECOVERY, seed, only)), only)
+    days = history(seed // PER_HISTORY, is_at(AFTER_A_RECOVERY, seed, only))
+    return WitnessedMishap(seed, days) if seed >= WITNESSED_FROM else Mishap(seed, days, only)
 
 
-def run(seeds, show=False, only=WEIGHTS) -> tuple[Counter, list[str]]:
-    """Count the outcomes, and describe each incident that breaks a law."""
-    counts, broken = Counter(), []
+def run(seeds, show=False, only=WEIGHTS, log=None) -> tuple[Counter, list[str]]:
+    """Count the outcomes, and describe each incident that breaks a law.
+
+    ``log`` is a file that gets a line of JSON for each seed.
+    """
+    total, broken = Counter(), []
     for seed in seeds:
-        mishap = mishap_of(seed, only)
+        mishap, counts = mishap_of(seed, only), Counter()
         story = f"seed {seed}, {mishap.story}"
         with tempfile.TemporaryDirectory() as name:
             operator = Operator(Path(name), mishap)
@@ -50,17 +55,41 @@ def run(seeds, show=False, only=WEIGHTS) -> tuple[Counter, list[str]]:
             except Exception as error:
                 violations.append(f"{error!r:.900}")
         counts.update({"incidents": 1, "after a recovery": bool(mishap.earlier)})
+        counts["aged"] += mishap.days.aged
+        text = "\n    ".join([story, *dict.fromkeys(violations)])
         if violations:
-            broken.append("\n    ".join([story, *dict.fromkeys(violations)]))
-            print(broken[-1], flush=True)
-    return counts, broken
+            broken.append(text)
+        if violations or counts["good records replaced"]:
+            print(text if violations else f"{story}\n    a good record is replaced", flush=True)
+        total.update(counts)
+        if log:
+            line = {"seed": seed, "broken": bool(violations), "text": text, "counts": +counts}
+            with log.open("a") as file:
+                file.write(json.dumps(line) + "\n")
+    return total, broken
+
+
+def _logged(log, seeds):
+    """The last result of each of the seeds that an earlier run has written to ``log``."""
+    lines = map(json.loads, log.read_text().splitlines() if log and log.exists() else ())
+    return {line["seed"]: line for line in lines if line["seed"] in seeds}
+
+
+def _outcome(mishap, logs):
+    return witness_laws.as_written(mishap, carry_on(logs, mishap.ledger), logs)
 
 
 def _check(mishap, operator, counts, story):
     verdict = json.loads(operator.verdict())
     yield from copy_laws.the_verdict_is_about_the_files(verdict, operator)
     yield from copy_laws.a_salvage_knows_what_it_lacks(mishap, operator)
-    yield from access_laws.a_plan_has_its_doubts(mishap, operator)
+    if witnessed := isinstance(mishap, WitnessedMishap):
+        witnesses = witness_laws.Witnesses(mishap)
+        yield from witness_laws.each_difference_is_reported(witnesses, verdict, operator, counts)
+        yield from witness_laws.each_lost_key_is_reported(mishap, verdict)
+        yield from witness_laws.no_healthy_directory_is_called_damaged(mishap, verdict)
+    else:
+        yield from access_laws.a_plan_has_its_doubts(mishap, operator)
     if mishap.full or mishap.forbidden:
         yield from copy_laws.the_machine_is_corrected_first(mishap, verdict, operator)
     if mishap.full and any("no place for new files" in it["text"] for it in verdict["way_out"]):
@@ -71,7 +100,8 @@ def _check(mishap, operator, counts, story):
     excused = not all(accident.harmless for accident in hidden)
     untrue = list(laws.named_incidents_happened(mishap, named))
     yield from untrue
-    yield from laws.all_commands_agree(verdict, operator)
+    if not (mishap.changes or mishap.lost_keys):  # the other commands take no backup
+        yield from laws.all_commands_agree(verdict, operator)
     due = {item.names[0] for item in mishap.accidents if item not in hidden}
     counts.update(f"no trace: {accident.names[0]}" for accident in hidden)
     counts["excused"] += excused
@@ -88,8 +118,14 @@ def _check(mishap, operator, counts, story):
     if mishap.expects and any(" recover " in (it["command"] or "") for it in verdict["way_out"]):
         counts[f"expectations: {mishap.expects}"] += 1
         yield from access_laws.expectations_open_nothing_silently(mishap, operator)
-    other = step_laws.recover_instead(mishap, verdict, operator)
+    # Beside an older backup, every verdict has offers, and a second recovery takes long.
+    idle = witnessed and not (verdict["incidents"] or verdict["impact"])
+    other = None if idle or mishap.changes else step_laws.recover_instead(mishap, verdict, operator)
     results = operator.follow(verdict["way_out"])
+    if witnessed:
+        witness_laws.restore_orphans(mishap, verdict, operator)
+        yield from witness_laws.the_chosen_records_are_served(witnesses, verdict, operator, counts)
+        yield from witness_laws.lost_compaction_is_announced(mishap, verdict, operator)
     if operator.recovered:
         counts["recoveries"] += 1
         yield from step_laws.both_lists_have_the_same_numbers(verdict, operator.recovered)
@@ -102,7 +138,7 @@ def _check(mishap, operator, counts, story):
         results[True] = operator.work / "unasked"
         subprocess.run(["cp", "-a", operator.logs, results[True]], check=True)
     gains = operator.accept(offers)
-    outcomes = {with_owner: carry_on(logs, mishap.ledger) for with_owner, logs in results.items()}
+    outcomes = {with_owner: _outcome(mishap, logs) for with_owner, logs in results.items()}
     yield from figure_laws.the_commands_agree(mishap, verdict, operator, outcomes)
     for with_owner, outcome in outcomes.items():
         found = [
@@ -113,17 +149,20 @@ def _check(mishap, operator, counts, story):
             # The owner's step says itself what the groups read again without it.
             measures = (*RECORDS, *GROUPS) if with_owner else RECORDS
             found += laws.the_impact_is_true(mishap, outcome, impact, measures)
+            found += laws.each_bound_is_true(mishap, outcome, impact, measures)
         if not with_owner and not excused:
             step = next(step for step in verdict["way_out"] if step["owner"])
             found += laws.the_cost_without_the_owner_is_true(mishap, outcome, impact, step)
         if with_owner:
             found += laws.harmless_accidents_cost_nothing(mishap, outcome)
-            accepted = carry_on(operator.logs, mishap.ledger) if changing else outcome
+            accepted = _outcome(mishap, operator.logs) if changing else outcome
             found += copy_laws.nothing_in_a_copy_is_lost(mishap, accepted, gains)
             found += copy_laws.offers_cost_nothing(mishap, outcome, accepted)
             found += copy_laws.the_way_out_takes_what_is_lost(mishap, outcome, verdict)
             found += step_laws.the_steps_are_the_best_route(mishap, outcome, accepted, offers)
-            found += step_laws.no_group_skips_a_record(mishap, outcome, verdict["way_out"])
+            found += step_laws.no_group_skips_a_record(mishap, outcome, verdict, operator.recovered)
+            found += witness_laws.no_offer_repeats_the_steps(mishap, verdict, operator, outcome)
+            found += witness_laws.wanted_orphans_come_back(mishap, outcome)
             if other:
                 counts["compared with a recovery"] += 1
                 found += step_laws.a_recovery_is_no_better(mishap, outcome, other, offers)
@@ -137,12 +176,16 @@ def main() -> int:
     parser.add_argument("seeds", type=int, nargs="*", help="instead of --first and --count")
     parser.add_argument("--show", action="store_true", help="print each accident and its verdict")
     parser.add_argument("--jobs", type=int, default=2, help="the number of processes")
+    parser.add_argument("--log", type=Path, help="append each result, and skip the seeds it has")
     options = parser.parse_args()
     seeds = options.seeds or range(options.first, options.first + options.count)
-    parts = [list(part) for _, part in groupby(seeds, lambda seed: seed // PER_HISTORY)]
-    counts, broken = Counter(), []
+    done = _logged(options.log, seeds)
+    left = (seed for seed in seeds if seed not in done)
+    parts = [list(part) for _, part in groupby(left, lambda seed: seed // PER_HISTORY)]
+    counts = sum((Counter(line["counts"]) for line in done.values()), Counter())
+    broken = [line["text"] for line in done.values() if line["broken"]]
     with ProcessPoolExecutor(options.jobs, get_context("spawn")) as pool:
-        for more, stories in pool.map(partial(run, show=options.show), parts):
+        for more, stories in pool.map(partial(run, show=options.show, log=options.log), parts):
             counts.update(more)
             broken += stories
     print(*(f"{counts[name]:6} {name}" for name in sorted(counts)), sep="\n")

@@ -117,11 +117,11 @@ class Application:
                 found.append((entry, record.offset))
         return found
 
-    def publish(self, topic="rides", partition=None, count=None, key="customer"):
+    def publish(self, topic="rides", partition=None, count=None, key="customer", padding=0):
         if partition is None:
             partition = self.rng.randrange(self.storage.topics[topic].partitions)
         entries = [
-            Entry(topic, partition, key, self.value(topic))
+            Entry(topic, partition, key, self.value(topic) + "v" * padding)
             for _ in range(count or self.rng.randint(2, 6))
         ]
         records = [Record(key=item.key.encode(), payload=item.value.encode()) for item in entries]
@@ -209,6 +209,18 @@ class Application:
             self.aggregate(key)[1].save_snapshot(key.encode(), version, state.encode())
             self.note(snapshots={key: (version, state)})
 
-    def remove(self, topic, below=float("inf")):
+    def remove(self, topic, below=float("inf"), partition=None):
         records = self.ledger.records.items()
-        self.note(removed=[entry for entry, at in records if entry.topic == topic and at < below])
+        gone = (entry for entry, at in records if entry.topic == topic and at < below)
+        self.note(removed=[entry for entry in gone if partition in {None, entry.partition}])
+
+    def compact(self, topic):
+        """The broker leaves a log alone unless enough of it is superseded."""
+        if self.storage.compact(topic, 0).records_removed:
+            entries = [entry for entry in self.ledger.records if entry.topic == topic]
+            last = {entry.key: entry for entry in entries}
+            self.note(removed=[entry for entry in entries if last[entry.key] != entry])
+
+    def expire(self, topic, partition):
+        self.storage.retain(topic, partition)
+        self.remove(topic, self.storage.partition(topic, partition).log_start, partition)

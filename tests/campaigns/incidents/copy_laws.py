@@ -55,7 +55,8 @@ def the_machine_is_corrected_first(mishap, verdict, operator):
 
 def _records(mishap):
     """What the copies have, except for what the broker had removed before the accident."""
-    removed = mishap.days.stops[-1].ledger.removed
+    healthy = mishap.accidents[0].names[0] == "healthy"
+    removed = (mishap.ledger if healthy else mishap.days.stops[-1].ledger).removed
     return {entry for copy in mishap.copies for entry in copy.ledger.records} - removed
 
 

@@ -1,7 +1,9 @@
 """Three days of the application, with a backup after each. Three more can follow a recovery."""
 
+import os
 import random
 import tempfile
+import time
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import product
@@ -10,6 +12,7 @@ from typing import NamedTuple
 
 from campaigns.incidents.application import AGGREGATES, OFFICE, Application, Ledger
 from campaigns.incidents.history import Files, copy_of, put
+from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.broker.settings import Settings
@@ -19,6 +22,13 @@ from cursus.storage.log_settings import LogSettings
 OFFSETS, JOURNAL = "__consumer_offsets", "__transaction_state.journal"
 #: Small offset indexes, because the printed commands copy and compare every byte.
 SETTINGS = Settings(log=LogSettings(log_index_size_bytes=512))
+#: Consecutive seeds share a history.
+PER_HISTORY = 25
+#: From this seed on, a history has large values and more compacted segments, and every other
+#: history is aged.
+WITNESSED_FROM = 1_000_000
+#: In an aged history, the days that have passed since each stop. Records expire after seven.
+AGES = (10, 3)
 
 
 class Moment(NamedTuple):
@@ -43,6 +53,19 @@ class Days:
     stops: list[Moment] = field(default_factory=list)
     moments: list[Moment] = field(default_factory=list)
     earlier: list[Moment] = field(default_factory=list)
+    aged: bool = False
+
+    def set_times(self, files: Files, root: Path, now: int):
+        """In an aged history, give each file the time of the first stop that had these bytes."""
+        stops = [(stop, AGES[0] + 1) for stop in self.earlier]
+        stops += zip(self.stops, AGES, strict=False)
+        ages = {
+            name: next((age for stop, age in stops if stop.files.get(name) == file), 0)
+            for name, file in (files.items() if self.aged else ())
+            if name != layout.CHECKSUM_LIST
+        }
+        for name in files if ages else ():
+            os.utime(root / name, (now - ages.get(name, min(ages.values())) * 86_400,) * 2)
 
 
 class Recorder:
@@ -73,14 +96,19 @@ class Recorder:
 def live(seed: int, root: Path, earlier=(), ledger=None) -> Days:
     """With ``earlier`` days, ``root`` is their recovery, and holds the records of ``ledger``."""
     rng = random.Random(f"days {seed}" + " again" * bool(earlier))
-    days, recorder = Days(earlier=list(earlier)), Recorder(root)
+    witnessed = seed * PER_HISTORY >= WITNESSED_FROM
+    days, recorder = Days(earlier=list(earlier), aged=witnessed and seed % 2 == 1), Recorder(root)
     machine = this_machine(Durable(recorder.observe))
     app = Application(None, rng, ledger or Ledger(), serial=1_000 * bool(earlier))
     for day in range(3):
+        if day == 2:
+            days.set_times(days.stops[1].files, root, int(time.time()))
         with BlockingRuntime.start(str(root), SETTINGS, machine) as runtime:
             app.storage = runtime.storage
             app.set_up()
-            _open_the_office(app, len(earlier) + day)
+            if days.aged and day:
+                _age(app, day)
+            _open_the_office(app, len(earlier) + day, witnessed)
             [_first_morning, _second_morning, _third_morning][day](app)
             for step in _work(app):
                 if day == 2:
@@ -123,7 +151,16 @@ def _work(app):
         yield app.storage.checkpoint
 
 
-def _open_the_office(app, day):
+def _age(app, day):
+    """The segments of the first day are closed on the second, and have expired on the third."""
+    for where in product(("rides", "payments"), range(2)):
+        if day == 1:
+            app.storage.partition(*where).roll()
+        else:
+            app.expire(*where)
+
+
+def _open_the_office(app, day, witnessed):
     """Access only narrows, so an older source of settings opens a topic.
 
     The revisions are high before a recovery, which begins them anew. The office has its own random
@@ -140,13 +177,16 @@ def _open_the_office(app, day):
         office.configure("wages", read_acl=["hr"])
         office.configure("drivers", auth_policy="acl", read_acl=["hr"], write_acl=["hr"])
     office.publish("drivers", count=1)
+    if witnessed:
+        office.publish("drivers", count=3, padding=1500)
+        app.storage.partition("tariffs", 0).roll()
+        office.publish("tariffs", count=4, key="night", padding=100)  # enough to be compacted
     office.publish("wages")
     for key in ("night", f"zone-{day}"):
         office.publish("tariffs", count=1, key=key)
     if day % 3 == 2:
         app.storage.partition("tariffs", 0).roll()
-        app.storage.compact("tariffs", 0)
-        office.note(removed=[it for it in office.ledger.records if it.key == "night"][:-1])
+        office.compact("tariffs")
         office.publish("tariffs", count=1, key=f"airport-{day}")
     if day:
         app.storage.checkpoint()
@@ -173,8 +213,7 @@ def _second_morning(app):
 def _third_morning(app):
     storage = app.storage
     _roll(app)
-    storage.retain("clicks", 0)
-    app.remove("clicks", below=storage.partition("clicks", 0).log_start)
+    app.expire("clicks", 0)
     if app.rng.random() < 0.3:
         for where in storage.partitions:
             if where[0] == OFFSETS:

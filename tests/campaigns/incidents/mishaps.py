@@ -11,7 +11,15 @@ from typing import NamedTuple
 
 from campaigns.incidents import traces
 from campaigns.incidents.application import OFFICE, Application, Ledger
-from campaigns.incidents.days import JOURNAL, OFFSETS, Days, Moment, another_day, continued
+from campaigns.incidents.days import (
+    JOURNAL,
+    OFFSETS,
+    PER_HISTORY,
+    Days,
+    Moment,
+    another_day,
+    continued,
+)
 from campaigns.incidents.laws import MANIFEST
 
 #: The accidents of the first seeds, so that few seeds cover the common ones.
@@ -61,7 +69,6 @@ WEIGHTS = {
     "forbid_writing": 1,
     "fill_disk": 1,
 }
-PER_HISTORY = 25
 #: Tests name seeds, which must keep their stories. So only the seeds at these places of a history
 #: are a second incident, and only those at the places in ``LATER`` have the later weights.
 AFTER_A_RECOVERY = {2, 3, 11, 14, 16}
@@ -133,6 +140,12 @@ class Mishap:
     The operator names ``copies``, and the backups from before a recovery in ``earlier``. ``only``
     limits the accidents, and ``chosen`` sets them.
     """
+
+    #: The records whose bytes have changed silently, in the directory or in a backup.
+    changes = ()
+    #: The records of a compacted topic that only a backup shows as lost, the removed records that
+    #: an accident has put back, and the orphans that the operator wants back.
+    lost_keys = revived = wanted_back = frozenset()
 
     def __init__(self, seed: int, days: Days, only=WEIGHTS, chosen=None):
         self.rng = rng = random.Random(f"mishap {seed}")
@@ -297,8 +310,7 @@ class Mishap:
             another_day(app)
             if expires:
                 app.publish("clicks", count=12)
-                app.storage.retain("clicks", 0)
-                app.remove("clicks", below=app.storage.partition("clicks", 0).log_start)
+                app.expire("clicks", 0)
 
         self.go_on(self.days.stops[2], evening)
         newer = continued(Moment(self.files, self.ledger), self.rng, work)

@@ -13,8 +13,9 @@ from support.rides import assessed
 
 from campaigns.incidents.advice import history
 from campaigns.incidents.advice_laws import LOST, bounds
+from campaigns.incidents.days import PER_HISTORY
 from campaigns.incidents.history import put
-from campaigns.incidents.mishaps import ENDINGS, PER_HISTORY, WEIGHTS, Mishap, NoFileError
+from campaigns.incidents.mishaps import ENDINGS, WEIGHTS, Mishap, NoFileError
 
 #: The accidents that can lose records.
 FIRST = ["copy_while_running", "old_part", "lose", "lose_topic", "zero_records", "zero_events"]

@@ -13,6 +13,7 @@ import time
 from collections import Counter, defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -48,7 +49,9 @@ class Operator:
         self.killed = None
         #: What `recover` and `replace` have said in the way out, if it has them.
         self.recovered, self.plan_of_replace = None, ""
+        self.set_times = partial(mishap.days.set_times, now=int(time.time()))
         put(mishap.files, self.logs)
+        self.set_times(mishap.files, self.logs)
         # Beside an older directory, the copy is the other disk, which can go into service as it is.
         disk = bool(mishap.older.records)
         self.backups = [self._backup(at, it.files, disk) for at, it in enumerate(mishap.named)]
@@ -89,6 +92,7 @@ class Operator:
         """About half of the backups are archives."""
         path = self.work / f"backup {number}"
         put(files, path)
+        self.set_times(files, path)
         if disk or (number + len(files)) % 2:
             return path
         with tarfile.open(f"{path}.tar.gz", "w:gz", compresslevel=1) as archive:
@@ -258,6 +262,8 @@ class Outcome:
     #: The topics in the manifest and the groups, before the application creates what is missing.
     definitions: list[dict]
     groups: set[str]
+    #: The records in ``served`` whose bytes are not those that were written.
+    changed: frozenset[Entry] = frozenset()
 
 
 def definitions_in(manifest: bytes) -> list[dict]:

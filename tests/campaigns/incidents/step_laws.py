@@ -4,6 +4,7 @@ import json
 import re
 import subprocess
 
+from campaigns.incidents.advice_laws import bounds
 from campaigns.incidents.application import GROUPS
 from campaigns.incidents.recovery import carry_on
 
@@ -83,17 +84,22 @@ def both_lists_have_the_same_numbers(verdict, recovery):
         yield f"the verdict has the steps {announced}, but recover has {reported}"
 
 
-def no_group_skips_a_record(mishap, outcome, steps):
+def no_group_skips_a_record(mishap, outcome, verdict, recovered):
     """A group gets each record that the broker serves, unless it had processed it.
 
-    If a step gives the consumers a new group, the old one does not count.
+    If a step gives the consumers a new group, the old one does not count. If records were
+    published after a loss and the directory is kept, the impact may announce the skip instead.
     """
     if mishap.accidents[0].names[0] == "another history":
         return  # the ledger does not have what groups have read in the other directory
+    steps, may_announce = verdict["way_out"], "and published" in mishap.story and not recovered
     replaced = " ".join(step["text"] for step in steps if "Give them a new group" in step["text"])
     for group, topic in GROUPS.items():
-        due = {it for it in outcome.served if it.topic == topic and it in mishap.ledger.records}
+        real = mishap.ledger.records.keys() | mishap.revived
+        due = {it for it in outcome.served if it.topic == topic and it in real}
         done = {entry for name, entry in mishap.ledger.processed if name == group}
         skipped = due - done - set(outcome.received[group])
-        if skipped and f'"{group}"' not in replaced:
+        rows = (it for it in verdict["impact"] if it["measure"] == "never_read")
+        announced = sum(bounds(it)[1] for it in rows if it["group"] in {None, group})
+        if len(skipped) > (announced if may_announce else 0) and f'"{group}"' not in replaced:
             yield f"{group} skips {len(skipped)} records that exist, such as {min(skipped)}"

@@ -33,6 +33,14 @@ def test_the_way_out_costs_what_the_verdict_announces(size):
     assert counts["recoveries"] >= 3
 
 
+@pytest.mark.full_size
+def test_a_backup_restores_a_changed_record_unless_it_has_the_damage_itself():
+    counts, broken = advice.run([1_000_025, 1_000_029, 1_000_037])
+    assert broken == []
+    assert (counts["records restored"], counts["good records reported and kept"]) == (1, 1)
+    assert counts["aged"] == 3
+
+
 def test_a_further_accident_keeps_the_warning_about_a_copy_of_a_running_broker():
     counts, broken = pairs.run([0], further=["lose_offsets", "lose_manifest", "rename_folder"])
     assert broken == []

@@ -1,0 +1,196 @@
+"""What a backup proves about single records. Each law yields a text for each violation.
+
+The expected results come from the bytes of the directory and of the backups, and from the ledger.
+"""
+
+import json
+import os
+import re
+import shlex
+from dataclasses import replace
+
+from campaigns.incidents.history import copy_of
+from campaigns.incidents.witnesses import records_in
+from cursus import layout
+
+
+def _place(change):
+    return *change.entry[:2], change.good.offset
+
+
+def _content(record):
+    """What a recovery keeps of a record."""
+    return record.topic, record.partition, record.key, record.payload, record.event_type
+
+
+def _contents_of(logs):
+    return set(map(_content, records_in(copy_of(logs)).values()))
+
+
+class Witnesses:
+    """The versions of each changed record in the directory and in the backups of its history."""
+
+    def __init__(self, mishap):
+        self.mishap, self.changes = mishap, mishap.changes
+        logs = [mishap.files, *mishap.backups] if self.changes else [{}]
+        self.own, *self.copies = map(records_in, logs)
+
+    def others(self, change):
+        """Each backup that has the record, with its files."""
+        place, pairs = _place(change), zip(self.copies, self.mishap.backups, strict=True)
+        return [it for it in pairs if it[0].get(place) in {change.good, change.bad}]
+
+    def differs(self, change):
+        place = _place(change)
+        return any(records[place] != self.own[place] for records, _ in self.others(change))
+
+    def is_between_equals(self, change):
+        """Has a backup that differs a later record that is equal, and no marker?"""
+        place = _place(change)
+        return any(
+            key[:2] == place[:2] and key > place and self.own.get(key) == it and not it.is_control
+            for records, _ in self.others(change)
+            if records[place] != self.own[place]
+            for key, it in records.items()
+        )
+
+    def choice(self, change):
+        """Do the rules take the backup's record? ``None`` if they permit both answers."""
+        place, others = _place(change), self.others(change)
+        versions = {records[place] for records, _ in others}
+        sealed = [layout.CHECKSUM_LIST in files for _, files in others]
+        stories = " ".join(accident.story for accident in self.mishap.accidents)
+        rotten = " in backup " in stories
+        if versions != {change.good, change.bad} - {self.own[place]} or not any(sealed):
+            return False
+        if change.bad in versions:
+            # Only checksums that were computed from the wrong bytes can mislead.
+            return False if change.zeroed or rotten else None
+        return True if all(sealed) and self.is_between_equals(change) and not rotten else None
+
+
+def each_difference_is_reported(witnesses, verdict, operator, counts):
+    """Only a difference at the end of a backup may be taken for another history."""
+    listed = {(it["topic"], it["partition"], it["offset"]): it for it in verdict["differences"]}
+    due = {_place(it): it for it in witnesses.changes if witnesses.differs(it)}
+    counts["changed records that no backup shows"] += len(witnesses.changes) - len(due)
+    for place, change in due.items():
+        counts["differences"] += 1
+        if (found := listed.get(place)) is None:
+            offered = any(it["topic"] in {None, place[0]} for it in verdict["offers"])
+            if witnesses.is_between_equals(change) or not offered:
+                yield f"the difference at {place} is not reported"
+            counts["differences at the end, reported as another history"] += 1
+            continue
+        if (found["path"], found["position"]) != (change.path, change.position):
+            yield f"the difference at {change.path}:{change.position} is reported as {found}"
+        if witnesses.choice(change) not in {None, found["replaced"]}:
+            yield f"the rules choose otherwise at {place}: {found}"
+    # Zeroed sectors can end inside a value, and then they are a true difference.
+    zeroed = {it.story.split()[1] for it in witnesses.mishap.accidents if "zeroed" in it.story}
+    if false := [it for at, it in listed.items() if at not in due and it["path"] not in zeroed]:
+        yield f"reports a difference in a record that has not changed: {false[0]}"
+    if listed or verdict["lost_keys"]:
+        operator.run(f"inspect-db verdict {operator.evidence} --strict", (4, 5))
+
+
+def each_lost_key_is_reported(mishap, verdict):
+    due = {entry.key for entry in mishap.lost_keys}
+    found = sum(item["keys"] for item in verdict["lost_keys"])
+    counted = any(row["topic"] == "tariffs" for row in verdict["impact"])
+    if due and not (found or counted):
+        yield f"the loss of the keys {sorted(due)} is not reported"
+    if found and not mishap.traces.absent():
+        yield f"reports lost keys, but none is lost: {verdict['lost_keys'][0]}"
+
+
+def no_healthy_directory_is_called_damaged(mishap, verdict):
+    if all(accident.names[0] in {"healthy", "on purpose"} for accident in mishap.accidents):
+        said = {name: verdict[name] for name in ("incidents", "impact", "differences", "lost_keys")}
+        # A backup from before a recovery is another log, whose records cannot be compared.
+        if any(said.values()) or (verdict["data_may_be_missing"] and not mishap.earlier):
+            yield f"calls a healthy directory damaged: {said}"
+
+
+def the_chosen_records_are_served(witnesses, verdict, operator, counts):
+    """Judge the directory after the way out. A replaced record stays in the salvage."""
+    if not witnesses.changes:
+        return
+    listed = {(it["topic"], it["partition"], it["offset"]): it for it in verdict["differences"]}
+    found = _contents_of(operator.logs)
+    kept = {
+        (line["topic"], line["partition"], line["offset"])
+        for path in operator.work.glob("*/replaced/*.jsonl")
+        for line in map(json.loads, path.read_text().splitlines())
+    }
+    for change in witnesses.changes:
+        place = _place(change)
+        replaced = place in listed and listed[place]["replaced"]
+        had, versions = witnesses.own[place], {change.good, change.bad}
+        (due,) = versions - {had} if replaced else {had}
+        if {it for it in versions if _content(it) in found} != {due}:
+            yield f"the way out does not serve the {'other' if replaced else 'own'} {place}"
+        if replaced and place not in kept:
+            yield f"the salvage does not keep the replaced record {place}"
+        if replaced:
+            counts["good records replaced" if had == change.good else "records restored"] += 1
+        elif place in listed:
+            counts[f"{'good' if had == change.good else 'changed'} records reported and kept"] += 1
+
+
+def as_written(mishap, outcome, logs):
+    """The outcome with the changed records as they were written, for the laws of the ledger."""
+    written = {
+        it.entry._replace(key=it.bad.key.decode(), value=it.bad.payload.decode()): it.entry
+        for it in mishap.changes
+    }
+
+    def restore(entries):
+        return [written.get(entry, entry) for entry in entries]
+
+    received = {group: restore(entries) for group, entries in outcome.received.items()}
+    found = _contents_of(logs) if written else ()
+    changed = frozenset(it.entry for it in mishap.changes if _content(it.bad) in found)
+    served, received = restore(outcome.served), outcome.received | received
+    return replace(outcome, served=served, received=received, changed=changed)
+
+
+def no_offer_repeats_the_steps(mishap, verdict, operator, outcome):
+    """An offer of records must have one that the broker neither serves nor has let expire."""
+    names = map(os.path.basename, operator.backups)
+    ledgers = dict(zip(names, (copy.ledger for copy in mishap.named), strict=True))
+    differing = {change.entry.topic for change in mishap.changes}
+    for offer in verdict["offers"]:
+        ledger = ledgers.get(os.path.basename(offer["copy"] or ""))
+        if offer["kind"] != "more_records" or offer["topic"] in differing:
+            continue
+        lacking = {it for it in ledger.records if it.topic == offer["topic"]} - {*outcome.served}
+        undecided = "may have removed" in offer["text"] or "deleted topic" in offer["text"]
+        if not lacking or (lacking <= mishap.ledger.removed and not undecided):
+            yield f"offers records that the steps bring back, or that have expired: {offer['text']}"
+
+
+def lost_compaction_is_announced(mishap, verdict, operator):
+    if operator.recovered and "compact" in mishap.ledger.settings["tariffs"]["cleanup_policy"]:
+        topics = {it["name"]: it["policy"] for it in operator.recovered.definitions}
+        said = (it["text"] for part in ("incidents", "way_out", "offers") for it in verdict[part])
+        warned = any("tariffs" in text and re.search("compact", text) for text in said)
+        if not warned and "compact" not in topics.get("tariffs", {}).get(
+            "cleanup_policy", "compact"
+        ):
+            yield "the verdict does not say that tariffs is no longer compacted"
+
+
+def restore_orphans(mishap, verdict, operator):
+    """Do what the step that saves an orphan tells the operator to do after the start."""
+    for step in verdict["way_out"] if mishap.wanted_back else ():
+        if "run `cursus restore` on the saved folder" in step["text"]:
+            words = shlex.split(step["command"])
+            restore = f"cursus restore {shlex.quote(words[words.index('-o') + 1])} --execute"
+            operator.take_all([{"command": it} for it in ("systemctl start cursus", restore)])
+
+
+def wanted_orphans_come_back(mishap, outcome):
+    due = {entry for entry in mishap.ledger.records if entry.topic in mishap.wanted_back}
+    if lost := due - set(outcome.served):
+        yield f"the printed steps do not bring back {len(lost)} records of the orphan"

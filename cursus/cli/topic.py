@@ -268,16 +268,46 @@ async def _loss(client: Client, name: str) -> str:
     return f"{name}: up to {records} records will be gone{also}"
 
 
+async def _confirm_cleanup(client: Client, name: str) -> bool:
+    """Return whether groups of a missing topic remain, and ask if other topics are affected.
+
+    The offsets in a missing topic are of no use, so their deletion needs no confirmation. But the
+    broker deletes a group with a pattern as a whole.
+    """
+    from cursus.formats.topic_pattern import topic_matches
+
+    topics = {group: (await client.group(group)).topic_name for group in await client.groups()}
+    groups = [group for group, read in topics.items() if topic_matches(read, name)]
+    if patterns := [group for group in groups if topics[group] != name]:
+        what = (
+            f"{name} does not exist. If the groups {', '.join(patterns)} have offsets in it, they "
+            "will be gone with their offsets in all topics"
+        )
+        _confirmed(name, what, yes=False)
+    return bool(groups)
+
+
 @topic.command()
 @_name
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @target_options
 @json_option
 def delete(name: str, yes: bool, target: Target, as_json: bool) -> None:
-    """Delete a topic with its records and groups."""
+    """Delete a topic with its records and groups.
+
+    If the topic is already gone, this deletes the groups that it has left behind, which prevent a
+    new topic with the same name.
+    """
+    from cursus.client import NotFound
 
     async def work(client: Client) -> None:
-        _confirmed(name, await _loss(client, name), yes)
+        try:
+            loss = await _loss(client, name)
+        except NotFound:
+            if not (yes or await _confirm_cleanup(client, name)):
+                raise
+        else:
+            _confirmed(name, loss, yes)
         show(await client.delete_topic(name), as_json)
 
     run(target, work)

@@ -119,10 +119,9 @@ def unknown_groups(
 
 
 def dated_positions(
-    plan: Plan, groups: Sequence[SavedGroup], named: Sequence[Comparison]
+    plan: Plan, doubted: Collection[str], named: Sequence[Comparison]
 ) -> DatedPositions | None:
-    """The versioned offsets in the same logs, for those ``groups`` that have a doubt."""
-    doubted = {item.group for item in groups if item.doubt}
+    """The versioned offsets in the same logs, for the groups in ``doubted``."""
     epochs = plan.consumers.highest_epochs
     for each in newest_first(named) if doubted else ():
         theirs, found = each.copy.plan, []

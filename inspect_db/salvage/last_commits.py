@@ -26,8 +26,10 @@ from cursus.replay.plan import Plan
 from inspect_db.salvage import definitions
 from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.from_copies import dated_positions
+from inspect_db.salvage.offset_limits import Limits, lower_offsets
 from inspect_db.salvage.positions import Life, Positions
 
+_UNDATED: Final = "undated"
 _SECOND_NS: Final = 1_000_000_000
 #: The clock that stamps files is up to one tick of the kernel behind.
 _TICK_NS: Final = 20_000_000
@@ -47,9 +49,17 @@ def find_earlier(
     doubted = {item.group for item in positions.groups if item.doubt}
     if not doubted:
         return Earlier()
-    copied = dated_positions(plan, positions.groups, named)
+    copied = dated_positions(plan, doubted, named)
     safe = {item.group: item for item in (copied.groups if copied else ())}
-    proof, unproven, used = _Proof(evidence, plan, positions.lives, named), [], []
+    readable = set()
+    for group in positions.withheld:
+        known = safe[group.group].offsets if group.group in safe else {}
+        merged = {topic: _merge(known.get(topic, {}), at) for topic, at in group.offsets.items()}
+        if known | merged != known:
+            safe[group.group] = structs.replace(group, offsets=known | merged)
+            readable.add(group.group)
+    proof, used = _Proof(evidence, plan, positions.lives, named), []
+    unproven: dict[str, SavedGroup] = {}
     for life in (item for item in positions.lives if item.group.group in doubted):
         name, rest = life.group.group, {}
         if proof.has_later_life(life):
@@ -64,13 +74,37 @@ def find_earlier(
                 used.append(life)
             else:
                 rest[topic] = highest
-        unproven += [structs.replace(life.group, offsets=rest)] * bool(rest)
-    if not safe:
-        return Earlier(None, tuple(unproven))
-    found = copied or DatedPositions(plan.log_dir, _day(max(it.last_seen for it in used)), ())
-    names = tuple(sorted({item.group.group for item in used}))
-    groups = tuple(safe[name] for name in sorted(safe))
-    return Earlier(structs.replace(found, groups=groups, last_readable=names), tuple(unproven))
+        if rest:
+            unproven[name] = structs.replace(life.group, offsets=rest)
+    groups, risky = _apply_limits(safe, unproven, positions.limits)
+    if not groups:
+        return Earlier(None, risky)
+    day = _day(max(it.last_seen for it in used)) if used else _UNDATED
+    found = copied or DatedPositions(plan.log_dir, day, ())
+    readable.update(item.group.group for item in used)
+    names = tuple(item.group for item in groups if item.group in readable)
+    return Earlier(structs.replace(found, groups=groups, last_readable=names), risky)
+
+
+def _apply_limits(
+    safe: Mapping[str, SavedGroup], unproven: Mapping[str, SavedGroup], limits: Limits
+) -> tuple[tuple[SavedGroup, ...], tuple[SavedGroup, ...]]:
+    """Lower the safe offsets to every limit, and the unproven ones to the proven limits."""
+    proven = {key: limit for key, limit in limits.items() if limit.proven}
+    kept, risky = [], []
+    for name in sorted({*safe, *unproven}):
+        group = safe.get(name) or structs.replace(unproven[name], offsets={})
+        lowered = lower_offsets(group, limits)
+        more = unproven[name].offsets if name in unproven else {}
+        highest = lower_offsets(structs.replace(group, offsets=group.offsets | more), proven)
+        rest = {
+            topic: at
+            for topic, at in highest.offsets.items()
+            if any(at.values()) and at != lowered.offsets.get(topic)
+        }
+        kept += [lowered] * any(lowered.offsets_by_partition().values())
+        risky += [structs.replace(group, offsets=rest)] * bool(rest)
+    return tuple(kept), tuple(risky)
 
 
 def _merge(known: Mapping[int, int], more: Mapping[int, int]) -> dict[int, int]:
@@ -78,7 +112,7 @@ def _merge(known: Mapping[int, int], more: Mapping[int, int]) -> dict[int, int]:
 
 
 def _day(moment: int) -> str:
-    return timestamps.canonical(moment)[:10] if timestamps.is_writable(moment) else "undated"
+    return timestamps.canonical(moment)[:10] if timestamps.is_writable(moment) else _UNDATED
 
 
 class _Proof:

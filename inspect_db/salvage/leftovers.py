@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
@@ -49,9 +49,15 @@ class Leftover:
 
 
 def of_topic(
-    comparison: Comparison, topic: str, unused: Callable[[PartitionKey], int] | None
+    comparison: Comparison,
+    topic: str,
+    unused: Callable[[PartitionKey], int] | None,
+    named: Sequence[Comparison] = (),
 ) -> Iterator[Leftover]:
-    """``unused`` counts what is left in one partition. It is ``None`` if the topic is absent."""
+    """``unused`` counts what is left in one partition. It is ``None`` if the topic is absent.
+
+    Another of the ``named`` copies can show that the topic is the same log.
+    """
     copy, keys = comparison.copy, comparison.keys[topic]
     storage = copy.plan.topics.topics.get(topic)
     if topic == layout.INTERNAL_TOPIC or (storage and storage.state != "live"):
@@ -62,6 +68,8 @@ def of_topic(
         yield Leftover("absent", copy, topic, text, comparison.is_past, count)
         return
     relation = comparison.relation(topic)
+    if relation == "unproven" and any(_links(it, copy, topic) for it in named):
+        relation = "same"
     count = sum(map(unused, keys)) if relation == "same" else readable_records(copy.plan, keys)
     if count:
         text = f'{counted(count, "record")} of "{topic}", {_REASONS[relation]}'
@@ -71,6 +79,17 @@ def of_topic(
         precedes = expired and relation == "unproven" and comparison.has_moved_past(topic)
         expired &= relation == "same"
         yield Leftover(kind, copy, topic, text, deliberate, count, None, expired, precedes)
+
+
+def _links(newer: Comparison, older: Copy, topic: str) -> bool:
+    """Is a topic of ``newer`` the directory's log, and does it continue that of ``older``?"""
+    if newer.copy is older or topic not in newer.keys or newer.relation(topic) != "same":
+        return False
+    link = Comparison(newer.copy.evidence, newer.copy.plan, older)
+    ours, theirs = newer.copy.plan.partitions, older.plan.partitions
+    keys = link.keys[topic]
+    behind = all(it in ours and theirs[it].log.log_end <= ours[it].log.log_end for it in keys)
+    return behind and link.relation(topic) == "same" and link.shares_records(topic)
 
 
 def of_settings(copy: Copy, topic: str) -> Leftover:

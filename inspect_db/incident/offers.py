@@ -51,24 +51,27 @@ def offers(
     ``restored`` means that the way out is a recovery, and ``serving`` is the copy that it puts into
     service.
     """
-    found = directory.leftovers(filled=restored)
+    if serving:  # the other copies matter only for what this one lacks
+        others = [copy for copy in directory.copies if copy is not serving]
+        after = Directory(serving.evidence, serving.plan, others, settings=at.settings)
+        found = after.leftovers(filled=False)
+    else:
+        found = directory.leftovers(filled=restored)
     if restored and not at.archived:
         # A short list must not hide this offer, because it is useless once the consumers run.
         yield from _unproven_positions(directory, at)
     for comparison in newest_first(directory.named):
         copy, number = comparison.copy, directory.named.index(comparison) + 1
         own = [item for item in found if item.copy is copy]
-        if copy is serving:
-            continue
         if own and not (restored or serving) and replacement.can_replace(comparison, at):
             yield replacement.offer(directory, comparison, own, at)
         elif len(own) > 1 and _is_of_another_history(comparison, directory.plan):
             yield _whole_salvage(copy, own, at, number)
         else:
-            if not restored and (taken := _count_taken(directory, copy, own)):
+            if not (restored or serving) and (taken := _count_taken(directory, copy, own)):
                 yield _recovery(directory, copy, taken, at)
                 own = [item for item in own if not _is_taken(item, taken)]
-            yield from (_of(item, directory.plan, at, number) for item in own)
+            yield from (_of(item, (serving or directory).plan, at, number) for item in own)
 
 
 def _unproven_positions(directory: Directory, at: CommandContext) -> Iterator[Offer]:

@@ -15,9 +15,12 @@ from msgspec import structs
 from cursus.console.terminal import counted
 from cursus.evidence.fs.files import names_in
 from cursus.findings import Finding
+from cursus.formats.metadata import access_risks
 from cursus.formats.recovery import positions, salvage_report
 from cursus.formats.recovery.replace_record import ReplaceRecord
+from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.checks.consumer_state import GroupState
 from cursus.replay.finding_limits import listed
 from cursus.replay.interfaces import Evidence
 from cursus.user_files import read_limited
@@ -169,6 +172,31 @@ def archive(at: CommandContext, topic: str, records: int, size: int) -> Iterator
     yield Step(f'Move "{topic}" out of the log directory.', move)
 
 
+def delete_groups(at: CommandContext, topic: str, groups: Iterable[GroupState]) -> Iterator[Step]:
+    """Free the name of an archived orphan. ``groups`` are all groups that a broker loads.
+
+    The command has no ``--yes``, so it deletes nothing if it reaches a broker that has the topic.
+    """
+    readers = [it for it in groups if topic_matches(it.topic, topic)]
+    if not (names := sorted(it.name for it in readers if topic in {it.topic, *it.offsets})):
+        return
+    command = f"cursus topic delete{addresses(at.settings)[0]} -- {quote(topic)}"
+    text = f'The broker cannot create or restore "{topic}" while it has the groups {listed(names)}.'
+    if patterns := sorted(it.name for it in readers if it.topic != topic):
+        yield Step(
+            f"{text} If you need this topic, run `{command}` to delete them. But that can also "
+            f"delete the offsets of {listed(patterns)} in other topics. To keep the topic and all "
+            "offsets, use `inspect-db recover` instead of these steps."
+        )
+    else:
+        yield Step(
+            f"{text} Delete them. If you restore the topic, `cursus restore` registers them again, "
+            "and prints the command that restores their offsets."
+            + cutover.about_connecting(at.settings),
+            command,
+        )
+
+
 def archive_copy(at: CommandContext, folder: Orphan, size: int) -> Iterator[Step]:
     """Like :func:`archive`. A salvage trusts the name in the records only outside the directory."""
     saved, moved, move = _archiving(at, folder.folder, folder.only_here, size)
@@ -273,19 +301,26 @@ def recover(
     beside: cutover.Beside,
     unknown: Sequence[str],
     borrowed: Iterable[str],
+    uncompacted: Sequence[access_risks.Risk],
     offsets: cutover.Offsets,
     *,
     older_release: bool,
 ) -> Iterator[Step]:
     """Build a new directory, and put it into service. The settings of ``unknown`` are lost.
 
-    ``borrowed`` are the warnings about settings from copies.
+    ``borrowed`` are the warnings about settings from copies, and ``uncompacted`` the topics that
+    lose their ``compact`` policy.
     """
     text = "Build a new directory."
+    text += "".join(f" {warning}." for warning in access_risks.warnings(uncompacted))
     if unknown:
         text += (
             f" The settings of {listed(unknown)} are unknown, and the defaults give everyone "
-            f"access. To protect a topic, then correct {beside.expected}, run the command that "
+            "access and let retention delete old records, even if a topic was compacted."
+        )
+    if unknown or uncompacted:
+        text += (
+            f" To protect a topic, then correct {beside.expected}, run the command that "
             "`recover` prints, and continue with its steps."
         )
     text += "".join(f" Check the result: {warning}." for warning in borrowed)

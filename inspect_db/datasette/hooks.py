@@ -157,6 +157,7 @@ _FOR_TEMPLATES: Final[dict[str, Any]] = {
     "from_first_row": csv_files.from_first_row,
     "group_tables": table_list.group_tables,
     "link_queries": filters.link_queries,
+    "list_tables": table_pages.list_tables,
     "prose": filters.prose,
 }
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from functools import cache
 from typing import Any, Final, NamedTuple
 
@@ -12,6 +13,7 @@ from datasette.utils import path_with_added_args
 from markupsafe import Markup, escape
 
 from inspect_db.datasette.filters import prose
+from inspect_db.pages import Object
 from inspect_db.schema import SchemaObject, schema_objects
 
 #: Columns that a page shows first, because they would be beyond the right edge of the window.
@@ -76,6 +78,12 @@ def format_descriptions(metadata: Mapping[str, Any], hidden: Sequence[str]) -> d
     columns = found.get("columns") or {}
     found["columns"] = {name: prose(text) for name, text in columns.items() if name not in hidden}
     return found
+
+
+def list_tables(tables: Sequence[Any], views: Sequence[Any], show_hidden: Any) -> list[Object]:
+    """The tables and views to list, as dictionaries. Datasette 1.0 passes dataclasses."""
+    items = [dict(it) if isinstance(it, Mapping) else asdict(it) for it in (*tables, *views)]
+    return [item for item in items if show_hidden or not item.get("hidden")]
 
 
 def fill_editor(content: str, sql: str) -> Markup:

@@ -9,7 +9,8 @@
 --   `explanation` says why. Groups with two offset histories are not included. The
 --   `disputed_offsets` query shows these groups. If the `cause` is `moved_back` or `unexplained`, no
 --   deletion of the group explains the loss. With any other cause, somebody deleted the group on
---   purpose, or truncated or deleted its topic.
+--   purpose, or truncated or deleted its topic. Only commits count, and not the `initial_offsets` that
+--   some older releases wrote into a registration.
 -- if commits are missing: A loss among these commits is not shown
 -- parameter group: Name of the group; all groups if omitted.
 select

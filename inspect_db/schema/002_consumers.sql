@@ -316,7 +316,7 @@ create table offset_losses ( -- Committed offsets that a group lost. Either a la
     cause text, -- Why: `moved_back` (a lower commit in the same epoch), `unexplained` (a new epoch, but the group was not deleted), or `group_deleted`. If the topic suggests why the group was deleted, the cause is `topic_truncated` or `topic_recreated`.
     began_again integer, -- 1 if the group was registered again, and so began without its offsets; 0 if it moved back within an epoch.
     repeated_at_most any, -- The most records that the group can process twice, of those that it had committed in `epoch_before`; null if the files cannot tell.
-    explanation text, -- What `repeated_at_most` counts, or why the files cannot tell.
+    explanation text, -- What `repeated_at_most` counts, or why the files cannot tell. Both are null in a database of JSON reports.
     primary key (group_name, topic, partition, epoch_before, offset_before, epoch_after)
 ) strict, without rowid;
 

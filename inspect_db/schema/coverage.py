@@ -89,7 +89,7 @@ _REPORTED: Final = _Part(
         ("lifecycle_records", "written_at length"),
         ("group_lives", "began ended last_commit"),
         ("committed_offsets", "committed_at"),
-        ("offset_losses", "committed_before committed_after"),
+        ("offset_losses", "committed_before committed_after repeated_at_most explanation"),
     )
 )
 _REPORTED_LOGS: Final = _Part(

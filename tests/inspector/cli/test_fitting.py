@@ -58,7 +58,10 @@ def test_a_wide_table_fits_80_columns(words: list[str]) -> None:
 def test_a_narrow_terminal_keeps_the_cause_of_a_loss() -> None:
     database = database_help.built("small-healthy")
     for words in (["offset_losses"], ["--sql", "select * from offset_losses"]):
-        assert shown("query", database, *words).splitlines()[0].endswith("cause")
+        assert shown("query", database, *words).splitlines()[0].split()[-2:] == [
+            "cause",
+            "repeated_at_most",
+        ]
 
 
 def test_findings_on_a_terminal_begin_with_what_matters() -> None:

@@ -1,8 +1,8 @@
 """Compare every record that two logs of one partition both have.
 
 Segments with the same base offset are compared as bytes. Only the others are decoded, one part at a
-time, so the memory does not grow with the log. This module says what differs, and whether the logs
-have parted. ``scrub`` decides which side is right.
+time, so the memory grows only with the keys of a compacted log. This module says what differs, and
+whether the logs have parted. ``scrub`` decides which side is right.
 
 Records are *anchors* if they are equal in both logs. Transaction markers are not, because two
 histories of one application write the same markers.
@@ -10,9 +10,10 @@ histories of one application write the same markers.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import os
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
 from itertools import pairwise
 from typing import Final, NamedTuple
 
@@ -20,13 +21,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus.console.progress import tick
+from cursus.evidence.scan.frame_boundaries import walk
 from cursus.formats.record import Record
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
+from cursus.formats.segment.columns import SLACK, RecordColumns, decode_frames, record_prefix
+from cursus.layout import MAX_OFFSET
 from cursus.replay.interfaces import Evidence, SegmentScan
 from cursus.replay.plan import Partition
 from inspect_db.salvage import blocks, extents
 from inspect_db.salvage.extents import Mask, Stretch, Stretches
-from inspect_db.salvage.frames import Segment
+from inspect_db.salvage.frames import Segment, apart
 
 #: This many anchors in a row show that the records before them belong to one history.
 ENOUGH_ANCHORS: Final = 4
@@ -36,6 +40,8 @@ _LONGEST_RUN: Final = 1000
 _MOST_CHANGES: Final = 100_000
 _PIECE_BYTES: Final = 1 << 18
 _PART_BYTES: Final = 1 << 20
+_WINDOW_BYTES: Final = 4 << 20
+_END: Final = MAX_OFFSET + 1
 _LENGTH_BYTES: Final = 4
 _RESTORE: Final = RESTORE_PRODUCER.encode()
 
@@ -110,7 +116,9 @@ class SharedRecords:
 
     ``compared`` counts the records without markers, and ``anchors`` the equal ones among them.
     ``parted_at`` is the first offset of another history, and ``runs`` are the differences before
-    it. ``unmatched`` has the segments of the other log that are not equal as bytes.
+    it. ``unmatched`` has the segments of the other log that are not equal as bytes. If our log is
+    compacted, ``unseen_keys`` has those of their keys for which the comparison has met no value as
+    late in our log, with their last offsets.
     """
 
     compared: int = 0
@@ -120,6 +128,7 @@ class SharedRecords:
     runs: list[Run] = field(default_factory=list)
     parted_at: int | None = None
     unmatched: list[SegmentScan] = field(default_factory=list)
+    unseen_keys: dict[bytes | int, int] = field(default_factory=dict)
 
     def add_anchors(self, count: int, last: int) -> None:
         """Count equal records, of which the last one is at most at the offset ``last``."""
@@ -157,31 +166,29 @@ class SharedRecords:
 
 
 class Part:
-    """Good records that follow each other in a segment, ordered by offset."""
+    """Good records that follow each other in a segment, ordered by offset.
 
-    def __init__(self, segment: Segment, rows: Stretches) -> None:
-        self.path, self._records = segment.ref.path, list[Record]()
-        whole = Stretch._make(rows[0].tolist())
-        whole = whole._replace(size=int(rows["size"].sum()), length=int(rows["length"].sum()))
-        is_long = whole.size >= blocks.FEWEST
-        columns = blocks.decode_columns(segment, whole) if is_long else None
-        self.columns = None if columns is None else columns.by_offset()
-        self._start = whole.position
-        if self.columns is not None:
-            self._data = self.columns.data.tobytes()
-            self.offsets, self.positions = self.columns.offset, self.columns.position
-            self.lengths = self.columns.length
-            self.markers: Mask = self.columns.transaction_marker.present
-            return
-        with segment.evidence.open(self.path) as source:
-            self._data = source.pread(whole.length, whole.position)
-            stretches = map(Stretch._make, rows.tolist())
-            frames = [frame for row in stretches for frame in segment.frames_of(source, row)]
-        frames.sort(key=lambda frame: frame[2].offset)
+    They come as ``columns``, or else as ``frames``. ``data`` has the file from the byte ``start``.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        start: int,
+        data: bytes,
+        columns: RecordColumns | None,
+        frames: Sequence[tuple[int, int, Record]] = (),
+    ) -> None:
+        self.path, self._start, self._data, self.columns = path, start, data, columns
         self._records = [record for _, _, record in frames]
-        self.offsets = np.array([record.offset for record in self._records], np.uint64)
-        self.positions, self.lengths = np.array([frame[:2] for frame in frames], np.int64).T
-        self.markers = np.array([bool(record.transaction_marker) for record in self._records])
+        if columns is not None:
+            self.offsets, self.positions = columns.offset, columns.position
+            self.lengths = columns.length
+            self.markers: Mask = columns.transaction_marker.present
+        else:
+            self.offsets = np.array([record.offset for record in self._records], np.uint64)
+            self.positions, self.lengths = np.array([frame[:2] for frame in frames], np.int64).T
+            self.markers = np.array([bool(record.transaction_marker) for record in self._records])
 
     def list_bodies(self, rows: NDArray[np.intp]) -> list[bytes]:
         """The bytes of these records. A wrong length field is a finding, and no difference."""
@@ -195,37 +202,89 @@ class Part:
             return [self._records[row] for row in rows.tolist()]
         return list(self.columns.rows(rows).records()) if len(rows) else []
 
-    @cached_property
-    def keys(self) -> list[bytes]:
-        """The key of each record that compaction may remove. For all others, it is empty."""
+    def find_last_offsets(self) -> dict[bytes | int, int]:
+        """The last offset of each key. A record that compaction never removes is its own key."""
+        names: list[bytes | int]
+        offsets = self.offsets.tolist()
         if (columns := self.columns) is None:
-            return [
-                b"" if it.is_control or it.transactional_id or it.transaction_state else it.key
-                for it in self._records
-            ]
-        keys = columns.key.values()
-        stays = blocks.in_transactions(columns) | self.markers | columns.control_type.present
-        for row in np.flatnonzero(stays).tolist():
-            keys[row] = b""
-        return keys
+            names = [it.key if _is_removable(it) else it.offset for it in self._records]
+        else:
+            names = [*columns.key.values()]
+            stays = blocks.in_transactions(columns) | self.markers | columns.control_type.present
+            for row in np.flatnonzero(stays | ~columns.key.present).tolist():
+                names[row] = offsets[row]
+        return dict(zip(names, offsets, strict=True))
 
 
-def read_parts(side: Side, scans: Sequence[SegmentScan]) -> Iterator[Part]:
+def _is_removable(record: Record) -> bool:
+    in_transaction = record.is_control or record.transactional_id or record.transaction_state
+    return bool(record.key) and not in_transaction
+
+
+def read_parts(side: Side, scans: Iterable[SegmentScan]) -> Iterator[Part]:
     """The records of these segments that are not doubtful, and whose offset is certain."""
-    log, hwm = side.partition.log, side.partition.hwm.stored or 0
     for scan in scans:
-        segment = Segment(side.evidence, scan.segment, 0, hwm, older=bool(log.layouts), known=scan)
-        rows = segment.frames[~(segment.frames["doubtful"] | segment.frames["estimated"])]
-        rows = rows[np.argsort(rows["offset"], kind="stable")]
-        rows = rows[~extents.overlapping(rows)]
-        position = rows["position"]
-        joins = position[1:] == (position + rows["length"])[:-1]
-        joins &= position[1:] // _PART_BYTES == position[:-1] // _PART_BYTES
-        joins &= ~(rows["repaired"][1:] | rows["repaired"][:-1])
-        borders = [0, *(np.flatnonzero(~joins) + 1).tolist(), len(rows)] if len(rows) else []
-        for start, stop in pairwise(borders):
-            tick()
-            yield Part(segment, rows[start:stop])
+        done = 0
+        if not (scan.findings or scan.layouts) and scan.record_count >= blocks.FEWEST:
+            done = yield from _read_intact_parts(side, scan)
+        if not done or done < scan.end_position:
+            yield from _read_any_parts(side, scan, done)
+
+
+def _read_intact_parts(side: Side, scan: SegmentScan) -> Generator[Part, None, int]:
+    """Read a faultless segment without another scan. Returns the byte at which columns fail."""
+    ref, start = scan.segment, 0
+    prefix = record_prefix(os.fsencode(ref.topic), ref.partition)
+    usual = scan.end_position // scan.record_count
+    while start < scan.end_position:
+        with side.evidence.open(ref.path) as source:
+            data = source.pread(min(_WINDOW_BYTES, scan.end_position - start), start)
+        buffer = bytearray(data) + bytes(SLACK)
+        array = np.frombuffer(buffer, np.uint8)
+        walked = walk(buffer, array, len(data), record_prefix=prefix, frame_bytes=usual)
+        if not len(starts := walked.starts):
+            break
+        lengths = np.diff(starts, append=walked.stop)
+        columns, alike = decode_frames(array, starts, lengths, starts + start, prefix)
+        if not alike or len(columns) < len(starts):
+            break
+        tick()
+        yield Part(ref.path, start, data, columns)
+        start += walked.stop
+    return start
+
+
+def _read_any_parts(side: Side, scan: SegmentScan, first_byte: int) -> Iterator[Part]:
+    """Read a segment in any format and state, from ``first_byte`` on."""
+    log, hwm = side.partition.log, side.partition.hwm.stored or 0
+    segment = Segment(side.evidence, scan.segment, 0, hwm, older=bool(log.layouts), known=scan)
+    rows = segment.frames[~(segment.frames["doubtful"] | segment.frames["estimated"])]
+    is_read = rows["position"] < first_byte
+    rest = apart([segment], rows[is_read][-1:])
+    rows = np.concatenate([rest[rest["position"] >= first_byte], rows[~is_read]])
+    rows = rows[np.argsort(rows["offset"], kind="stable")]
+    rows = rows[~extents.overlapping(rows)]
+    position = rows["position"]
+    joins = position[1:] == (position + rows["length"])[:-1]
+    joins &= position[1:] // _PART_BYTES == position[:-1] // _PART_BYTES
+    joins &= ~(rows["repaired"][1:] | rows["repaired"][:-1])
+    borders = [0, *(np.flatnonzero(~joins) + 1).tolist(), len(rows)] if len(rows) else []
+    for start, stop in pairwise(borders):
+        tick()
+        yield _read_part(segment, rows[start:stop])
+
+
+def _read_part(segment: Segment, rows: Stretches) -> Part:
+    path, whole = segment.ref.path, Stretch._make(rows[0].tolist())
+    whole = whole._replace(size=int(rows["size"].sum()), length=int(rows["length"].sum()))
+    if whole.size >= blocks.FEWEST and (columns := blocks.decode_columns(segment, whole)):
+        return Part(path, whole.position, columns.data.tobytes(), columns.by_offset())
+    with segment.evidence.open(path) as source:
+        data = source.pread(whole.length, whole.position)
+        stretches = map(Stretch._make, rows.tolist())
+        frames = [frame for row in stretches for frame in segment.frames_of(source, row)]
+    frames.sort(key=lambda frame: frame[2].offset)
+    return Part(path, whole.position, data, None, frames)
 
 
 def compare_logs(ours: Side, theirs: Side) -> SharedRecords:
@@ -250,20 +309,37 @@ def compare_logs(ours: Side, theirs: Side) -> SharedRecords:
             found.add_anchors(count, scan.last_offset or 0)
 
     rest = [scan for base, scan in one.items() if base not in equal]
-    parts = (
-        read_parts(ours, _select_overlapping(rest, found.unmatched)),
-        read_parts(theirs, _select_overlapping(found.unmatched, rest)),
-    )
-    changes = 0
-    for first, second in _pair_parts(*parts):
+    own_parts = read_parts(ours, _select_overlapping(rest, found.unmatched))
+    other_parts = read_parts(theirs, _select_overlapping(found.unmatched, rest))
+    own_keys: dict[bytes | int, int] = {}
+    other_keys: dict[bytes | int, int] = {}
+    log = ours.partition.log
+    if notes_keys := log.was_compacted and not log.internal:
+        kept = (it for it in found.unmatched if (it.segment.following or _END) > log.log_start)
+        own_parts = _note_keys(own_parts, own_keys)
+        other_parts = _note_keys(read_parts(theirs, kept), other_keys)
+    changes, gave_up = 0, False
+    for first, second in _pair_parts(own_parts, other_parts):
         add_equal_segments(int(max(first.offsets[0], second.offsets[0])))
         changes += _compare_parts(first, second, found)
-        if changes > _MOST_CHANGES or _has_endless_run(found):
-            found.cut_other_history(gave_up=True)
-            return found
-    add_equal_segments(None)
-    found.cut_other_history(gave_up=False)
+        if gave_up := changes > _MOST_CHANGES or _has_endless_run(found):
+            break
+    else:
+        add_equal_segments(None)
+    found.cut_other_history(gave_up=gave_up)
+    if notes_keys:
+        deque(other_parts, maxlen=0)  # reads the keys of the parts that we lack
+        stop = _END if found.parted_at is None else found.parted_at
+        found.unseen_keys = {
+            name: last for name, last in other_keys.items() if own_keys.get(name, -1) < last < stop
+        }
     return found
+
+
+def _note_keys(parts: Iterator[Part], last_offsets: dict[bytes | int, int]) -> Iterator[Part]:
+    for part in parts:
+        last_offsets.update(part.find_last_offsets())
+        yield part
 
 
 def _has_endless_run(found: SharedRecords) -> bool:

@@ -235,6 +235,19 @@ def test_a_restored_backup_that_has_continued_is_no_damage(logs, monday, tmp_pat
     assert "other_history" in [offer["kind"] for offer in document["offers"]]
 
 
+@pytest.mark.slow
+def test_records_larger_than_a_read_window_are_compared(logs, tmp_path):
+    with BlockingRuntime.start(str(logs)) as runtime:
+        runtime.storage.publish("orders", 0, [Record(payload=b"x" * (5 << 20))])
+        runtime.storage.publish("orders", 0, [Record(payload=order(it)) for it in (116, 117)])
+    tuesday = make_backup(logs, tmp_path / "tuesday")
+    flip(logs, 60)
+    flip(logs, 116)
+    document = assessed(logs, tuesday)
+    assert list_choices(document) == [(60, True, None), (116, True, None)]
+    assert document["comparisons"] == [{"copy": str(tuesday), "compared": 127, "unchecked": 0}]
+
+
 def remove_second_segment(logs):
     for path in (logs / "prices").glob(layout.segment_log(0, 72).removesuffix("log") + "*"):
         path.unlink()

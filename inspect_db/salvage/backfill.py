@@ -32,6 +32,8 @@ from inspect_db.salvage.frames import apart
 from inspect_db.salvage.log import Log
 
 _END: Final = layout.MAX_OFFSET
+#: The reason for a refusal that would hold for every other copy too.
+MAY_HAVE_EXPIRED: Final = "retention may have removed them"
 
 
 def fill(log: Log, comparisons: Sequence[Comparison], settings: Mapping[str, Any] | None) -> None:
@@ -150,8 +152,8 @@ class _Filling:
             if start >= stop:
                 continue
             if start < floor and len(theirs.between(start, min(floor, stop))):
-                reason = "retention may have removed them"
-                yield start, min(floor, stop), self._refusal(start, min(floor, stop), reason)
+                span = start, min(floor, stop)
+                yield *span, self._refusal(*span, MAY_HAVE_EXPIRED)
             rows = theirs.between(max(start, floor), stop) if floor < stop else theirs.good[:0]
             if not len(rows):
                 continue

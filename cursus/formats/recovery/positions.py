@@ -34,7 +34,10 @@ FILE_NAME: Final = "positions.json"
 ALL_NAME: Final = "positions-all.json"
 #: Commits that may be from an earlier life of their topic, and the sentence that must go with them.
 UNPROVEN_NAME: Final = "unproven-positions.json"
-UNPROVEN_RISK: Final = "skips records for good if the topic was truncated or created again since"
+UNPROVEN_RISK: Final = (
+    "skips records for good if the topic was truncated or created again since, or if its files "
+    "are from before a truncation"
+)
 
 _Number = Annotated[int, msgspec.Meta(ge=0)]
 

@@ -52,7 +52,7 @@ def of_topic(
     comparison: Comparison,
     topic: str,
     unused: Callable[[PartitionKey], int] | None,
-    named: Sequence[Comparison] = (),
+    named: Sequence[Comparison],
 ) -> Iterator[Leftover]:
     """``unused`` counts what is left in one partition. It is ``None`` if the topic is absent.
 

@@ -94,6 +94,8 @@ def test_each_proof_puts_the_last_readable_commit_into_the_step(after, proof):
 def test_no_proof_holds_for_a_commit_of_an_earlier_life(after, proof, then):
     group, options, copies = PROOFS[proof]
     offered = [12] * (group == TOGETHER)  # the deletion of the other group is readable
+    if copies and then == "created again":
+        offered = []  # the backup has other records, which proves that this offset would skip some
     assert positions(after(group, then, **options), *copies) == ([], offered)
 
 

@@ -1,0 +1,304 @@
+"""Steps that use what the files and backups show, followed on a real broker up to the consumers."""
+
+import json
+import re
+import shutil
+from contextlib import contextmanager
+from types import SimpleNamespace
+
+import pytest
+from campaigns.incidents.recovery import Operator
+from support.rides import copy, swap
+
+from cursus import layout
+from cursus.broker.blocking import BlockingRuntime
+from cursus.formats.record import Record
+
+pytestmark = pytest.mark.slow
+
+
+def names(prefix, stop, start=0):
+    return [f"{prefix}{number}" for number in range(start, stop)]
+
+
+class Site(Operator):
+    """A broker with the topic "first", and helpers that make and read its history."""
+
+    def __init__(self, work):
+        nothing = {"files": {}, "named": (), "full": False, "forbidden": None}
+        older = SimpleNamespace(records=())
+        super().__init__(
+            work, SimpleNamespace(interruption=(None, False, 0), older=older, **nothing)
+        )
+        self.create("first")
+
+    @contextmanager
+    def storage(self):
+        with BlockingRuntime.start(str(self.logs)) as runtime:
+            yield runtime.storage
+
+    def create(self, topic, **settings):
+        with self.storage() as storage:
+            storage.create_topic(topic, {"partitions": 1, **settings})
+
+    def send(self, topic, values, *, partition=0, roll=False):
+        with self.storage() as storage:
+            records = [Record(key=it.encode(), payload=it.encode()) for it in values]
+            storage.publish(topic, partition, records)
+            if roll:
+                storage.partition(topic, partition).roll()
+
+    def commit(self, group, topic, *offsets, pattern=None):
+        with self.storage() as storage:
+            storage.register_group(group, pattern or topic, len(offsets))
+            storage.commit_offsets(group, topic, dict(enumerate(offsets)))
+
+    def truncate(self, topic):
+        with self.storage() as storage:
+            storage.truncate_topic(topic, 1)
+
+    def back_up(self, name):
+        self.backups.append(copy(self.logs, self.work / name))
+
+    def put_back(self, name, part):
+        shutil.rmtree(self.logs / part)
+        copy(self.work / name / part, self.logs / part)
+
+    def ask(self):
+        return json.loads(self.verdict())
+
+    def take(self, verdict):
+        """Run the numbered steps, and leave the broker running."""
+        for command in filter(None, (step["command"] for step in verdict["way_out"])):
+            self.run(command)
+
+    def read(self, topic, group=None):
+        option = f" --group {group}" if group else " --from earliest"
+        return self.run(f"cursus consume {topic}{option} --until end").split()
+
+
+@pytest.fixture
+def site(tmp_path):
+    found = Site(tmp_path)
+    yield found
+    found.run("systemctl stop cursus")
+
+
+def text_of(items):
+    return " ".join(item["text"] for item in items)
+
+
+@contextmanager
+def make_orphan(site):
+    """Put back the manifest from before the topic "refunds" at the end of the block."""
+    manifest = (site.logs / layout.MANIFEST).read_bytes()
+    site.create("refunds")
+    site.send("refunds", names("r", 20))
+    yield
+    (site.logs / layout.MANIFEST).write_bytes(manifest)
+
+
+def test_an_orphan_comes_back_with_the_offsets_of_its_group(site):
+    with make_orphan(site):
+        site.commit("refunder", "refunds", 15)
+    verdict = site.ask()
+    site.take(verdict)
+    said = site.run("cursus restore logs-refunds-saved --execute 2>&1", (0, 3))
+    site.run(re.search("cursus offset reset .*", said)[0] + " --execute")
+    assert site.read("refunds", "refunder") == names("r", 20, 15)
+    (delete,) = (it["command"] for it in verdict["way_out"] if "delete" in (it["command"] or ""))
+    site.run(delete, (2,))  # pasted again, it must not delete the restored topic
+    assert site.read("refunds") == names("r", 20)
+
+
+def test_no_step_deletes_the_offsets_of_a_pattern_in_other_topics(site):
+    site.create("returns")
+    site.send("returns", names("t", 5))
+    with make_orphan(site):
+        site.commit("audit", "returns", 3, pattern="re*")
+        site.commit("audit", "refunds", 15, pattern="re*")
+    verdict = site.ask()
+    assert 'also delete the offsets of "audit" in other topics' in text_of(verdict["way_out"])
+    site.take(verdict)
+    site.run("cursus topic delete refunds", (2,))
+    assert site.read("returns", "audit") == names("t", 5, 3)
+    site.run("cursus topic delete refunds --yes")
+    site.run("cursus restore logs-refunds-saved --execute", (0, 3))
+    assert site.read("refunds") == names("r", 20)
+
+
+def test_the_verdict_warns_before_a_recovery_ends_a_compaction(site):
+    site.create("prices", cleanup_policy="compact")
+    site.send("prices", ["a", "a", "a", "b", "a"], roll=True)
+    site.send("prices", ["c"])
+    with site.storage() as storage:
+        storage.partition("prices", 0).compact()
+    (site.logs / layout.MANIFEST).unlink()
+    steps = site.ask()["way_out"]
+    (build,) = (it for it in steps if "inspect-db recover" in (it["command"] or ""))
+    assert 'COMPACTION IS LOST: retention will delete live keys of "prices"' in build["text"]
+    said = site.run(build["command"])
+    path = site.work / "logs-recovered-salvage/expected.json"
+    assert str(path) in build["text"]
+    expected = json.loads(path.read_text())
+    for topic in (it for it in expected["topics"] if it["topic"] == "prices"):
+        topic["cleanup_policy"] = "compact"
+    path.write_text(json.dumps(expected))
+    again = re.search("inspect-db recover .*", said)[0]
+    site.take({"way_out": site.recovery(again, site.run(again)).report["steps"]})
+    assert "compact" in site.run("cursus topic describe prices --json")
+    assert site.read("prices") == ["b", "a", "c"]
+
+
+def test_an_empty_directory_gets_no_offer_for_what_the_newer_backup_has(site):
+    site.create("orders")
+    site.create("trial")
+    site.send("orders", names("a", 10))
+    site.send("trial", names("t", 3))
+    site.back_up("monday")
+    with site.storage() as storage:
+        storage.delete_topic("trial")
+    site.send("orders", names("b", 10))
+    site.commit("billing", "orders", 20)
+    site.back_up("tuesday")
+    shutil.rmtree(site.logs)
+    site.logs.mkdir()
+    verdict = site.ask()
+    assert [(it["kind"], it["topic"]) for it in verdict["offers"]] == [("absent", "trial")]
+    site.take(verdict)
+    assert site.read("orders") == names("a", 10) + names("b", 10)
+
+
+def test_nobody_is_sent_to_look_for_records_that_may_have_expired(site):
+    site.create("orders", retention_bytes=1 << 20)
+    site.send("orders", names("a", 10), roll=True)
+    site.send("orders", names("b", 10), roll=True)
+    site.send("orders", names("c", 10), roll=True)
+    site.send("orders", names("d", 10))
+    site.back_up("monday")
+    for base in (0, 20):  # retention may have removed the first, but not the other one
+        for path in site.logs.glob(f"orders/*_{base:020}.*"):
+            path.unlink()
+    verdict = site.ask()
+    assert "Look for another copy" not in text_of(verdict["way_out"])
+    site.take(verdict)
+    assert site.read("orders") == names("b", 10) + names("c", 10) + names("d", 10)
+
+
+def test_old_offsets_and_an_old_journal_get_the_offsets_of_a_later_backup(site, history):
+    shutil.rmtree(site.logs)
+    copy(history / "new", site.logs)
+    site.back_up("tuesday")
+    swap(site.logs, history, layout.INTERNAL_TOPIC)
+    copy(history / "old" / layout.JOURNAL, site.logs / layout.JOURNAL)
+    verdict = site.ask()
+    assert "inspect-db recover" not in json.dumps(verdict["way_out"])
+    site.take(verdict)
+    assert site.read("rides", "billing") == names("ride-", 30, 15)
+    assert site.read("rides", "notify") == names("ride-", 30, 13)
+
+
+# -- PART2
+
+
+def test_offsets_from_before_a_truncation_do_not_stay_in_use(site):
+    site.create("carts")
+    site.send("carts", names("old", 20))
+    site.commit("mailer", "carts", 20)
+    site.back_up("monday")
+    site.truncate("carts")
+    site.send("carts", names("new", 30))
+    site.commit("mailer", "carts", 5)
+    site.back_up("tuesday")
+    site.put_back("monday", layout.INTERNAL_TOPIC)
+    site.take(site.ask())
+    assert site.read("carts", "mailer") == names("new", 30, 5)
+
+
+def test_no_offer_repeats_the_records_that_a_newer_backup_brings_back(site):
+    site.create("orders")
+    site.send("orders", names("a", 10))
+    site.back_up("monday")
+    site.send("orders", names("b", 10), roll=True)
+    site.send("orders", names("c", 10))
+    site.back_up("tuesday")
+    for path in site.logs.glob(f"orders/*_{0:020}.*"):
+        path.unlink()
+    verdict = site.ask()
+    assert verdict["offers"] == []
+    site.take(verdict)
+    assert site.read("orders") == names("a", 10) + names("b", 10) + names("c", 10)
+
+
+def truncate_carts(site):
+    """The group had read 10 of the old records, and then 30 of the new ones."""
+    site.create("carts")
+    site.send("carts", names("old", 50))
+    site.commit("mailer", "carts", 10)
+    site.back_up("monday")
+    site.truncate("carts")
+    site.send("carts", names("new", 40))
+    site.commit("mailer", "carts", 30)
+    site.back_up("tuesday")
+
+
+@pytest.mark.parametrize("named", [False, True])
+def test_a_directory_from_before_a_truncation_does_not_get_the_later_offsets(site, named):
+    truncate_carts(site)
+    site.put_back("monday", "carts")
+    site.backups *= named
+    verdict = site.ask()
+    assert '"carts" may be from an earlier epoch' in text_of(verdict["incidents"])
+    # Monday's backup proves that the offsets are wrong.
+    assert ("unproven_positions" in [it["kind"] for it in verdict["offers"]]) == (not named)
+    site.take(verdict)
+    assert site.read("carts", "mailer") == names("old", 50)
+
+
+@pytest.mark.parametrize("named", [False, True])
+def test_a_lost_marker_costs_no_offsets_with_a_backup_or_the_offer(site, named):
+    truncate_carts(site)
+    (site.logs / "carts" / layout.LIFECYCLE_EPOCH).unlink()
+    site.backups *= named
+    verdict = site.ask()
+    offers = [it for it in verdict["offers"] if it["kind"] == "unproven_positions"]
+    assert len(offers) == ("earlier epoch" in text_of(verdict["incidents"])) == (not named)
+    site.take({"way_out": [*verdict["way_out"], *offers]})
+    assert site.read("carts", "mailer") == names("new", 40, 30)
+
+
+def lose_tuesday(site, *parts):
+    """Partition 1 got its records after Tuesday's backup, so that does not show their loss."""
+    site.create("orders", partitions=2)
+    site.send("orders", names("a", 10))
+    site.commit("billing", "orders", 10, 0)
+    site.back_up("monday")
+    site.send("orders", names("b", 30))
+    site.commit("billing", "orders", 40, 0)
+    site.back_up("tuesday")
+    site.send("orders", names("c", 3), partition=1)
+    site.commit("billing", "orders", 40, 3)
+    for part in parts:
+        site.put_back("monday", part)
+
+
+@pytest.mark.parametrize("count", [8, 40])
+def test_no_offset_passes_the_first_record_that_differs_from_a_backup(site, count):
+    lose_tuesday(site, "orders")
+    site.send("orders", names("new", count))
+    site.send("orders", names("late", 5), partition=1)
+    verdict = site.ask()
+    assert "from offset 10 on" in text_of(verdict["incidents"])
+    assert "Look for another copy" not in text_of(verdict["way_out"])
+    site.take(verdict)
+    assert sorted(site.read("orders", "billing")) == sorted(names("new", count) + names("late", 5))
+
+
+def test_a_backup_of_an_abandoned_history_lowers_no_offset(site):
+    lose_tuesday(site, "orders", layout.INTERNAL_TOPIC)
+    site.send("orders", names("new", 40))
+    site.commit("billing", "orders", 45, 0)
+    assert site.ask()["incidents"] == []
+    command = f"inspect-db recover {site.evidence} -o new --allow-missing --json"
+    site.take({"way_out": json.loads(site.run(command))["steps"]})
+    assert site.read("orders", "billing") == names("new", 40, 35)

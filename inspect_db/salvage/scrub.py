@@ -12,7 +12,7 @@ reported either way.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from cursus import layout
@@ -33,7 +33,9 @@ _INTERNAL: Final = layout.INTERNAL_TOPIC
 _OTHER_HISTORY: Final = "the directory may have been restored or recovered since the backup"
 
 
-def scrub(named: Sequence[Comparison], only: str | None = None) -> Scrub:
+def scrub(
+    named: Sequence[Comparison], read_filled_log: Callable[[PartitionKey], Log], only: str | None
+) -> Scrub:
     """Compare the directory with each backup. With ``only``, other topics are not reported."""
     found = Scrub([Compared(each.copy.name, *each.count_compared()) for each in named])
     keys = {key for each in named for key in each.shared_keys}
@@ -42,7 +44,11 @@ def scrub(named: Sequence[Comparison], only: str | None = None) -> Scrub:
         witnesses = [each for each in named if each.is_witness_of(key)]
         if any(each.compare(key).runs for each in witnesses):
             found.differences += _judge_differences(key, witnesses)
-        lost = {each: records for each in witnesses if (records := find_lost_records(each, key))}
+        lost = {
+            each: records
+            for each in witnesses
+            if (records := find_lost_records(each, key, read_filled_log))
+        }
         if lost:
             ordered = ordered or newest_first(named)
             _judge_lost_keys(key, {each: lost[each] for each in ordered if each in lost}, found)

@@ -265,6 +265,16 @@ def test_the_keys_of_a_deleted_compacted_segment_come_back(logs, monday):
     assert report.complete
 
 
+@pytest.mark.parametrize("base", [72, 216])
+def test_a_loss_that_other_files_show_is_filled_once(logs, monday, base):
+    """The last of these segments has the value for which compaction has removed all others."""
+    (logs / "prices" / layout.segment_log(0, base)).unlink()
+    report, saved = save(logs, monday)
+    (prices,) = (item for item in report.partitions if item.topic == "prices")
+    assert (prices.lost_keys, report.complete) == ((), True)
+    assert len(read_lines(saved / "prices-0.jsonl")) == 9
+
+
 def test_a_lost_key_with_a_later_value_is_no_loss(logs, monday):
     publish(logs, "prices", [Record(key=b"rare-1-a", payload=b"new")])
     remove_second_segment(logs)

@@ -77,7 +77,6 @@ nav:
       - Versions:
           - docs/compatibility.md
           - docs/older-releases.md
-          - docs/later-releases.md
           - docs/older-databases.md
       - docs/performance.md
   - Project:

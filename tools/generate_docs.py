@@ -30,7 +30,7 @@ Commands print data on stdout and messages on stderr. Each has `-h` or `--help`.
 | 1 | all | The command failed, the broker refused a request, or a check such as `backup validate` did not pass. |
 | 2 | all | The command line is wrong. |
 | 3 | `inspect-db verdict` | A broker repairs files, and then starts. |
-| 3 | `inspect-db recover`, `salvage` | The result was written, but data is or may be missing. `--allow-missing` makes this 0. |
+| 3 | `inspect-db recover`, `salvage` | The result was written, but data is or may be missing. For `recover`, `--allow-missing` makes this 0. |
 | 3 | `inspect-db diff` | The copies differ. |
 | 3 | `inspect-db bootstrap-check` | A check was not possible. |
 | 3 | `cursus backup` | The backup was made without a link or a special file. |
@@ -43,7 +43,7 @@ Commands print data on stdout and messages on stderr. Each has `-h` or `--help`.
 | 141 | `cursus`, `inspect-db` | The program that read the output has exited. |
 
 `inspect-db fleet verdict` and `fleet export` have the code of their [worst
-source](fleet.md#judge-many-sources).
+source](fleet.md#check-many-sources).
 """  # noqa: E501
 
 

@@ -13,7 +13,7 @@ with begun as materialized (
     select group_name, topic, epoch, max(last_revision) as at_most
     from snapshot_runs
     where first_committed_at <= :moment and (:group is null or group_name = :group)
-    group by group_name, topic, epoch
+    group by group_name, topic, epoch order by group_name, topic
 ),
 lives as materialized (
     select group_name, max(epoch) as epoch
@@ -26,7 +26,7 @@ lives as materialized (
     group by group_name
     having max(epoch) is not max(iif(ended, epoch, null))
 )
-select distinct s.group_name, s.topic, o.partition, s.epoch, o.committed_offset, s.committed_at
+select distinct b.group_name, b.topic, o.partition, s.epoch, o.committed_offset, s.committed_at
 from begun as b
 cross join snapshots as s using (group_name, topic, epoch)
 cross join snapshot_offsets as o using (file_id, position)
@@ -37,4 +37,4 @@ where (+b.group_name, +b.epoch) in lives and s.committed_at <= :moment and s.sta
       and revision <= b.at_most and committed_at <= :moment and state <> 'deleted'
     order by revision desc
   )
-order by s.group_name, s.topic, o.partition
+order by b.group_name, b.topic, o.partition

@@ -147,7 +147,7 @@ def test_the_way_out_of_0_3_0_is_kept_but_called_out_of_date(caplog):
     site = Site({"db": path})
     stored = [command for (command,) in site.rows("db", "select command from way_out")]
     assert [step["command"] for step in site.json(f"{HOME}/verdict.json")["way_out"]] == stored
-    assert "is out of date" in site.page(HOME)
+    assert "are out of date" in site.page(HOME)
     assert "<pre>" not in site.page(HOME)
 
 

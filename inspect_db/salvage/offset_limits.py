@@ -108,11 +108,12 @@ def _find_partings(plan: Plan, each: Comparison) -> dict[PartitionKey, int]:
         return {}
     theirs = each.copy.plan
     ended = _find_ended(theirs, plan)
-    read, still_read = set(), set()
+    read: set[str] = set()
+    still_read: set[str] = set()
     for name, group in theirs.consumers.groups.items():
         read.update({group.topic, *group.offsets})
         still_read.update(() if name in ended else {group.topic, *group.offsets})
-    found = {}
+    found: dict[PartitionKey, int] = {}
     for topic in sorted(each.keys.keys() - {layout.INTERNAL_TOPIC} - (read - still_read)):
         if each.relation(topic) != "other" or (commits == "same" and topic in still_read):
             keys = filter(plan.partitions.__contains__, each.keys[topic])

@@ -25,11 +25,16 @@ class Site(Operator):
     """A broker with the topic "first", and helpers that make and read its history."""
 
     def __init__(self, work):
-        nothing = {"files": {}, "named": (), "full": False, "forbidden": None}
-        older = SimpleNamespace(records=())
-        super().__init__(
-            work, SimpleNamespace(interruption=(None, False, 0), older=older, **nothing)
+        mishap = SimpleNamespace(
+            files={},
+            days=SimpleNamespace(set_times=lambda *_, **__: None),
+            interruption=(None, False, 0),
+            older=SimpleNamespace(records=()),
+            named=(),
+            full=False,
+            forbidden=None,
         )
+        super().__init__(work, mishap)
         self.create("first")
 
     @contextmanager

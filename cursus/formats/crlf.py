@@ -1,7 +1,8 @@
 """Detect files that were copied in text mode, which replaces each LF byte with CR LF.
 
 Some file transfer programs and archive tools do this. If the file is valid after the added CR bytes
-are removed, the copy in text mode caused the damage.
+are removed, the transfer in text mode caused the damage. The checks of a log directory then
+report :data:`CAUSE` and :data:`ADVICE`.
 """
 
 from __future__ import annotations

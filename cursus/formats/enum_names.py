@@ -1,4 +1,4 @@
-"""The text for which a member of ``class Kind(str, Enum)`` stands.
+"""Convert members of string enums (``class Kind(str, Enum)``) that a program passes as names.
 
 ``str()`` and format strings turn such a member into ``Kind.OPENED``, although it is equal to its
 value. The engine and the clients use the value. Clients before 0.6.0 sent ``Kind.OPENED``, so a
@@ -13,24 +13,24 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def plain_text(given: T) -> T:
+def plain_text(value: T) -> T:
     """Return the value of a member of a text enum, and anything else unchanged."""
-    if isinstance(given, Enum) and isinstance(given, str):
-        return str.__str__(given)
-    return given
+    if isinstance(value, Enum) and isinstance(value, str):
+        return str.__str__(value)
+    return value
 
 
-def old_name(given: object) -> str | None:
+def old_name(value: object) -> str | None:
     """Return what earlier clients sent for a member of a text enum, unless that is its value."""
-    if isinstance(given, Enum) and isinstance(given, str) and str(given) != plain_text(given):
-        return str(given)
+    if isinstance(value, Enum) and isinstance(value, str) and str(value) != plain_text(value):
+        return str(value)
     return None
 
 
-def old_name_warning(what: str, given: str) -> str:
-    """Return the warning for a ``what``, such as "topic", that is used under its old name."""
-    old, value = old_name(given), plain_text(given)
+def old_name_warning(noun: str, member: str) -> str:
+    """Return the warning that a topic, group or ID (the ``noun``) is used under its old name."""
+    old, value = old_name(member), plain_text(member)
     return (
-        f"the {what} {old!r} is used instead of {value!r}, because an earlier release stored it "
+        f"the {noun} {old!r} is used instead of {value!r}, because an earlier release stored it "
         f"under the name of the enum member; pass {old!r} as a plain text to end this warning"
     )

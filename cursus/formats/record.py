@@ -1,4 +1,4 @@
-"""The record format ``CDM2`` of partition logs.
+"""Encode and decode the record format ``CDM2`` of partition logs, one record at a time.
 
 A segment file is a sequence of frames without header, footer or gaps::
 
@@ -33,7 +33,7 @@ A segment file is a sequence of frames without header, footer or gaps::
 
 A record has no timestamp. It also has no checksum, so no reader can detect a changed byte inside a
 value. Text fields are bytes. The codec does not check whether they are valid UTF-8 or have a valid
-value. The module ``record_generations`` reads the formats of other releases.
+value. :mod:`cursus.formats.segment.versions` reads the formats of other upstream releases.
 
 Source: docs/spec/segments.md, sections 1, 3 and 4.
 """
@@ -47,7 +47,13 @@ from typing import Any, Final
 import msgspec
 
 from cursus.findings import FormatError
-from cursus.formats.record_fields import FIELDS, MAX_EPOCH, VALUES, FieldReader, walk_fields
+from cursus.formats.record_fields import (
+    FIELDS,
+    MAX_EPOCH,
+    VARIABLE_FIELDS,
+    FieldReader,
+    walk_fields,
+)
 from cursus.layout import MAX_PARTITION
 
 MAGIC: Final = b"CDM2"
@@ -72,7 +78,7 @@ _OFFSET_PRODUCER = struct.Struct(">QH")
 _NO_EVENT: Final = bytes(2 + 12 + 2)
 #: Empty event_type, schema_version, aggregate_version and metadata, and the length of the key.
 _NO_EVENT_KEY = struct.Struct(">16xH")
-#: Fields 14 to 21 of a record without a transaction.
+#: The fields after the key in a record without a transaction: all are empty or zero.
 _NO_TRANSACTION: Final = bytes(4 * 2 + 10 + 2 * 2)
 assert _PARTITION_OFFSET.size == 12
 assert _SEQUENCE_EPOCH_PAYLOAD.size == 20
@@ -114,7 +120,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
         return bool(self.control_type or self.transaction_marker)
 
 
-_NOTHING: Final = Record()
+_EMPTY_RECORD: Final = Record()
 
 
 def encode(record: Record) -> bytes:
@@ -127,9 +133,9 @@ def encode(record: Record) -> bytes:
     """
     try:
         head = _HEAD.pack(MAGIC, len(record.topic)) + record.topic + _U32.pack(record.partition)
-        return _join(head, record, record.offset)
+        return _encode_after_head(head, record, record.offset)
     except struct.error:
-        raise _refusal(record) from None
+        raise _encoding_error(record) from None
 
 
 class FrameEncoder:
@@ -139,10 +145,10 @@ class FrameEncoder:
     ``record_partition_out_of_range`` for a partition outside 0 to 2^31-1.
     """
 
-    __slots__ = ("_fixed", "_front", "_head", "_partition", "_topic")
+    __slots__ = ("_fixed_bytes", "_front", "_head", "_partition", "_topic")
 
     def __init__(self, topic: bytes, partition: int) -> None:
-        _limit("topic", topic, MAX_TEXT)
+        _check_length("topic", topic, MAX_TEXT)
         if not 0 <= partition <= MAX_PARTITION:
             raise FormatError(
                 "record_partition_out_of_range",
@@ -152,7 +158,7 @@ class FrameEncoder:
         self._topic = topic
         self._partition = partition
         self._head = _HEAD.pack(MAGIC, len(topic)) + topic + _U32.pack(partition)
-        self._fixed = MIN_RECORD_BYTES + len(topic)
+        self._fixed_bytes = MIN_RECORD_BYTES + len(topic)
         # The length field, the head, the offset, and the length of the producer ID.
         self._front = struct.Struct(f">I{len(self._head)}sQH")
 
@@ -166,46 +172,46 @@ class FrameEncoder:
 
     def frames(self, records: Iterable[Record], offset: int) -> list[bytes]:
         """Encode ``records`` with consecutive offsets. Raises the same errors as :func:`encode`."""
-        front, head, fixed = self._front.pack, self._head, self._fixed
-        middle, key_length = _SEQUENCE_EPOCH_PAYLOAD.pack, _NO_EVENT_KEY.pack
+        pack_front, head, fixed_bytes = self._front.pack, self._head, self._fixed_bytes
+        pack_middle, pack_key_length = _SEQUENCE_EPOCH_PAYLOAD.pack, _NO_EVENT_KEY.pack
         join = b"".join
-        found = []
-        record = _NOTHING
+        frames = []
+        record = _EMPTY_RECORD
         try:
             for record in records:
                 producer, payload, key = record.producer_id, record.payload, record.key
                 epoch = record.epoch
-                size = fixed + len(producer) + len(payload) + len(key)
+                size = fixed_bytes + len(producer) + len(payload) + len(key)
                 if size > MAX_RECORD_BYTES or epoch > MAX_EPOCH:
                     raise struct.error
-                if is_plain(record):
-                    found.append(
+                if is_simple(record):
+                    frames.append(
                         join(
                             (
-                                front(size, head, offset, len(producer)),
+                                pack_front(size, head, offset, len(producer)),
                                 producer,
-                                middle(record.sequence, epoch, len(payload)),
+                                pack_middle(record.sequence, epoch, len(payload)),
                                 payload,
-                                key_length(len(key)),
+                                pack_key_length(len(key)),
                                 key,
                                 _NO_TRANSACTION,
                             )
                         )
                     )
                 else:
-                    data = _join(head, record, offset)
-                    found.append(_U32.pack(len(data)) + data)
+                    data = _encode_after_head(head, record, offset)
+                    frames.append(_U32.pack(len(data)) + data)
                 offset += 1
         except struct.error:
-            place = msgspec.structs.replace(
+            failed_record = msgspec.structs.replace(
                 record, topic=self._topic, partition=self._partition, offset=offset
             )
-            raise _refusal(place) from None
-        return found
+            raise _encoding_error(failed_record) from None
+        return frames
 
 
-def is_plain(record: Record) -> bool:
-    """Does the record have no event fields and no transaction? Most records are like this."""
+def is_simple(record: Record) -> bool:
+    """Check whether the record has no event fields and no transaction, as most records do."""
     return not (
         record.event_type
         or record.transactional_id
@@ -222,11 +228,12 @@ def is_plain(record: Record) -> bool:
     )
 
 
-def _join(head: bytes, record: Record, offset: int) -> bytes:
+def _encode_after_head(head: bytes, record: Record, offset: int) -> bytes:
     """Encode the fields after ``head``, which contains magic, topic and partition.
 
     Most records have no event fields and no transaction. The zeros of these fields are added in one
-    step. Raises ``struct.error`` if a value does not fit. :func:`_refusal` then finds the cause.
+    step. Raises ``struct.error`` if a value does not fit. :func:`_encoding_error` then finds the
+    cause.
     """
     producer, payload, key = record.producer_id, record.payload, record.key
     epoch = record.epoch
@@ -255,7 +262,7 @@ def _join(head: bytes, record: Record, offset: int) -> bytes:
         or record.control_key
         or record.control_value
     ):
-        tail = _transaction_tail(record)
+        tail = _encode_tail(record)
     else:
         tail = _NO_TRANSACTION
     data = b"".join(
@@ -276,43 +283,44 @@ def _join(head: bytes, record: Record, offset: int) -> bytes:
     return data
 
 
-def _transaction_tail(record: Record) -> bytes:
-    """Encode fields 14 to 21."""
+def _encode_tail(record: Record) -> bytes:
+    """Encode the transaction and control fields, which follow the key."""
     return b"".join(
         (
-            _text(record.transactional_id),
-            _text(record.transaction_state),
-            _text(record.transaction_marker),
-            _text(record.control_type),
+            _encode_text(record.transactional_id),
+            _encode_text(record.transaction_state),
+            _encode_text(record.transaction_marker),
+            _encode_text(record.control_type),
             _CONTROL.pack(record.control_version, record.control_coordinator_epoch),
-            _text(record.control_key),
-            _text(record.control_value),
+            _encode_text(record.control_key),
+            _encode_text(record.control_value),
         )
     )
 
 
-def _refusal(record: Record) -> FormatError:
+def _encoding_error(record: Record) -> FormatError:
     """Return the error for a record that cannot be encoded.
 
     The checks are in the order of docs/spec/segments.md, section 4.1.
     """
     try:
-        _check(record)
+        _check_encodable(record)
     except FormatError as error:
         return error
     return FormatError("encode_value_out_of_range", "a number of the record does not fit its field")
 
 
-def _check(record: Record) -> None:
-    _limit("topic", record.topic, MAX_TEXT)
-    _limit("producer_id", record.producer_id, MAX_TEXT)
-    _limit("payload", record.payload, 2**32 - 1)
-    _limit("event_type", record.event_type, MAX_TEXT)
-    _limit("metadata", record.metadata, MAX_TEXT)
+def _check_encodable(record: Record) -> None:
+    """Raise :class:`FormatError` for the first field that cannot be encoded."""
+    _check_length("topic", record.topic, MAX_TEXT)
+    _check_length("producer_id", record.producer_id, MAX_TEXT)
+    _check_length("payload", record.payload, 2**32 - 1)
+    _check_length("event_type", record.event_type, MAX_TEXT)
+    _check_length("metadata", record.metadata, MAX_TEXT)
     if record.partition < 0:
         raise FormatError("encode_partition_negative", f"partition {record.partition} is negative")
-    for name in VALUES[5:]:
-        _limit(name, getattr(record, name), MAX_TEXT)
+    for name in VARIABLE_FIELDS[5:]:  # the key and all later text fields
+        _check_length(name, getattr(record, name), MAX_TEXT)
     if record.epoch < 0:
         raise FormatError("encode_epoch_negative", f"epoch {record.epoch} is negative")
     size = encoded_size(record)
@@ -326,7 +334,7 @@ def _check(record: Record) -> None:
 
 def encoded_size(record: Record) -> int:
     """Return the size of the record in bytes, without its length field."""
-    return MIN_RECORD_BYTES + sum(len(getattr(record, name)) for name in VALUES)
+    return MIN_RECORD_BYTES + sum(len(getattr(record, name)) for name in VARIABLE_FIELDS)
 
 
 def encode_frame(record: Record) -> bytes:
@@ -335,7 +343,7 @@ def encode_frame(record: Record) -> bytes:
     return _U32.pack(len(data)) + data
 
 
-def _limit(name: str, value: bytes, limit: int) -> None:
+def _check_length(name: str, value: bytes, limit: int) -> None:
     if len(value) > limit:
         raise FormatError(
             "encode_field_too_long",
@@ -344,15 +352,15 @@ def _limit(name: str, value: bytes, limit: int) -> None:
         )
 
 
-def _text(value: bytes) -> bytes:
+def _encode_text(value: bytes) -> bytes:
     return _U16.pack(len(value)) + value
 
 
-def unsupported(data: bytes) -> FormatError:
+def unsupported_format_error(data: bytes) -> FormatError:
     """Return the error for bytes that are not a record."""
-    shown = data[:4].hex(" ") or "nothing"
+    first_bytes = data[:4].hex(" ") or "nothing"
     return FormatError(
-        "unsupported_record_format", f"record starts with {shown}, not with CDM2", position=0
+        "unsupported_record_format", f"record starts with {first_bytes}, not with CDM2", position=0
     )
 
 
@@ -366,7 +374,7 @@ def decode(data: bytes, start: int = 0, end: int | None = None) -> Record:
     if end is None:
         end = len(data)
     if end - start < 4 or data[start : start + 4] != MAGIC:
-        raise unsupported(data[start : min(end, start + 4)])
+        raise unsupported_format_error(data[start : min(end, start + 4)])
     try:
         return _decode_fast(data, start, end)
     except (struct.error, IndexError):
@@ -375,39 +383,40 @@ def decode(data: bytes, start: int = 0, end: int | None = None) -> Record:
 
 
 def _decode_fast(data: bytes, start: int, end: int) -> Record:
+    """Decode a valid record. Raises ``struct.error`` or ``IndexError`` for any other record."""
     # A damaged field can extend past ``end`` into the next record. ``_decode_tail`` detects this.
     u16 = _U16.unpack_from
-    (n,) = u16(data, start + 4)
-    at = start + 6
-    topic = data[at : at + n]
-    at += n
-    partition, offset = _PARTITION_OFFSET.unpack_from(data, at)
-    at += 12
-    (n,) = u16(data, at)
-    at += 2
-    producer_id = data[at : at + n]
-    at += n
-    sequence, epoch, n = _SEQUENCE_EPOCH_PAYLOAD.unpack_from(data, at)
-    at += 20
-    payload = data[at : at + n]
-    at += n
-    (n,) = u16(data, at)
-    at += 2
-    event_type = data[at : at + n]
-    at += n
-    schema_version, aggregate_version = _SCHEMA_AGGREGATE.unpack_from(data, at)
-    at += 12
-    (n,) = u16(data, at)
-    at += 2
-    metadata = data[at : at + n]
-    at += n
-    (n,) = u16(data, at)
-    at += 2
-    key = data[at : at + n]
-    at += n
+    (size,) = u16(data, start + 4)
+    position = start + 6
+    topic = data[position : position + size]
+    position += size
+    partition, offset = _PARTITION_OFFSET.unpack_from(data, position)
+    position += 12
+    (size,) = u16(data, position)
+    position += 2
+    producer_id = data[position : position + size]
+    position += size
+    sequence, epoch, size = _SEQUENCE_EPOCH_PAYLOAD.unpack_from(data, position)
+    position += 20
+    payload = data[position : position + size]
+    position += size
+    (size,) = u16(data, position)
+    position += 2
+    event_type = data[position : position + size]
+    position += size
+    schema_version, aggregate_version = _SCHEMA_AGGREGATE.unpack_from(data, position)
+    position += 12
+    (size,) = u16(data, position)
+    position += 2
+    metadata = data[position : position + size]
+    position += size
+    (size,) = u16(data, position)
+    position += 2
+    key = data[position : position + size]
+    position += size
     if partition > MAX_PARTITION or epoch > MAX_EPOCH:
         raise IndexError
-    tail = () if data[at:end] == _NO_TRANSACTION else _decode_tail(data, at, end)
+    tail = () if data[position:end] == _NO_TRANSACTION else _decode_tail(data, position, end)
     return Record(
         topic,
         partition,
@@ -425,36 +434,36 @@ def _decode_fast(data: bytes, start: int, end: int) -> Record:
     )
 
 
-def _decode_tail(data: bytes, at: int, end: int) -> tuple[Any, ...]:
+def _decode_tail(data: bytes, position: int, end: int) -> tuple[Any, ...]:
     """Decode the transaction and control fields. They must fill ``data[at:end]`` exactly."""
     u16 = _U16.unpack_from
-    (n,) = u16(data, at)
-    at += 2
-    transactional_id = data[at : at + n]
-    at += n
-    (n,) = u16(data, at)
-    at += 2
-    transaction_state = data[at : at + n]
-    at += n
-    (n,) = u16(data, at)
-    at += 2
-    transaction_marker = data[at : at + n]
-    at += n
-    (n,) = u16(data, at)
-    at += 2
-    control_type = data[at : at + n]
-    at += n
-    control_version, coordinator_epoch = _CONTROL.unpack_from(data, at)
-    at += 10
-    (n,) = u16(data, at)
-    at += 2
-    control_key = data[at : at + n]
-    at += n
-    (n,) = u16(data, at)
-    at += 2
-    control_value = data[at : at + n]
-    at += n
-    if at != end:
+    (size,) = u16(data, position)
+    position += 2
+    transactional_id = data[position : position + size]
+    position += size
+    (size,) = u16(data, position)
+    position += 2
+    transaction_state = data[position : position + size]
+    position += size
+    (size,) = u16(data, position)
+    position += 2
+    transaction_marker = data[position : position + size]
+    position += size
+    (size,) = u16(data, position)
+    position += 2
+    control_type = data[position : position + size]
+    position += size
+    control_version, coordinator_epoch = _CONTROL.unpack_from(data, position)
+    position += 10
+    (size,) = u16(data, position)
+    position += 2
+    control_key = data[position : position + size]
+    position += size
+    (size,) = u16(data, position)
+    position += 2
+    control_value = data[position : position + size]
+    position += size
+    if position != end:
         raise IndexError
     return (
         transactional_id,
@@ -469,6 +478,7 @@ def _decode_tail(data: bytes, at: int, end: int) -> tuple[Any, ...]:
 
 
 def _decode_slow(data: bytes) -> Record:
+    """Decode a record field by field, so that an error names the invalid field."""
     reader = FieldReader(data, 4)
     record = Record(**reader.read(FIELDS))
     reader.finish()
@@ -486,8 +496,7 @@ def record_length(read: Callable[[int, int], bytes], start: int, end: int) -> in
     if end - start < 4 or read(start, 4) != MAGIC:
         return None
     try:
-        *_, last = walk_fields(read, FIELDS, start + 4, end)
+        *_, (_, _, record_end) = walk_fields(read, FIELDS, start + 4, end)
     except FormatError:
         return None
-    _, _, at = last
-    return at - start
+    return record_end - start

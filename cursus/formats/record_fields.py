@@ -1,6 +1,7 @@
 """Walk through the fields of a record, to measure the record or to find the field with an error.
 
-The module ``record`` describes the format, and has a faster decoder for valid records.
+:mod:`cursus.formats.record` describes the format, and has a faster decoder for valid records. It
+and the decoders of other record formats use the field tables of this module.
 
 Source: docs/spec/segments.md, sections 4 and 4.2.
 """
@@ -20,52 +21,52 @@ class Form(NamedTuple):
     """The encoding of a field.
 
     ``size`` is the size in bytes of a numeric field, or of the length field before a value of
-    variable length.
+    variable length. ``has_length`` is True in the second case.
     """
 
     size: int
-    value: bool = False
+    has_length: bool = False
     signed: bool = False
 
 
-_TEXT: Final = Form(2, value=True)
-_U32_FORM: Final = Form(4)
-_U64_FORM: Final = Form(8)
+_TEXT_FIELD: Final = Form(2, has_length=True)
+_U32_FIELD: Final = Form(4)
+_U64_FIELD: Final = Form(8)
 #: All fields after the magic, in their order on disk.
 FIELDS: Final[Mapping[str, Form]] = {
-    "topic": _TEXT,
-    "partition": _U32_FORM,
-    "offset": _U64_FORM,
-    "producer_id": _TEXT,
-    "sequence": _U64_FORM,
-    "epoch": _U64_FORM,
-    "payload": Form(4, value=True),
-    "event_type": _TEXT,
-    "schema_version": _U32_FORM,
-    "aggregate_version": _U64_FORM,
-    "metadata": _TEXT,
-    "key": _TEXT,
-    "transactional_id": _TEXT,
-    "transaction_state": _TEXT,
-    "transaction_marker": _TEXT,
-    "control_type": _TEXT,
+    "topic": _TEXT_FIELD,
+    "partition": _U32_FIELD,
+    "offset": _U64_FIELD,
+    "producer_id": _TEXT_FIELD,
+    "sequence": _U64_FIELD,
+    "epoch": _U64_FIELD,
+    "payload": Form(4, has_length=True),
+    "event_type": _TEXT_FIELD,
+    "schema_version": _U32_FIELD,
+    "aggregate_version": _U64_FIELD,
+    "metadata": _TEXT_FIELD,
+    "key": _TEXT_FIELD,
+    "transactional_id": _TEXT_FIELD,
+    "transaction_state": _TEXT_FIELD,
+    "transaction_marker": _TEXT_FIELD,
+    "control_type": _TEXT_FIELD,
     "control_version": Form(2, signed=True),
     "control_coordinator_epoch": Form(8, signed=True),
-    "control_key": _TEXT,
-    "control_value": _TEXT,
+    "control_key": _TEXT_FIELD,
+    "control_value": _TEXT_FIELD,
 }
 #: All fields, including those that exist only in the formats of other releases.
 FORMS: Final = {
     **FIELDS,
-    "leader_epoch": _U64_FORM,
-    "event_id": _TEXT,
-    "payload_digest": _TEXT,
-    "append_time_ms": _U64_FORM,
-    "checksum": _U32_FORM,
-    "envelope_length": _U32_FORM,
+    "leader_epoch": _U64_FIELD,
+    "event_id": _TEXT_FIELD,
+    "payload_digest": _TEXT_FIELD,
+    "append_time_ms": _U64_FIELD,
+    "checksum": _U32_FIELD,
+    "envelope_length": _U32_FIELD,
 }
 #: Names of the fields with values of variable length.
-VALUES: Final = tuple(name for name, form in FIELDS.items() if form.value)
+VARIABLE_FIELDS: Final = tuple(name for name, encoding in FIELDS.items() if encoding.has_length)
 #: For each limited field: the highest valid number, its text in messages, and the error code.
 _LIMITS: Final = {
     "partition": (MAX_PARTITION, str(MAX_PARTITION), "record_partition_out_of_range"),
@@ -76,9 +77,9 @@ _LIMITS: Final = {
 
 
 def walk_fields(
-    read: Callable[[int, int], bytes], names: Iterable[str], at: int, end: int
+    read: Callable[[int, int], bytes], names: Iterable[str], position: int, end: int
 ) -> Iterator[tuple[str, int, int]]:
-    """Return the name of each field from position ``at`` on, and the start and end of its value.
+    """Yield the name of each field from ``position`` on, and the start and end of its value.
 
     ``read(position, length)`` is called only for lengths and for numbers that have a limit. Raises
     :class:`FormatError` if a field ends after ``end``, or if a number is above its limit.
@@ -86,25 +87,25 @@ def walk_fields(
     for name in names:
         size, has_length, _ = FORMS[name]
         if has_length:
-            if at + size > end:
-                raise _truncated(f"{name}_length", at)
-            length = int.from_bytes(read(at, size), "big")
-            at, size = at + size, length
-        if at + size > end:
-            raise _truncated(name, at)
+            if position + size > end:
+                raise _truncated_error(f"{name}_length", position)
+            length = int.from_bytes(read(position, size), "big")
+            position, size = position + size, length
+        if position + size > end:
+            raise _truncated_error(name, position)
         if name in _LIMITS:
-            limit, shown, code = _LIMITS[name]
-            number = int.from_bytes(read(at, size), "big")
+            limit, limit_text, code = _LIMITS[name]
+            number = int.from_bytes(read(position, size), "big")
             if number > limit:
-                text = f"{name} {number} is above {shown}"
-                raise FormatError(code, text, position=at, found=number)
+                text = f"{name} {number} is above {limit_text}"
+                raise FormatError(code, text, position=position, found=number)
             if not number and name == "append_time_ms":
-                raise FormatError(code, f"{name} is 0", position=at, found=number)
-        yield name, at, at + size
-        at += size
+                raise FormatError(code, f"{name} is 0", position=position, found=number)
+        yield name, position, position + size
+        position += size
 
 
-def _truncated(field: str, position: int) -> FormatError:
+def _truncated_error(field: str, position: int) -> FormatError:
     text = f"{field} runs past the end of the record"
     return FormatError("record_field_truncated", text, position=position, field=field)
 
@@ -127,9 +128,11 @@ class FieldReader:
     def read(self, fields: Iterable[str]) -> dict[str, Any]:
         """Read the given fields. Raises :class:`FormatError`."""
         values = {}
-        for name, start, end in walk_fields(self._bytes, fields, self.position, self.end):
-            form, raw = FORMS[name], self.data[start:end]
-            values[name] = raw if form.value else int.from_bytes(raw, "big", signed=form.signed)
+        for name, start, end in walk_fields(self._read_bytes, fields, self.position, self.end):
+            encoding, raw = FORMS[name], self.data[start:end]
+            values[name] = (
+                raw if encoding.has_length else int.from_bytes(raw, "big", signed=encoding.signed)
+            )
             self.position = end
         return values
 
@@ -144,5 +147,5 @@ class FieldReader:
                 trailing=self.left,
             )
 
-    def _bytes(self, position: int, length: int) -> bytes:
+    def _read_bytes(self, position: int, length: int) -> bytes:
         return self.data[position : position + length]

@@ -32,14 +32,16 @@ _PATTERN: Final = re.compile(
     r"([0-9]{4})-([0-9]{2})-([0-9]{2})T([0-9]{2}):([0-9]{2}):([0-9]{2})(?:[.,]([0-9]{1,64}))?"
     r"(?:Z|([+-])([0-9]{2}):([0-9]{2}))"
 )
-#: A URL turns the ``+`` of a zone into a space.
-_TYPED: Final = re.compile(
+#: A time as a user may write it. A space can stand for the ``+`` of a zone, as in a decoded URL.
+_USER_TIME: Final = re.compile(
     r"(\d{4}-\d\d-\d\d)[T ](\d\d:\d\d)(:\d\d(?:[.,]\d+)?)?"
     r"(?: ?(?:Z|UTC|GMT)| ?([+-]| (?=\d\d:?\d\d))(\d\d)(?::?(\d\d))?)"
 )
 _MONTHS: Final = "JAN|FEB|MAR|APR|MAY|JUN|JUL|AUG|SEP|OCT|NOV|DEC"
-#: The browser's pages show times like this, always in UTC.
-_ON_PAGES: Final = re.compile(rf"(\d\d?) ({_MONTHS}) (\d{{4}}), (\d\d:\d\d(?::\d\d)?)(?: UTC)?")
+#: The web pages of the inspector show times like this, always in UTC.
+_WEB_PAGE_TIME: Final = re.compile(
+    rf"(\d\d?) ({_MONTHS}) (\d{{4}}), (\d\d:\d\d(?::\d\d)?)(?: UTC)?"
+)
 _EPOCH_SECONDS: Final = date(1970, 1, 1).toordinal() * _DAY - _DAY
 
 
@@ -61,32 +63,33 @@ def parse(text: str) -> int:
         if zone_hour > 24 or zone_minute > 59:
             raise ValueError("zone out of range")
         offset = (zone_hour * 60 + zone_minute) * 60 * (-1 if match[8] == "-" else 1)
-    seconds = (_ordinal(year, month, day) - 1) * _DAY + hour * 3600 + minute * 60 + second
+    seconds = (_day_number(year, month, day) - 1) * _DAY + hour * 3600 + minute * 60 + second
     return (seconds - offset) * SECOND + fraction
 
 
 def parse_typed(text: str) -> int:
-    """Parse a time that a person typed: RFC 3339, or a date for the start of that day in UTC.
+    """Parse a user-written time: RFC 3339, or a date for the start of that day in UTC.
 
     A space can replace the ``T``, the seconds can be omitted, and a zone can be ``+0200``, ``+02``
     or ``UTC``. Raises ``ValueError`` with a message that shows both forms. A time of day without a
     zone is refused, because it could mean local time or UTC.
     """
-    spelled = text.strip().upper()
-    if shown := _ON_PAGES.fullmatch(spelled):
-        month = _MONTHS.split("|").index(shown[2]) + 1
-        spelled = f"{shown[3]}-{month:02d}-{shown[1]:0>2}T{shown[4]}Z"
-    if typed := _TYPED.fullmatch(spelled):
-        day, clock, seconds, sign, hours, minutes = typed.groups()
+    normalized = text.strip().upper()
+    if page_match := _WEB_PAGE_TIME.fullmatch(normalized):
+        month = _MONTHS.split("|").index(page_match[2]) + 1
+        normalized = f"{page_match[3]}-{month:02d}-{page_match[1]:0>2}T{page_match[4]}Z"
+    if user_match := _USER_TIME.fullmatch(normalized):
+        day, clock, seconds, sign, hours, minutes = user_match.groups()
         zone = f"{'-' if sign == '-' else '+'}{hours or '00'}:{minutes or '00'}"
-        spelled = f"{day}T{clock}{seconds or ':00'}{zone}"
+        normalized = f"{day}T{clock}{seconds or ':00'}{zone}"
     try:
-        return parse(spelled if "T" in spelled else f"{spelled}T00:00:00Z")
+        return parse(normalized if "T" in normalized else f"{normalized}T00:00:00Z")
     except ValueError:
         raise ValueError(f"{text[:40]!r} is not a time like {TYPED_EXAMPLE}") from None
 
 
-def _ordinal(year: int, month: int, day: int) -> int:
+def _day_number(year: int, month: int, day: int) -> int:
+    """Return the number of a day, where 0001-01-01 is day 1. Raises ``ValueError``."""
     # Findings store these messages, and those of ``date`` depend on the version of Python.
     if not 1 <= month <= 12:
         raise ValueError("month must be in 1..12")
@@ -104,7 +107,7 @@ def canonical(nanoseconds: int) -> str:
     """
     seconds, fraction = divmod(nanoseconds, SECOND)
     tail = f".{fraction:09d}".rstrip("0") if fraction else ""
-    return f"{_second(seconds)}{tail}Z"
+    return f"{_format_seconds(seconds)}{tail}Z"
 
 
 def is_writable(nanoseconds: int) -> bool:
@@ -113,7 +116,7 @@ def is_writable(nanoseconds: int) -> bool:
 
 
 @lru_cache(maxsize=64)  # consecutive timestamps are often within the same second
-def _second(seconds: int) -> str:
+def _format_seconds(seconds: int) -> str:
     days, second_of_day = divmod(seconds, _DAY)
     if -366 <= days < 0:  # the year 0
         day = date(4, 1, 1) + timedelta(days=days + 366)
@@ -127,10 +130,10 @@ def _second(seconds: int) -> str:
     return f"{text}T{hour:02d}:{rest // 60:02d}:{rest % 60:02d}"
 
 
-def from_datetime(moment: datetime) -> int:
+def from_datetime(value: datetime) -> int:
     """Convert a ``datetime`` with a time zone to nanoseconds since 0001-01-01T00:00:00Z."""
-    since = moment.astimezone(UTC) - datetime(1, 1, 1, tzinfo=UTC)
-    return (since.days * _DAY + since.seconds) * SECOND + since.microseconds * 1000
+    elapsed = value.astimezone(UTC) - datetime(1, 1, 1, tzinfo=UTC)
+    return (elapsed.days * _DAY + elapsed.seconds) * SECOND + elapsed.microseconds * 1000
 
 
 def from_unix_ns(nanoseconds: int) -> int:

@@ -30,7 +30,10 @@ def topic_matches(pattern: str, topic: str) -> bool:
 
 
 def group_reads(patterns: str, topic: str) -> bool:
-    """Does a group consume ``topic``? A later release registers several patterns, with commas."""
+    """Check whether a group that is registered for ``patterns`` consumes ``topic``.
+
+    Later upstream releases register several patterns, separated by commas.
+    """
     return any(topic_matches(pattern, topic) for pattern in patterns.split(","))
 
 
@@ -42,39 +45,40 @@ def _matches_line(pattern: str, line: str) -> bool:
     end = len(line) - len(last)
     if end < len(first) or not (_matches_at(first, line, 0) and _matches_at(last, line, end)):
         return False
-    at = len(first)
+    position = len(first)
     for piece in pieces:  # the first match leaves the most characters for later pieces
         if piece:
-            at = _find(piece, line, at, end)
-            if at < 0:
+            position = _find_piece(piece, line, position, end)
+            if position < 0:
                 return False
-            at += len(piece)
+            position += len(piece)
     return True
 
 
-def _matches_at(piece: str, line: str, at: int) -> bool:
-    """Check whether ``line`` matches ``piece`` at position ``at``. ``piece`` contains no star."""
+def _matches_at(piece: str, line: str, position: int) -> bool:
+    """Check whether ``line`` matches ``piece`` at ``position``. ``piece`` contains no star."""
     if "?" not in piece:
-        return line.startswith(piece, at)
+        return line.startswith(piece, position)
     for literal in piece.split("?"):
-        if not line.startswith(literal, at):
+        if not line.startswith(literal, position):
             return False
-        at += len(literal) + 1
-    return at - 1 <= len(line)
+        position += len(literal) + 1
+    return position - 1 <= len(line)
 
 
-def _find(piece: str, line: str, start: int, end: int) -> int:
+def _find_piece(piece: str, line: str, start: int, end: int) -> int:
     """Return the first position of ``piece`` in ``line[start:end]``, or -1."""
     if "?" not in piece:
         return line.find(piece, start, end)
     if end - start < len(piece):
         return -1
+    # Search for the longest part without a wildcard, and check the whole piece at each match.
     anchor = max(piece.split("?"), key=len)
-    before = piece.index(anchor)
-    stop = end - len(piece) + before + len(anchor)
-    at = line.find(anchor, start + before, stop)
-    while at >= 0:
-        if _matches_at(piece, line, at - before):
-            return at - before
-        at = line.find(anchor, at + 1, stop)
+    anchor_index = piece.index(anchor)
+    stop = end - len(piece) + anchor_index + len(anchor)
+    position = line.find(anchor, start + anchor_index, stop)
+    while position >= 0:
+        if _matches_at(piece, line, position - anchor_index):
+            return position - anchor_index
+        position = line.find(anchor, position + 1, stop)
     return -1

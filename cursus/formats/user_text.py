@@ -1,4 +1,4 @@
-"""The text of a file that a person typed, as editors and Windows save it.
+"""Decode user-written text files, such as settings, JSON and SQL, however an editor saved them.
 
 Notepad writes a byte order mark, and `>` in Windows PowerShell writes UTF-16. Both can be read
 without a guess. A code page such as Windows-1252 cannot: a wrong guess would silently change a
@@ -15,7 +15,7 @@ from typing import BinaryIO
 
 TOO_LITTLE_MEMORY = "the file does not fit into memory; check that it is the right file"
 # UTF-32 comes first, because its little-endian mark begins with the mark of UTF-16.
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF32_LE, "UTF-32-LE"),
     (codecs.BOM_UTF32_BE, "UTF-32-BE"),
     (codecs.BOM_UTF16_LE, "UTF-16-LE"),
@@ -25,8 +25,11 @@ _LINE_END = re.compile(r"\r\r?\n|\r")
 
 
 def encoding_of(head: bytes) -> str:
-    """Name the codec of a typed file from its first four bytes. The codec keeps the mark."""
-    for mark, encoding in _MARKS:
+    """Detect the encoding of a file from its first four bytes.
+
+    Decoding with the result keeps the byte order mark.
+    """
+    for mark, encoding in _BYTE_ORDER_MARKS:
         if head.startswith(mark):
             return encoding
     # YAML, JSON and SQL begin with ASCII, so zero bytes reveal UTF-16 that has no mark.
@@ -67,23 +70,25 @@ def _decode(data: bytes, encoding: str, lines_before: int) -> str:
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
-        place = _place_after(data[: error.start].decode(encoding), lines_before)
+        location = _location_after(data[: error.start].decode(encoding), lines_before)
         raise ValueError(
-            f"{place} is not valid {encoding} text; save the file with the encoding UTF-8"
+            f"{location} is not valid {encoding} text; save the file with the encoding UTF-8"
         ) from None
     if "\0" in text:
-        place = _place_after(text[: text.index("\0")], lines_before)
+        location = _location_after(text[: text.index("\0")], lines_before)
         raise ValueError(
-            f"{place} is a zero byte, so the file is binary or mixes encodings; "
+            f"{location} is a zero byte, so the file is binary or mixes encodings; "
             "save it as plain text with the encoding UTF-8"
         )
-    return _plain(text).removesuffix("\x1a")
+    return _normalize(text).removesuffix("\x1a")
 
 
-def _plain(text: str) -> str:
+def _normalize(text: str) -> str:
+    """Remove leading byte order marks, and convert every line end to a line feed."""
     return _LINE_END.sub("\n", text.lstrip("\ufeff"))
 
 
-def _place_after(text: str, lines_before: int) -> str:
-    lines = _plain(text).split("\n")
+def _location_after(text: str, lines_before: int) -> str:
+    """Return the line and column of the character after ``text``, for a message."""
+    lines = _normalize(text).split("\n")
     return f"line {lines_before + len(lines)}, column {len(lines[-1]) + 1}"

@@ -310,11 +310,15 @@ def test_checksum_of_the_specification() -> None:
 def test_the_cdm3_of_the_side_line_ends_in_a_checksum() -> None:
     body = b"CDM3" + encode(Record(topic=b"orders", offset=4))[4:]
     found = decode_any(body + struct.pack(">I", crc32c(body)), b"orders", 0)
-    assert (found.generation, found.side_line) == ("CDM3", True)
+    assert (found.generation, found.from_development_branch) == ("CDM3", True)
     assert found.record is not None
     assert found.record.offset == 4
     plain = decode_any(body + bytes(4), b"orders", 0)
-    assert (plain.side_line, plain.event_id, plain.payload_digest) == (False, b"", b"")
+    assert (plain.from_development_branch, plain.event_id, plain.payload_digest) == (
+        False,
+        b"",
+        b"",
+    )
     with pytest.raises(FormatError) as caught:
         decode_any(body + b"\1\2\3\4", b"orders", 0)
     assert caught.value.code == "record_checksum_mismatch"

@@ -1,6 +1,7 @@
 """Decode records of ``__consumer_offsets`` that are spelled exactly as brokers write them.
 
-``msgspec`` is many times faster than the strict reader of ``consumer_metadata``, but it accepts
+This is the fast path of :mod:`cursus.formats.consumer_offsets.records`, which has the *strict
+reader*. ``msgspec`` is many times faster than the strict reader, but it accepts
 duplicate keys and other spellings that a broker treats differently. So each decoded document is
 encoded again. If the bytes are the same, the payload has no such spelling, and both readers give
 the same values. Every other payload needs the strict reader.
@@ -67,8 +68,8 @@ _encode: Final = msgspec.json.Encoder().encode
 
 def read(payload: bytes) -> Written | None:
     """Decode a payload. Returns ``None`` if only the strict reader can decide what it means."""
-    if len(payload) > PIECE_BYTES and (found := _in_pieces(payload)) is not None:
-        return found
+    if len(payload) > PIECE_BYTES and (joined := _read_in_pieces(payload)) is not None:
+        return joined
     try:
         document = _decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -76,13 +77,13 @@ def read(payload: bytes) -> Written | None:
     if not _is_time(document.timestamp):
         return None
     # Brokers escape a few characters that msgspec does not.
-    if _encode(document) == payload or canonical_json.compact(_plain(document)) == payload:
+    if _encode(document) == payload or canonical_json.compact(_to_builtins(document)) == payload:
         return document
     return None
 
 
 def read_all(payloads: list[bytes]) -> Sequence[Written | None]:
-    """The result of :func:`read` for each payload."""
+    """Return the result of :func:`read` for each payload, but faster."""
     if max(map(len, payloads), default=0) <= PIECE_BYTES:
         try:
             documents = list(map(_decode, payloads))
@@ -95,16 +96,19 @@ def read_all(payloads: list[bytes]) -> Sequence[Written | None]:
     return list(map(read, payloads))
 
 
-def _plain(document: Written) -> canonical_json.Writable:
-    found: canonical_json.Writable = msgspec.to_builtins(document)
-    return found
+def _to_builtins(document: Written) -> canonical_json.Writable:
+    builtins: canonical_json.Writable = msgspec.to_builtins(document)
+    return builtins
 
 
-def _in_pieces(payload: bytes) -> Written | None:
-    """Decode a large snapshot as several small ones, each with a part of its offsets."""
-    opening = b',"offsets":['
-    start, end = payload.find(opening) + len(opening), payload.rfind(b'],"timestamp":')
-    if not len(opening) < start < end or start + len(payload) - end > PIECE_BYTES // 4:
+def _read_in_pieces(payload: bytes) -> Written | None:
+    """Decode a large offset snapshot as several small ones, each with a part of its offsets.
+
+    This limits the memory for encoding it again. Returns ``None`` if it cannot be split or read.
+    """
+    offsets_start = b',"offsets":['
+    start, end = payload.find(offsets_start) + len(offsets_start), payload.rfind(b'],"timestamp":')
+    if not len(offsets_start) < start < end or start + len(payload) - end > PIECE_BYTES // 4:
         return None
     head, tail = payload[:start], payload[end:]
     items: list[Item] = []

@@ -1,4 +1,8 @@
-"""Records that other releases have written to ``__consumer_offsets``.
+"""Decode, as far as possible, what older and newer upstream releases wrote to
+``__consumer_offsets``.
+
+:func:`cursus.formats.consumer_offsets.records.decode` attaches the result to its error for such a
+record.
 
 The inspector shows these records, but they never change the state of a broker.
 
@@ -25,7 +29,7 @@ from cursus.formats.consumer_offsets.keys import (
 from cursus.formats.json.canonical import UINT64, JsonValue, Number
 from cursus.formats.json.schema import Reader
 
-Form = Literal["single", "bulk", "unrecognised", "invalid_json"]
+UnversionedForm = Literal["single", "bulk", "unrecognised", "invalid_json"]
 _READER: Final = Reader("invalid_field_type")
 
 
@@ -36,7 +40,7 @@ class UnversionedRecord:
     Source: docs/spec/consumer-metadata.md, section 12.
     """
 
-    form: Form
+    form: UnversionedForm
     group: str = ""
     topic: str = ""
     offsets: tuple[OffsetItem, ...] = ()
@@ -76,11 +80,11 @@ class LaterRecord:
 
 def unversioned(fields: Mapping[str, JsonValue]) -> UnversionedRecord:
     """Decode a JSON object without a version. Never raises an error."""
-    group, topic = _text_of(fields, "group"), _text_of(fields, "topic")
+    group, topic = _get_text(fields, "group"), _get_text(fields, "topic")
     if not group or not topic:
         return UnversionedRecord("unrecognised")
-    listed = fields.get("offsets")
-    several = isinstance(listed, list) and bool(listed)
+    elements = fields.get("offsets")
+    is_bulk = isinstance(elements, list) and bool(elements)
     try:
         items = tuple(
             OffsetItem(
@@ -88,25 +92,28 @@ def unversioned(fields: Mapping[str, JsonValue]) -> UnversionedRecord:
                 _READER.scalar("u64", item.get("offset"), "offset"),
             )
             for item in (
-                [_READER.fields(each, "an item") for each in _READER.array(listed, "offsets")]
-                if several
+                [
+                    _READER.fields(element, "an item")
+                    for element in _READER.array(elements, "offsets")
+                ]
+                if is_bulk
                 else [fields]
             )
         )
     except FormatError:
         return UnversionedRecord("unrecognised")
-    time = _text_of(fields, "timestamp")
-    return UnversionedRecord("bulk" if several else "single", group, topic, items, time)
+    time = _get_text(fields, "timestamp")
+    return UnversionedRecord("bulk" if is_bulk else "single", group, topic, items, time)
 
 
-def later(fields: Mapping[str, JsonValue], version: int) -> LaterRecord:
+def read_later(fields: Mapping[str, JsonValue], version: int) -> LaterRecord:
     """Decode a record of a later version. A field with an unexpected type counts as missing."""
-    kind, group = _text_of(fields, "type"), _text_of(fields, "group")
-    inside = fields.get("lifecycle")
-    life: Mapping[str, JsonValue] = inside if isinstance(inside, dict) else fields
-    topic = _text_of(life, "topic") or _text_of(life, "topic_pattern")
-    transactional_id = _text_of(fields, "transactional_id")
-    producer_epoch = _count_of(fields, "producer_epoch")
+    kind, group = _get_text(fields, "type"), _get_text(fields, "group")
+    nested = fields.get("lifecycle")
+    lifecycle: Mapping[str, JsonValue] = nested if isinstance(nested, dict) else fields
+    topic = _get_text(lifecycle, "topic") or _get_text(lifecycle, "topic_pattern")
+    transactional_id = _get_text(fields, "transactional_id")
+    producer_epoch = _get_count(fields, "producer_epoch")
     key: str | None = None
     if kind == "transactional_offset_snapshot":
         key = transaction_key(group, topic, transactional_id, producer_epoch)
@@ -121,49 +128,49 @@ def later(fields: Mapping[str, JsonValue], version: int) -> LaterRecord:
         type=kind,
         group=group,
         topic=topic,
-        epoch=_count_of(fields, "epoch"),
-        revision=_count_of(fields, "revision"),
-        topics=_texts_of(life, "topics"),
+        epoch=_get_count(fields, "epoch"),
+        revision=_get_count(fields, "revision"),
+        topics=_get_texts(lifecycle, "topics"),
         topic_partitions=tuple(
-            (_text_of(item, "topic"), _count_of(item, "partition"))
-            for item in _objects_of(life, "topic_partitions")
+            (_get_text(item, "topic"), _get_count(item, "partition"))
+            for item in _get_objects(lifecycle, "topic_partitions")
         ),
         offsets=tuple(
-            OffsetItem(_count_of(item, "partition"), _count_of(item, "offset"))
-            for item in _objects_of(fields, "offsets")
+            OffsetItem(_get_count(item, "partition"), _get_count(item, "offset"))
+            for item in _get_objects(fields, "offsets")
         ),
         transactional_id=transactional_id,
-        producer_id=_text_of(fields, "producer_id"),
+        producer_id=_get_text(fields, "producer_id"),
         producer_epoch=producer_epoch,
-        coordinator_epoch=_count_of(fields, "coordinator_epoch"),
-        generation=_count_of(life, "generation"),
-        members=_members(life.get("members")),
+        coordinator_epoch=_get_count(fields, "coordinator_epoch"),
+        generation=_get_count(lifecycle, "generation"),
+        members=_member_ids(lifecycle.get("members")),
         reserved_by=tuple(
-            _text_of(item, "transactional_id") for item in _objects_of(fields, "reservations")
+            _get_text(item, "transactional_id") for item in _get_objects(fields, "reservations")
         ),
         key=key,
     )
 
 
-def _members(value: JsonValue) -> tuple[str, ...]:
+def _member_ids(value: JsonValue) -> tuple[str, ...]:
     """Return the IDs of members from an object, a list of objects or a list of names."""
     if isinstance(value, dict):
         return tuple(value)
-    listed = value if isinstance(value, list) else []
+    elements = value if isinstance(value, list) else []
     names = [
-        item if isinstance(item, str) else _text_of(item, "id") or _text_of(item, "member_id")
-        for item in listed
+        item if isinstance(item, str) else _get_text(item, "id") or _get_text(item, "member_id")
+        for item in elements
         if isinstance(item, (str, dict))
     ]
     return tuple(name for name in names if name)
 
 
-def _text_of(fields: Mapping[str, JsonValue], name: str) -> str:
+def _get_text(fields: Mapping[str, JsonValue], name: str) -> str:
     value = fields.get(name)
     return value if isinstance(value, str) else ""
 
 
-def _count_of(fields: Mapping[str, JsonValue], name: str) -> int:
+def _get_count(fields: Mapping[str, JsonValue], name: str) -> int:
     value = fields.get(name)
     if isinstance(value, Number):
         try:
@@ -173,12 +180,12 @@ def _count_of(fields: Mapping[str, JsonValue], name: str) -> int:
     return 0
 
 
-def _texts_of(fields: Mapping[str, JsonValue], name: str) -> tuple[str, ...]:
+def _get_texts(fields: Mapping[str, JsonValue], name: str) -> tuple[str, ...]:
     value = fields.get(name)
-    listed = value if isinstance(value, list) else []
-    return tuple(item for item in listed if isinstance(item, str))
+    elements = value if isinstance(value, list) else []
+    return tuple(item for item in elements if isinstance(item, str))
 
 
-def _objects_of(fields: Mapping[str, JsonValue], name: str) -> list[dict[str, JsonValue]]:
+def _get_objects(fields: Mapping[str, JsonValue], name: str) -> list[dict[str, JsonValue]]:
     value = fields.get(name)
     return [item for item in value if isinstance(item, dict)] if isinstance(value, list) else []

@@ -1,4 +1,6 @@
-"""Records of ``__consumer_offsets`` with versions 2 to 7.
+"""Decode and check the records that later upstream releases write to ``__consumer_offsets``.
+
+These have the versions 2 to 7. The startup check and the inspector read them.
 
 The version identifies a kind of record. Later releases still write ordinary commits, tombstones and
 registrations for one topic as version 1 (:mod:`cursus.formats.consumer_offsets.records`)::
@@ -27,7 +29,7 @@ from cursus.console.display import shorten
 from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.consumer_offsets import keys as consumer_keys
-from cursus.formats.consumer_offsets import records as consumer_metadata
+from cursus.formats.consumer_offsets import records as version_1
 from cursus.formats.consumer_offsets.keys import REGISTRATION, SNAPSHOT, TOMBSTONE, OffsetItem
 from cursus.formats.consumer_offsets.records import ConsumerRecord, TopicSnapshot
 from cursus.formats.json import canonical as canonical_json
@@ -115,8 +117,11 @@ class Decision(_Object, frozen=True):
     committed: bool = False
 
 
-class Item(NamedTuple):
-    """What a record says about one partition. ``role`` is the list in which it says so."""
+class PartitionMention(NamedTuple):
+    """One mention of a partition in a record.
+
+    ``role`` is ``subscribed``, ``initial``, ``offset``, ``reserved`` or ``assigned``.
+    """
 
     role: str
     topic: str
@@ -127,7 +132,7 @@ class Item(NamedTuple):
 
 
 class GroupRecord(_Object, frozen=True):
-    """The members of all versions. Each version uses some of them."""
+    """A decoded record. It has the JSON members of all versions, and each version uses some."""
 
     version: _Signed = 0
     type: str = ""
@@ -177,44 +182,49 @@ class GroupRecord(_Object, frozen=True):
     def as_version_1(self) -> ConsumerRecord:
         """Convert a record of version 2. Its :attr:`subscription` becomes the topic."""
         initial = (
-            TopicSnapshot(item.topic, item.revision, _plain(item.offsets or ()))
+            TopicSnapshot(item.topic, item.revision, _to_offset_items(item.offsets or ()))
             for item in self.initial_offsets
         )
         return ConsumerRecord(
-            self.type,
-            self.group,
-            self.epoch,
-            self.subscription,
-            self.partition_count,
-            self.revision,
-            _plain(self.offsets),
-            tuple(initial),
-            self.written_at,
+            type=self.type,
+            group=self.group,
+            epoch=self.epoch,
+            topic=self.subscription,
+            partition_count=self.partition_count,
+            revision=self.revision,
+            offsets=_to_offset_items(self.offsets),
+            initial_offsets=tuple(initial),
+            timestamp=self.written_at,
         ).canonical()
 
-    def items(self) -> Iterator[Item]:
-        """Every partition that the record mentions."""
+    def items(self) -> Iterator[PartitionMention]:
+        """Yield every partition that the record mentions."""
         for item in (self.lifecycle or self).topic_partitions:
-            yield Item("subscribed", item.topic, item.partition)
+            yield PartitionMention("subscribed", item.topic, item.partition)
         for initial in self.initial_offsets:
             for item in initial.offsets or ():
-                yield Item("initial", initial.topic, item.partition, item.offset)
+                yield PartitionMention("initial", initial.topic, item.partition, item.offset)
         for item in self.offsets:
-            yield Item("offset", self.topic, item.partition, item.offset, "", self.transactional_id)
-        for held in self.reservations:
-            owner = (held.member_id, held.transactional_id)
-            for item in held.offsets:
-                yield Item("reserved", item.topic, item.partition, item.offset, *owner)
-        if (life := self.lifecycle) is not None:
-            yield from (Item("subscribed", life.topic, number) for number in life.partitions)
-            for member in life.members or ():
+            yield PartitionMention(
+                "offset", self.topic, item.partition, item.offset, "", self.transactional_id
+            )
+        for reservation in self.reservations:
+            owner = (reservation.member_id, reservation.transactional_id)
+            for item in reservation.offsets:
+                yield PartitionMention("reserved", item.topic, item.partition, item.offset, *owner)
+        if (lifecycle := self.lifecycle) is not None:
+            yield from (
+                PartitionMention("subscribed", lifecycle.topic, number)
+                for number in lifecycle.partitions
+            )
+            for member in lifecycle.members or ():
                 for number in member.assignments or ():
-                    yield Item("assigned", life.topic, number, None, member.id)
+                    yield PartitionMention("assigned", lifecycle.topic, number, None, member.id)
                 for item in member.topic_assignments or ():
-                    yield Item("assigned", item.topic, item.partition, None, member.id)
+                    yield PartitionMention("assigned", item.topic, item.partition, None, member.id)
 
 
-def _plain(items: Sequence[Offset]) -> tuple[OffsetItem, ...]:
+def _to_offset_items(items: Sequence[Offset]) -> tuple[OffsetItem, ...]:
     return tuple(OffsetItem(item.partition, item.offset) for item in items)
 
 
@@ -246,36 +256,38 @@ def broken_rule(record: GroupRecord, key: bytes) -> str | None:
         return "the group or the epoch is missing"
     if key != record.key().encode():
         return "the key does not match the content"
-    return _RULES.get(record.type, _of_version_1)(record)
+    return _CHECKS.get(record.type, _check_as_version_1)(record)
 
 
-def _unique(values: Sequence[Hashable]) -> bool:
+def _are_unique(values: Sequence[Hashable]) -> bool:
     return len(set(values)) == len(values)
 
 
-def _of_version_1(record: GroupRecord) -> str | None:
+def _check_as_version_1(record: GroupRecord) -> str | None:
     try:
-        consumer_metadata.validate(replace(record.as_version_1(), topic=record.topic))
+        version_1.validate(replace(record.as_version_1(), topic=record.topic))
     except FormatError as error:
         return error.message
     return None
 
 
-def _of_registration(record: GroupRecord) -> str | None:
+def _check_registration(record: GroupRecord) -> str | None:
     lists = (record.topics, record.topic_partitions)
-    if not all(items and _unique(items) for items in lists):
+    if not all(items and _are_unique(items) for items in lists):
         return "topics or topic_partitions is empty or has duplicates"
-    named = {item.topic for item in record.topic_partitions}
+    partition_topics = {item.topic for item in record.topic_partitions}
     initial = [item.topic for item in record.initial_offsets]
-    if not named.union(initial) <= set(record.topics):
+    if not partition_topics.union(initial) <= set(record.topics):
         return "a partition or an initial offset belongs to a topic that is not listed"
-    partitions = ([o.partition for o in item.offsets or ()] for item in record.initial_offsets)
-    if not (_unique(initial) and all(map(_unique, partitions))):
+    partitions = (
+        [offset.partition for offset in item.offsets or ()] for item in record.initial_offsets
+    )
+    if not (_are_unique(initial) and all(map(_are_unique, partitions))):
         return "an initial offset appears twice"
     return None
 
 
-def _of_transaction(record: GroupRecord) -> str | None:
+def _check_transaction(record: GroupRecord) -> str | None:
     names = (record.topic, record.transactional_id, record.producer_id)
     if not (record.revision and record.offsets and all(names)):
         return "the revision, the topic, the offsets or an ID is missing"
@@ -286,29 +298,38 @@ def _of_transaction(record: GroupRecord) -> str | None:
     return None
 
 
-def _of_lifecycle(record: GroupRecord) -> str | None:
-    life = record.lifecycle
-    if life is None:
+def _check_lifecycle(record: GroupRecord) -> str | None:
+    lifecycle = record.lifecycle
+    if lifecycle is None:
         return "the lifecycle is missing"
-    if (life.cooperative is not None) != (record.version == 6):
+    if (lifecycle.cooperative is not None) != (record.version == 6):
         return "exactly the records of version 6 must have cooperative"
-    due = life.generation if life.cooperative is None else life.cooperative.get("revision", 0)
-    return None if record.revision == due else "the revision differs from that of the lifecycle"
+    expected_revision = (
+        lifecycle.generation
+        if lifecycle.cooperative is None
+        else lifecycle.cooperative.get("revision", 0)
+    )
+    return (
+        None
+        if record.revision == expected_revision
+        else "the revision differs from that of the lifecycle"
+    )
 
 
-def _of_reservations(record: GroupRecord) -> str | None:
+def _check_reservations(record: GroupRecord) -> str | None:
     if not record.revision:
         return "the revision is missing"
     owners = [item.transactional_id for item in record.reservations]
     partitions = [(item.topic, item.partition) for item in record.items()]
-    if not (_unique(owners) and _unique(partitions)):
+    if not (_are_unique(owners) and _are_unique(partitions)):
         return "a transactional ID or a partition appears twice"
     return None
 
 
-_RULES: Final = {
-    REGISTRATION: _of_registration,
-    TRANSACTIONAL: _of_transaction,
-    LIFECYCLE: _of_lifecycle,
-    RESERVATIONS: _of_reservations,
+#: The check for each type of record. It returns the violated rule, or ``None``.
+_CHECKS: Final = {
+    REGISTRATION: _check_registration,
+    TRANSACTIONAL: _check_transaction,
+    LIFECYCLE: _check_lifecycle,
+    RESERVATIONS: _check_reservations,
 }

@@ -1,4 +1,7 @@
-"""Records of ``__consumer_offsets``, version 1.
+"""Decode, validate and encode the records of ``__consumer_offsets``, version 1.
+
+The broker stores the registrations and committed offsets of consumer groups in these records, and
+the startup check reads them.
 
 The payload is one JSON object without whitespace. Its fields have this order::
 
@@ -90,7 +93,7 @@ class ConsumerRecord:
 
     def canonical(self) -> ConsumerRecord:
         """Sort the offsets by partition, and the initial offsets by the bytes of the topic name."""
-        if not self.initial_offsets and _ascend(self.offsets):
+        if not self.initial_offsets and _partitions_ascend(self.offsets):
             return self
         return replace(
             self,
@@ -113,41 +116,41 @@ class ConsumerRecord:
         return group_key(self.group)
 
 
-def _ascend(items: tuple[OffsetItem, ...]) -> bool:
+def _partitions_ascend(items: tuple[OffsetItem, ...]) -> bool:
     return all(one.partition < other.partition for one, other in itertools.pairwise(items))
 
 
 def quoted(name: str) -> str:
-    """Quote a name for a message, with the same escapes as the original broker."""
-    short = {"\a": "\\a", "\b": "\\b", "\f": "\\f", "\n": "\\n", "\r": "\\r", "\t": "\\t",
+    """Quote a name for a message, with the same escapes as upstream Cursus."""
+    short_escapes = {"\a": "\\a", "\b": "\\b", "\f": "\\f", "\n": "\\n", "\r": "\\r", "\t": "\\t",
              "\v": "\\v", '"': '\\"', "\\": "\\\\"}  # fmt: skip
-    shown = []
+    parts = []
     for character in name:
         code = ord(character)
-        if character in short:
-            shown.append(short[character])
+        if character in short_escapes:
+            parts.append(short_escapes[character])
         elif character == " " or character.isprintable():
-            shown.append(character)
+            parts.append(character)
         elif code < 0x80:
-            shown.append(f"\\x{code:02x}")
+            parts.append(f"\\x{code:02x}")
         elif code <= 0xFFFF:
-            shown.append(f"\\u{code:04x}")
+            parts.append(f"\\u{code:04x}")
         else:
-            shown.append(f"\\U{code:08x}")
-    return f'"{"".join(shown)}"'
+            parts.append(f"\\U{code:08x}")
+    return f'"{"".join(parts)}"'
 
 
 # -- reading -------------------------------------------------------------------
 
 
-def _unknown(name: str, _: Table) -> FormatError:
+def _unknown_field_error(name: str, _: Table) -> FormatError:
     if name.lower() == "version":
         return FormatError("version_mismatch", "consumer metadata version mismatch")
     text = f"json: unknown field {quoted(shorten(name))}"
     return FormatError("unknown_field", text, field=name)
 
 
-_READER: Final = Reader("invalid_field_type", _unknown, in_order=True)
+_READER: Final = Reader("invalid_field_type", _unknown_field_error, in_order=True)
 _OFFSET: Final = Table("an item of offsets", OffsetItem, partition="i64", offset="u64")
 _INITIAL: Final = Table(
     "an item of initial_offsets",
@@ -180,52 +183,53 @@ def decode(payload: bytes) -> ConsumerRecord:
     a :class:`LaterRecord` in ``detail["later"]``. For a record without a version, it contains an
     :class:`UnversionedRecord` in ``detail["unversioned"]``.
     """
-    return _as_written(payload) or _decode(payload)
+    return _decode_fast(payload) or _decode_strictly(payload)
 
 
-def _as_written(payload: bytes) -> ConsumerRecord | None:
-    """Decode a payload with the fast reader, or return ``None`` if it needs :func:`_decode`."""
-    found = fast_decoder.read(payload)
-    if found is None:
+def _decode_fast(payload: bytes) -> ConsumerRecord | None:
+    """Decode a payload quickly, or return ``None`` if it needs :func:`_decode_strictly`."""
+    document = fast_decoder.read(payload)
+    if document is None:
         return None
     record = ConsumerRecord(
-        found.type,
-        found.group,
-        found.epoch,
-        found.topic,
-        found.partition_count,
-        found.revision,
-        tuple([OffsetItem(item.partition, item.offset) for item in found.offsets]),
-        timestamp=timestamps.parse(found.timestamp),
-        timestamp_text=found.timestamp,
+        document.type,
+        document.group,
+        document.epoch,
+        document.topic,
+        document.partition_count,
+        document.revision,
+        tuple([OffsetItem(item.partition, item.offset) for item in document.offsets]),
+        timestamp=timestamps.parse(document.timestamp),
+        timestamp_text=document.timestamp,
     ).canonical()
     validate(record)
     return record
 
 
-def _decode(payload: bytes) -> ConsumerRecord:
-    fields = _object(payload)
+def _decode_strictly(payload: bytes) -> ConsumerRecord:
+    """Decode a payload in any spelling. This is slow, and defines the result of :func:`decode`."""
+    fields = _parse_object(payload)
     if "version" not in fields:
         raise FormatError(
             "unversioned_record",
             "unversioned consumer metadata; clean bootstrap required",
             unversioned=foreign_records.unversioned(fields),
         )
-    version = _version(fields["version"])
+    version = _parse_version(fields["version"])
     try:
-        found = _READER.object(fields, _RECORD)
+        values = _READER.object(fields, _RECORD)
         text = fields.get("timestamp") or ""
-        record = ConsumerRecord(**{**found, "version": version, "timestamp_text": text})
+        record = ConsumerRecord(**{**values, "version": version, "timestamp_text": text})
         record = record.canonical()
         validate(record)
     except FormatError as error:
         if version > VERSION:
-            error.detail["later"] = foreign_records.later(fields, version)
+            error.detail["later"] = foreign_records.read_later(fields, version)
         raise
     return record
 
 
-def _object(payload: bytes) -> dict[str, JsonValue]:
+def _parse_object(payload: bytes) -> dict[str, JsonValue]:
     try:
         value = canonical_json.parse(payload)
     except JsonError as error:
@@ -237,7 +241,7 @@ def _object(payload: bytes) -> dict[str, JsonValue]:
     return value
 
 
-def _version(value: JsonValue) -> int:
+def _parse_version(value: JsonValue) -> int:
     if value is None:
         return 0
     problem = "it is not an integer"
@@ -327,18 +331,21 @@ def _validate_snapshot(record: ConsumerRecord) -> None:
     _validate_items(record.offsets, 0, "")
 
 
-def _validate_items(items: tuple[OffsetItem, ...], bound: int, prefix: str) -> None:
+def _validate_items(items: tuple[OffsetItem, ...], partition_count: int, prefix: str) -> None:
+    """Check sorted offsets. ``partition_count`` is 0 if unknown, and ``prefix`` begins each
+    message.
+    """
     last: int | None = None
     for item in items:
         if item.partition < 0:
             raise FormatError(
                 "negative_offset_partition", f"{prefix}negative offset partition {item.partition}"
             )
-        if bound and item.partition >= bound:
+        if partition_count and item.partition >= partition_count:
             raise FormatError(
                 "offset_partition_out_of_range",
                 f"{prefix}offset partition {item.partition} exceeds "
-                f"registration partition count {bound}",
+                f"registration partition count {partition_count}",
             )
         if item.partition == last:
             raise FormatError(
@@ -395,8 +402,13 @@ class SnapshotWriter:
                 "negative_offset_partition", f"negative offset partition {items[0][0]}"
             )
         try:
-            moment = timestamps.canonical(timestamp)
+            time_text = timestamps.canonical(timestamp)
         except ValueError as error:
             raise FormatError("timestamp_out_of_range", f"timestamp: {error}") from None
-        listed = ",".join([f'{{"partition":{number},"offset":{at}}}' for number, at in items])
-        return self._head + f'{revision},"offsets":[{listed}],"timestamp":"{moment}"}}'.encode()
+        offsets_json = ",".join(
+            [f'{{"partition":{partition},"offset":{offset}}}' for partition, offset in items]
+        )
+        return (
+            self._head
+            + f'{revision},"offsets":[{offsets_json}],"timestamp":"{time_text}"}}'.encode()
+        )

@@ -6,7 +6,7 @@ import base64
 
 
 def decode(text: str) -> bytes:
-    """Raises ``ValueError`` for missing padding, and for characters outside the alphabet.
+    """Decode Base64. Raises ``ValueError`` for missing padding or characters outside the alphabet.
 
     Python 3.11 ignores padding after a complete group of four characters, and later versions refuse
     it. It is ignored here, so that a file does not become invalid through an upgrade of Python.

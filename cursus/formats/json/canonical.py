@@ -6,7 +6,7 @@ can have at most :data:`MAX_DEPTH` levels of nesting. The reader refuses duplica
 :class:`Number` with their original text, so that ``1`` and ``1.0`` stay different. The length of a
 number is checked before the number is converted (docs/spec/README.md, decision 31).
 
-The writer produces the same bytes as the original broker. It escapes ``"`` and ``\\`` with a
+The writer produces the same bytes as upstream Cursus. It escapes ``"`` and ``\\`` with a
 backslash, and uses the short escapes ``\\b \\f \\n \\r \\t``. Other control characters, ``<``,
 ``>``, ``&``, U+2028 and U+2029 become ``\\uXXXX`` in lower case. All other characters are written
 as UTF-8. :func:`compact` adds no whitespace, and :func:`pretty` indents by two spaces.
@@ -38,7 +38,7 @@ _LONGEST_LITERAL: Final = 20
 
 JsonErrorKind = Literal["syntax", "utf8", "duplicate_key", "depth", "trailing"]
 
-_WHITE = re.compile(rb"[ \t\n\r]*")
+_WHITESPACE = re.compile(rb"[ \t\n\r]*")
 _INTEGER = re.compile(r"-?(?:0|[1-9][0-9]*)")
 _STRING_OR_BRACKET = re.compile(rb'["\[\]{}]')
 #: The quantifiers are possessive. Otherwise, the search could use a lot of memory for a string with
@@ -119,7 +119,7 @@ class _ConstantError(Exception):
 def parse(data: bytes, *, max_depth: int = MAX_DEPTH) -> JsonValue:
     """Parse a document with exactly one value. Whitespace around the value is allowed.
 
-    Lone surrogates in ``\\u`` escapes become U+FFFD, as in the reference implementation. Raises
+    Lone surrogates in ``\\u`` escapes become U+FFFD, as in upstream Cursus. Raises
     :class:`JsonError`, whose ``position`` is a byte position in ``data``.
     """
     value, end = parse_prefix(data, max_depth=max_depth)
@@ -130,57 +130,57 @@ def parse(data: bytes, *, max_depth: int = MAX_DEPTH) -> JsonValue:
 
 def parse_prefix(data: bytes, *, max_depth: int = MAX_DEPTH) -> tuple[JsonValue, int]:
     """Parse the first value. Returns the value and the position after the following whitespace."""
-    _no_bom(data)
-    start = _skip_white(data, 0)
+    _refuse_bom(data)
+    start = _skip_whitespace(data, 0)
     if start == len(data):
         raise JsonError("syntax", "the document is empty", start)
-    stop = _extent(data, start, max_depth) or len(data)
+    stop = _find_container_end(data, start, max_depth) or len(data)
     # Only the first value must be valid UTF-8. The caller checks the bytes after this value.
     try:
         text = data[start:stop].decode("utf-8")
     except UnicodeDecodeError as error:
         raise JsonError("utf8", "invalid UTF-8", start + error.start) from None
     decoder = json.JSONDecoder(
-        object_pairs_hook=_pairs,
+        object_pairs_hook=_build_object,
         parse_int=Number,
         parse_float=Number,
-        parse_constant=_constant,
+        parse_constant=_refuse_constant,
         strict=True,
     )
     try:
         value, end = decoder.raw_decode(text)
     except json.JSONDecodeError as error:
-        found = mistake(error)
-        at = start + len(text[: found.position].encode("utf-8"))
-        raise JsonError("syntax", found.message, at) from None
+        syntax_error = mistake(error)
+        position = start + len(text[: syntax_error.position].encode("utf-8"))
+        raise JsonError("syntax", syntax_error.message, position) from None
     except _DuplicateKeyError:
-        raise _duplicate(data, start) from None
+        raise _duplicate_key_error(data, start) from None
     except _ConstantError as error:
-        at = _constant_position(data, start)
-        raise JsonError("syntax", f"{error} is not a JSON value", at) from None
+        position = _constant_position(data, start)
+        raise JsonError("syntax", f"{error} is not a JSON value", position) from None
     except RecursionError:
         raise JsonError("depth", "nested too deeply", start) from None
     if "\\u" in text:
         try:
             value = _replace_surrogates(value)
         except _DuplicateKeyError:
-            raise _duplicate(data, start) from None
-    behind = start + (len(text[:end].encode("utf-8")) if end != len(text) else stop - start)
-    return value, _skip_white(data, behind)
+            raise _duplicate_key_error(data, start) from None
+    value_end = start + (len(text[:end].encode("utf-8")) if end != len(text) else stop - start)
+    return value, _skip_whitespace(data, value_end)
 
 
-def _no_bom(data: bytes) -> None:
+def _refuse_bom(data: bytes) -> None:
     if data.startswith(b"\xef\xbb\xbf"):
         raise JsonError("syntax", "a byte order mark stands in front", 0)
 
 
-def _skip_white(data: bytes, position: int) -> int:
-    match = _WHITE.match(data, position)
+def _skip_whitespace(data: bytes, position: int) -> int:
+    match = _WHITESPACE.match(data, position)
     assert match is not None
     return match.end()
 
 
-def _brackets(data: bytes, position: int) -> Iterator[tuple[int, int]]:
+def _find_brackets(data: bytes, position: int) -> Iterator[tuple[int, int]]:
     """Return the position of each bracket outside strings, and the nesting level after it."""
     level = 0
     while (match := _STRING_OR_BRACKET.search(data, position)) is not None:
@@ -195,7 +195,7 @@ def _brackets(data: bytes, position: int) -> Iterator[tuple[int, int]]:
             yield position - 1, level
 
 
-def _extent(data: bytes, start: int, max_depth: int) -> int | None:
+def _find_container_end(data: bytes, start: int, max_depth: int) -> int | None:
     """Return the position after the last bracket of the object or array at ``start``.
 
     The result is ``None`` for any other value, or if the last bracket is missing. Raises
@@ -204,7 +204,7 @@ def _extent(data: bytes, start: int, max_depth: int) -> int | None:
     """
     if data[start : start + 1] not in (b"{", b"["):
         return None
-    for position, level in _brackets(data, start):
+    for position, level in _find_brackets(data, start):
         if level > max_depth:
             raise JsonError("depth", f"nested deeper than {max_depth} levels", position)
         if level == 0:
@@ -212,14 +212,14 @@ def _extent(data: bytes, start: int, max_depth: int) -> int | None:
     return None
 
 
-def _pairs(pairs: list[tuple[str, JsonValue]]) -> dict[str, JsonValue]:
-    found = dict(pairs)
-    if len(found) != len(pairs):
+def _build_object(pairs: list[tuple[str, JsonValue]]) -> dict[str, JsonValue]:
+    members = dict(pairs)
+    if len(members) != len(pairs):
         raise _DuplicateKeyError
-    return found
+    return members
 
 
-def _duplicate(data: bytes, start: int) -> JsonError:
+def _duplicate_key_error(data: bytes, start: int) -> JsonError:
     """Return the error for the first duplicate key of a document.
 
     The parser does not report the position of a key, so this function reads the document again. It
@@ -241,8 +241,8 @@ def _duplicate(data: bytes, start: int) -> JsonError:
             text = json.loads(data[match.start() : position].decode("utf-8"))
             key = _LONE_SURROGATE.sub("\ufffd", text)
             if key in keys:
-                told = f'key "{shorten(key)}" stands twice in one object'
-                return JsonError("duplicate_key", told, match.start(), key=key)
+                message = f'key "{shorten(key)}" stands twice in one object'
+                return JsonError("duplicate_key", message, match.start(), key=key)
             keys.add(key)
     raise AssertionError("no duplicate key")
 
@@ -260,7 +260,7 @@ def _constant_position(data: bytes, start: int) -> int:
     return start
 
 
-def _constant(name: str) -> JsonValue:
+def _refuse_constant(name: str) -> JsonValue:
     raise _ConstantError(name)
 
 
@@ -299,7 +299,8 @@ _ESCAPES: Final[dict[str, str]] = {
     "\u2028": "\\u2028",
     "\u2029": "\\u2029",
 }
-_UNESCAPED: Final = {char.encode(): _ESCAPES[char].encode() for char in "<>&\u2028\u2029"}
+#: The characters that upstream Cursus escapes and ``msgspec`` does not.
+_EXTRA_ESCAPES: Final = {char.encode(): _ESCAPES[char].encode() for char in "<>&\u2028\u2029"}
 _TO_ESCAPE: Final = re.compile('[\x00-\x1f"\\\\<>&\u2028\u2029]')
 
 
@@ -323,9 +324,9 @@ def pretty(value: Writable) -> bytes:
 
     Each level is indented by two spaces. An empty list is ``[]``.
     """
-    quick = quickly(value)
-    if quick is not None:
-        return msgspec.json.format(quick, indent=2) + b"\n"
+    encoded = quickly(value)
+    if encoded is not None:
+        return msgspec.json.format(encoded, indent=2) + b"\n"
     return (_write(value, "  ", "\n") + "\n").encode("utf-8")
 
 
@@ -340,13 +341,14 @@ def quickly(value: object) -> bytes | None:
         text = msgspec.json.encode(value)
     except (TypeError, ValueError, OverflowError):
         return None
-    for char, escaped in _UNESCAPED.items():
+    for char, escaped in _EXTRA_ESCAPES.items():
         if char[0] in text:  # a search for one byte is much faster than a replacement
             text = text.replace(char, escaped)
     return text
 
 
-def _write(value: Writable, indent: str | None, line: str) -> str:
+def _write(value: Writable, indent: str | None, line_start: str) -> str:
+    """Encode a value in pure Python. ``line_start`` is the newline and indentation of its level."""
     if value is None:
         return "null"
     if value is True:
@@ -361,15 +363,15 @@ def _write(value: Writable, indent: str | None, line: str) -> str:
         return str(value)
     if isinstance(value, Mapping):
         colon = ":" if indent is None else ": "
-        deeper = "" if indent is None else line + indent
+        item_start = "" if indent is None else line_start + indent
         items = [
-            f"{deeper}{quote(key)}{colon}{_write(item, indent, deeper)}"
+            f"{item_start}{quote(key)}{colon}{_write(item, indent, item_start)}"
             for key, item in value.items()
         ]
-        return "{" + ",".join(items) + (line if items else "") + "}"
-    deeper = "" if indent is None else line + indent
-    elements = [f"{deeper}{_write(item, indent, deeper)}" for item in value]
-    return "[" + ",".join(elements) + (line if elements else "") + "]"
+        return "{" + ",".join(items) + (line_start if items else "") + "}"
+    item_start = "" if indent is None else line_start + indent
+    elements = [f"{item_start}{_write(item, indent, item_start)}" for item in value]
+    return "[" + ",".join(elements) + (line_start if elements else "") + "]"
 
 
 def object_starts(data: bytes, depth: int) -> Iterator[int]:
@@ -377,7 +379,7 @@ def object_starts(data: bytes, depth: int) -> Iterator[int]:
 
     The document must be valid. Brackets inside strings do not count.
     """
-    for position, level in _brackets(data, 0):
+    for position, level in _find_brackets(data, 0):
         if level == depth and data.startswith(b"{", position):
             yield position
 
@@ -389,6 +391,6 @@ def document_end(data: bytes) -> int | None:
     returns the position of the first bracket that exceeds the limit.
     """
     try:
-        return _extent(data, 0, MAX_DEPTH)
+        return _find_container_end(data, 0, MAX_DEPTH)
     except JsonError as error:
         return error.position

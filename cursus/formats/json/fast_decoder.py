@@ -1,9 +1,11 @@
-"""Read the objects of a :class:`Table` quickly, with typed ``msgspec`` structs.
+"""Decode JSON objects quickly with ``msgspec``. The codec of the transaction journal uses this.
+
+A :class:`Table` lists the members of one type of JSON object, with their types.
 
 ``msgspec`` accepts more than the strict reader, for example duplicate keys. So each document is
 encoded again. If the result has the same bytes, the document has no duplicate key, unknown member
 or unusual spelling, and both readers return the same value. All other documents are left to the
-strict reader (``json_members``), which defines the correct result and every error.
+strict reader (``schema.Reader``), which defines the correct result and every error.
 
 The structs are derived from the tables, so a new member needs no change here.
 """
@@ -46,27 +48,27 @@ class TypedReader:
         self._table = table
 
     @cached_property
-    def _parts(self) -> tuple[msgspec.json.Decoder[Any], _Convert]:
-        struct, convert = _object(self._table)
+    def _decoder_and_converter(self) -> tuple[msgspec.json.Decoder[Any], _Convert]:
+        struct, convert = _build_struct(self._table)
         return msgspec.json.Decoder(struct), convert
 
     def read(self, data: bytes) -> Any:
         """Return what ``Reader.object`` would return, or ``None`` if that reader must decide."""
-        decoder, convert = self._parts
+        decoder, convert = self._decoder_and_converter
         try:
-            found = decoder.decode(data)
+            document = decoder.decode(data)
             # Brokers escape a few more characters than the library does.
-            if msgspec.json.encode(found) == data or canonical_json.quickly(found) == data:
-                return convert(found)
+            if msgspec.json.encode(document) == data or canonical_json.quickly(document) == data:
+                return convert(document)
         except (msgspec.MsgspecError, ValueError):
             pass
         return None
 
 
-def _object(table: Table) -> tuple[type[msgspec.Struct], _Convert]:
+def _build_struct(table: Table) -> tuple[type[msgspec.Struct], _Convert]:
     """Return the struct for ``table``, and a function that turns it into the value of the table."""
     attributes = tuple(member.attribute or name for name, member in table.members.items())
-    types, converts = zip(*map(_member, table.members.values()), strict=True)
+    types, converters = zip(*map(_member_type, table.members.values()), strict=True)
     # A missing member stays unset, so that it is also missing when the struct is encoded again.
     struct = msgspec.defstruct(
         "Members",
@@ -76,37 +78,45 @@ def _object(table: Table) -> tuple[type[msgspec.Struct], _Convert]:
         gc=False,
     )
     empty = Reader("").object(None, table)
-    zeros = [
+    zero_values = [
         empty[name] if isinstance(empty, dict) else getattr(empty, name) for name in attributes
     ]
-    steps = [(at, step) for at, step in enumerate(converts) if step is not None]
+    conversions = [
+        (index, conversion) for index, conversion in enumerate(converters) if conversion is not None
+    ]
     make = table.make
     by_position = getattr(make, "__struct_fields__", None) == attributes
 
-    def convert(found: msgspec.Struct) -> Any:
-        values = list(structs.astuple(found))
-        for at, step in steps:
-            if values[at] is not UNSET:
-                values[at] = step(values[at])
+    def convert(document: msgspec.Struct) -> Any:
+        values = list(structs.astuple(document))
+        for index, conversion in conversions:
+            if values[index] is not UNSET:
+                values[index] = conversion(values[index])
         if UNSET in values:
-            values = [zeros[at] if value is UNSET else value for at, value in enumerate(values)]
+            values = [
+                zero_values[index] if value is UNSET else value
+                for index, value in enumerate(values)
+            ]
         return make(*values) if by_position else make(**dict(zip(attributes, values, strict=True)))
 
     return struct, convert
 
 
-def _member(member: Member) -> tuple[Any, _Convert | None]:
+def _member_type(member: Member) -> tuple[Any, _Convert | None]:
     """Return the type of a member in a struct, and its conversion if it needs one."""
     kind: Any
-    one: _Convert | None
+    convert_item: _Convert | None
     if isinstance(member.kind, Table):
-        kind, one = _object(member.kind)
+        kind, convert_item = _build_struct(member.kind)
     else:
-        kind, one = _TYPES[member.kind], timestamps.parse if member.kind == "time" else None
+        kind, convert_item = (
+            _TYPES[member.kind],
+            timestamps.parse if member.kind == "time" else None,
+        )
     if member.many is None:
-        return kind, one
-    each = one or (lambda item: item)
+        return kind, convert_item
+    convert = convert_item or (lambda item: item)
     if member.many == "map":
-        return dict[str, kind], lambda items: {key: each(item) for key, item in items.items()}
+        return dict[str, kind], lambda items: {key: convert(item) for key, item in items.items()}
     collect = list if member.many == "list" else tuple
-    return list[kind], lambda items: collect(map(each, items))
+    return list[kind], lambda items: collect(map(convert, items))

@@ -43,7 +43,7 @@ class Member:
     many: Literal["list", "tuple", "map"] | None = None
     omit: bool = False
     nullable: bool = False  # null is different from zero, and an empty array is written as null
-    later: bool = False  # only later releases write this member
+    later: bool = False  # only later upstream releases write this member
     attribute: str = ""  # the name in Python, if it differs from the name in JSON
 
 
@@ -69,7 +69,7 @@ class Table:
             for name, item in members.items()
         }
         #: Members that are written without conversion.
-        self.plain: Final = frozenset(
+        self.unconverted: Final = frozenset(
             name
             for name, item in self.members.items()
             if item.kind in {"string", "bool", "any", *RANGES} and not (item.many or item.nullable)
@@ -107,29 +107,31 @@ class Reader:
         ``name`` is the name of the object in messages.
         """
         fields, members = self.fields(value, name or table.what), table.members
-        found = {}
+        values = {}
         if self.in_order:
             for key, item in fields.items():
                 if key in members:
-                    found[members[key].attribute or key] = self._member(members[key], item, key)
+                    values[members[key].attribute or key] = self._read_member(
+                        members[key], item, key
+                    )
                 else:
-                    self._refuse(key, table)
+                    self._check_unknown(key, table)
         else:
             for key in fields:
                 if key not in members:
-                    self._refuse(key, table)
+                    self._check_unknown(key, table)
         for key, member in members.items():
             attribute = member.attribute or key
-            if attribute not in found:
-                found[attribute] = self._member(member, fields.get(key), key)
-        return table.make(**found)
+            if attribute not in values:
+                values[attribute] = self._read_member(member, fields.get(key), key)
+        return table.make(**values)
 
     def fields(self, value: JsonValue, name: str) -> dict[str, JsonValue]:
         """Return the members of an object. ``null`` counts as an empty object."""
         if value is None:
             return {}
         if not isinstance(value, dict):
-            raise self._wrong(name, "an object")
+            raise self._type_error(name, "an object")
         return value
 
     def array(self, value: JsonValue, name: str) -> list[JsonValue]:
@@ -137,7 +139,7 @@ class Reader:
         if value is None:
             return []
         if not isinstance(value, list):
-            raise self._wrong(name, "an array")
+            raise self._type_error(name, "an array")
         return value
 
     def scalar(self, kind: str, value: JsonValue, name: str) -> Any:
@@ -145,63 +147,66 @@ class Reader:
         if kind == "any" or (kind == "string" and isinstance(value, str)):
             return value
         if kind in RANGES:
-            return self._integer(value, RANGES[kind], name)
+            return self._read_integer(value, RANGES[kind], name)
         if kind == "bool":
             if value is not None and not isinstance(value, bool):
-                raise self._wrong(name, "a boolean")
+                raise self._type_error(name, "a boolean")
             return bool(value)
         if value is not None and not isinstance(value, str):
-            raise self._wrong(name, "a string")
+            raise self._type_error(name, "a string")
         if kind == "time":
-            return timestamps.ZERO if value is None else self._time(value, name)
+            return timestamps.ZERO if value is None else self._read_time(value, name)
         if kind == "base64":
-            return None if value is None else self._bytes(value, name)
+            return None if value is None else self._read_base64(value, name)
         return value or ""
 
-    def _member(self, member: Member, value: JsonValue, name: str) -> Any:
+    def _read_member(self, member: Member, value: JsonValue, name: str) -> Any:
         if member.many == "map":
             items = self.fields(value, name).items()
-            return {key: self._one(member.kind, item, name) for key, item in items}
+            return {key: self._read_element(member.kind, item, name) for key, item in items}
         if member.many:
-            found = [self._one(member.kind, item, name) for item in self.array(value, name)]
-            return found if member.many == "list" else tuple(found)
+            elements = [
+                self._read_element(member.kind, item, name) for item in self.array(value, name)
+            ]
+            return elements if member.many == "list" else tuple(elements)
         if value is None and member.nullable:
             return None
         if isinstance(member.kind, Table):
             return self.object(value, member.kind)
         return self.scalar(member.kind, value, name)
 
-    def _one(self, kind: Kind | Table, value: JsonValue, name: str) -> Any:
+    def _read_element(self, kind: Kind | Table, value: JsonValue, name: str) -> Any:
         if isinstance(kind, Table):
             return self.object(value, kind, f"an item of {name}")
         return self.scalar(kind, value, f"an entry of {name}")
 
-    def _integer(self, value: JsonValue, limits: tuple[int, int], name: str) -> int:
+    def _read_integer(self, value: JsonValue, limits: tuple[int, int], name: str) -> int:
         if value is None:
             return 0
         if not isinstance(value, Number):
-            raise self._wrong(name, "an integer")
+            raise self._type_error(name, "an integer")
         try:
             return value.as_int(*limits)
         except ValueError as error:
             raise FormatError(self.code, f"{name}: {error}", field=name) from None
 
-    def _time(self, value: str, name: str) -> int:
+    def _read_time(self, value: str, name: str) -> int:
         try:
             return timestamps.parse(value)
         except ValueError as error:
             raise FormatError(self.code, f"{name}: {error}", field=name) from None
 
-    def _bytes(self, value: str, name: str) -> bytes:
+    def _read_base64(self, value: str, name: str) -> bytes:
         try:
             return base64_text.decode(value)
         except ValueError:
-            raise self._wrong(name, "base64") from None
+            raise self._type_error(name, "base64") from None
 
-    def _wrong(self, name: str, wanted: str) -> FormatError:
-        return FormatError(self.code, f"{name} is not {wanted}", field=name)
+    def _type_error(self, name: str, expected: str) -> FormatError:
+        return FormatError(self.code, f"{name} is not {expected}", field=name)
 
-    def _refuse(self, name: str, table: Table) -> None:
+    def _check_unknown(self, name: str, table: Table) -> None:
+        """Raise the error for an unknown member, unless this format ignores the member."""
         refusal = self.unknown(name, table)
         if refusal is not None:
             raise refusal
@@ -213,21 +218,23 @@ class Reader:
 def written(value: Any, table: Table, *, later: bool = False) -> dict[str, Writable]:
     """Return the members to write for ``value``, which is a mapping or an object.
 
-    With ``later``, the result also contains the members that only later releases write. Raises
-    ``ValueError`` for a time outside the years 0 to 9999.
+    With ``later``, the result also contains the members that only later upstream releases write.
+    Raises ``ValueError`` for a time outside the years 0 to 9999.
     """
-    found: dict[str, Writable] = {}
+    members: dict[str, Writable] = {}
     from_object = not isinstance(value, dict)
     for name, member in table.members.items():
         if member.later and not later:
             continue
         item = getattr(value, member.attribute or name) if from_object else value[name]
         if item or not member.omit:
-            found[name] = item if name in table.plain else _written(member, item, later)
-    return found
+            members[name] = (
+                item if name in table.unconverted else _to_json_value(member, item, later)
+            )
+    return members
 
 
-def _written(member: Member, value: Any, later: bool) -> Writable:
+def _to_json_value(member: Member, value: Any, later: bool) -> Writable:
     kind = member.kind
     if member.nullable and not value:
         return None

@@ -1,7 +1,8 @@
-"""The same message and position for a JSON syntax error on every version of Python.
+"""Give a JSON syntax error the same message and position on every version of Python.
 
-Findings carry both, and databases and regression cases store them. The ``json`` module has changed
-them for two mistakes. This module returns what Python 3.11 says.
+The JSON readers of this package put both into findings, which databases and regression cases store.
+The ``json`` module has changed them for two kinds of error. This module returns what Python 3.11
+reports.
 """
 
 from __future__ import annotations
@@ -22,12 +23,14 @@ class Mistake(NamedTuple):
 
     @property
     def place(self) -> str:
+        """The line and column of the error, for a message."""
         line = self.text.count("\n", 0, self.position) + 1
         column = self.position - self.text.rfind("\n", 0, self.position)
         return f"line {line}, column {column}"
 
 
 def mistake(error: json.JSONDecodeError) -> Mistake:
+    """Return the message and position that Python 3.11 reports for ``error``."""
     text = error.doc
     if error.msg.startswith("Illegal trailing comma"):
         bracket = len(text) - len(text[error.pos + 1 :].lstrip(" \t\n\r"))

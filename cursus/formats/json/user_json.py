@@ -1,4 +1,4 @@
-"""A JSON document that a person may have edited."""
+"""Decode a JSON file that a user may have edited, and explain syntax errors in simple terms."""
 
 from __future__ import annotations
 
@@ -12,24 +12,25 @@ from cursus.formats.json.syntax_errors import Mistake, mistake
 from cursus.formats.user_text import TOO_LITTLE_MEMORY, decode_typed
 
 _Value = TypeVar("_Value")
-#: No string of JSON has a line end, so this comma is never in one.
-_LAST_COMMA: Final = re.compile(r",(?=[ \t]*+\n\s*+[]}])")
+#: A trailing comma at the end of a line. It cannot be inside a string, which has no line ends.
+_TRAILING_COMMA: Final = re.compile(r",(?=[ \t]*+\n\s*+[]}])")
 
 
 def decode(data: bytes, kind: type[_Value], what: str, *, by_lines: bool = False) -> _Value:
-    """Decode a file as editors and Windows save it.
+    """Decode a JSON file in any common encoding, and convert it to the type ``kind``.
 
-    ``by_lines`` is for a file with one item per line, from which a person may delete the last.
-    Raises ``ValueError`` with the text "not ``what``" and the cause.
+    ``by_lines`` allows a comma after the last item. It is for a file with one item per line, from
+    which a user may delete the last line. ``what`` describes the expected file: an error is a
+    ``ValueError`` with the text "not ``what``" and the cause.
     """
     try:
-        text = _LAST_COMMA.sub(" ", decode_typed(data)) if by_lines else decode_typed(data)
+        text = _TRAILING_COMMA.sub(" ", decode_typed(data)) if by_lines else decode_typed(data)
         # Unlike msgspec, the json module names the line of an error and shows repeated keys.
-        document = json.loads(text, object_pairs_hook=_without_contradiction)
+        document = json.loads(text, object_pairs_hook=_build_object)
         return msgspec.convert(document, kind, str_keys=True)
     except json.JSONDecodeError as error:
-        found = mistake(error)
-        cause = f"{found.place}: {_cause(found)}"
+        syntax_error = mistake(error)
+        cause = f"{syntax_error.place}: {_explain_syntax_error(syntax_error)}"
     except MemoryError:
         raise ValueError(TOO_LITTLE_MEMORY) from None
     except RecursionError:
@@ -39,17 +40,19 @@ def decode(data: bytes, kind: type[_Value], what: str, *, by_lines: bool = False
     raise ValueError(f"not {what}: {cause}")
 
 
-def _without_contradiction(members: list[tuple[str, Any]]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+def _build_object(members: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Build an object from its members. A key may be repeated only with the same value."""
+    values: dict[str, Any] = {}
     for key, value in members:
-        if key in found and found[key] != value:
+        if key in values and values[key] != value:
             raise ValueError(f"an object has two different values for {json.dumps(key)}")
-        found[key] = value
-    return found
+        values[key] = value
+    return values
 
 
-def _cause(found: Mistake) -> str:
-    before, rest = found.text[: found.position].rstrip(), found.text[found.position :]
+def _explain_syntax_error(error: Mistake) -> str:
+    """Explain a syntax error, with a special text for the usual mistakes of editing by hand."""
+    before, rest = error.text[: error.position].rstrip(), error.text[error.position :]
     if not rest:
         return "the file ends too early" if before else "the file is empty"
     if rest.startswith(("//", "/*", "#")):
@@ -58,4 +61,4 @@ def _cause(found: Mistake) -> str:
         return 'JSON needs straight double quotes (")'
     if rest[0] in "]}" and before.endswith(","):
         return "JSON does not allow a comma after the last item"
-    return found.message
+    return error.message

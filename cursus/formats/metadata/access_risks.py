@@ -1,10 +1,16 @@
-"""The law on access, for every command that gives topics their settings.
+"""Detect new topic settings that grant more access than an existing source does.
 
-If a result grants access that any readable source denies, or if no source has the settings of a
-topic, its JSON names the topic. Its first lines name five such topics and count the rest. A lost
-``compact`` policy is named too, because retention then deletes keys that are still in use.
+Every command that gives topics their settings, such as a restore or a recovery, calls
+:func:`risks`. A *source* is any place where earlier settings can be read: a running broker, a log
+directory, a backup, or the *file of expectations*, in which an operator lists the topics.
 
-The age of a source does not matter. Nothing on disk shows whether a topic was opened on purpose.
+A topic is at risk if its new policy grants access that any source denies, or if no source has its
+settings. A lost ``compact`` policy is a risk too, because retention then deletes keys that are
+still in use. The command's JSON output names all such topics. The warnings at the start of its text
+output name five and count the rest.
+
+The age of a source does not matter, because nothing on disk shows whether access was widened on
+purpose.
 """
 
 from __future__ import annotations
@@ -30,10 +36,10 @@ _EVERYONE: Final = frozenset({_ANY_LOGIN, _NO_LOGIN})
 
 
 class Risk(msgspec.Struct, frozen=True):
-    """A topic that a result must name.
+    """A topic whose new settings the command must warn about.
 
-    ``open`` means that it has the policy ``open``. ``sources`` are those that
-    deny the access, or that have the ``compact`` policy.
+    ``open`` means that anyone can read and write it without a login. ``sources`` names the sources
+    that deny the access, or that have the ``compact`` policy.
     """
 
     topic: str
@@ -43,56 +49,67 @@ class Risk(msgspec.Struct, frozen=True):
 
 
 def policies(definitions: Iterable[TopicDefinition]) -> dict[str, Policy]:
-    """The policies of the application topics among ``definitions``."""
+    """Return the policy of each topic in ``definitions``, except ``__consumer_offsets``."""
     return {item.name: item.policy for item in definitions if item.name != layout.INTERNAL_TOPIC}
 
 
 def risks(
-    result: Policies, sources: Mapping[str, Policies], unknown: Collection[str] = ()
+    new_policies: Policies, sources: Mapping[str, Policies], unknown: Collection[str] = ()
 ) -> tuple[Risk, ...]:
-    """Compare the policies of a result with those of each source, by the name of the source.
+    """Compare new policies with those of each source. ``sources`` has the source names as keys.
 
     ``unknown`` are the topics whose stored settings are lost. A damaged manifest is a source that
     can deny access, but it does not make settings known.
     """
-    found = []
-    for topic, policy in sorted(result.items()):
-        is_open = _NO_LOGIN in _admitted(policy, "read") & _admitted(policy, "write")
-        theirs = {name: source[topic] for name, source in sources.items() if topic in source}
-        if denying := tuple(name for name, it in theirs.items() if grants_more(policy, it)):
-            found.append(Risk(topic, "wider_access", is_open, denying))
-        if topic in unknown and EXPECTATIONS not in theirs:
-            found.append(Risk(topic, "unknown_settings", is_open))
+    topic_risks = []
+    for topic, policy in sorted(new_policies.items()):
+        is_open = _NO_LOGIN in _allowed_logins(policy, "read") & _allowed_logins(policy, "write")
+        source_policies = {
+            name: source[topic] for name, source in sources.items() if topic in source
+        }
+        if denying_sources := tuple(
+            name for name, other in source_policies.items() if grants_more(policy, other)
+        ):
+            topic_risks.append(Risk(topic, "wider_access", is_open, denying_sources))
+        if topic in unknown and EXPECTATIONS not in source_policies:
+            topic_risks.append(Risk(topic, "unknown_settings", is_open))
         elif topic in unknown and is_open:
             # The operator may have passed on a draft without correcting it.
-            found.append(Risk(topic, "open_by_expectations", is_open))
-        if losing := tuple(name for name, it in theirs.items() if _loses_keys(policy, it)):
-            found.append(Risk(topic, "lost_compaction", is_open, losing))
-    return tuple(found)
+            topic_risks.append(Risk(topic, "open_by_expectations", is_open))
+        if compacting_sources := tuple(
+            name for name, other in source_policies.items() if _loses_keys(policy, other)
+        ):
+            topic_risks.append(Risk(topic, "lost_compaction", is_open, compacting_sources))
+    return tuple(topic_risks)
 
 
-def warnings(found: Collection[Risk]) -> Iterator[str]:
-    """The first lines of a result, without full stops. The caller escapes them."""
+def warnings(topic_risks: Collection[Risk]) -> Iterator[str]:
+    """Yield the warnings that begin a command's output, without full stops. The caller escapes
+    them.
+    """
 
-    def of(kind: Kind, *, is_open: bool | None = None) -> tuple[str, str]:
-        chosen = [it for it in found if it.kind == kind and is_open in {None, it.open}]
-        first, *others = dict.fromkeys(name for it in chosen for name in it.sources) or [""]
+    def describe(kind: Kind, *, is_open: bool | None = None) -> tuple[str, str]:
+        """Return the topics with this kind of risk and their source, each as text for a message."""
+        matching = [
+            risk for risk in topic_risks if risk.kind == kind and is_open in {None, risk.open}
+        ]
+        first, *others = dict.fromkeys(name for risk in matching for name in risk.sources) or [""]
         rest = " or another source" if others else ""
-        return listed([it.topic for it in chosen]), first + rest
+        return listed([risk.topic for risk in matching]), first + rest
 
-    names, _ = of("unknown_settings", is_open=True)
+    names, _ = describe("unknown_settings", is_open=True)
     if names:
         yield f"OPEN TO EVERYONE: {names}, whose settings are unknown"
-    names, source = of("wider_access")
+    names, source = describe("wider_access")
     if names:
         yield f"ACCESS WIDENS: {names} will admit clients that {source} denies"
-    names, _ = of("open_by_expectations")
+    names, _ = describe("open_by_expectations")
     if names:
         yield f"OPEN TO EVERYONE: {names}, as {EXPECTATIONS} says. The stored settings are lost"
-    names, _ = of("unknown_settings", is_open=False)
+    names, _ = describe("unknown_settings", is_open=False)
     if names:
         yield f"CHECK WHO HAS ACCESS: the settings of {names} come from a damaged manifest"
-    names, source = of("lost_compaction")
+    names, source = describe("lost_compaction")
     if names:
         yield (
             f"COMPACTION IS LOST: retention will delete live keys of {names}, which {source} "
@@ -103,17 +120,17 @@ def warnings(found: Collection[Risk]) -> Iterator[str]:
 def grants_more(policy: Policy, other: Policy) -> bool:
     """Does ``policy`` let any client read or write that ``other`` refuses?"""
     for action in ("read", "write"):
-        theirs = _admitted(other, action)
-        added = _admitted(policy, action) - theirs
-        if _NO_LOGIN in added or (added and _ANY_LOGIN not in theirs):
+        allowed_before = _allowed_logins(other, action)
+        added = _allowed_logins(policy, action) - allowed_before
+        if _NO_LOGIN in added or (added and _ANY_LOGIN not in allowed_before):
             return True
     return False
 
 
 def readers(policy: Policy) -> tuple[str, ...] | None:
-    """The logins that may read, or ``None`` if no login is needed. ``*`` stands for any login."""
-    found = _admitted(policy, "read")
-    return None if _NO_LOGIN in found else tuple(sorted(found))
+    """Return the logins that may read, or ``None`` if no login is needed. ``*`` is any login."""
+    logins = _allowed_logins(policy, "read")
+    return None if _NO_LOGIN in logins else tuple(sorted(logins))
 
 
 def about_logins(logins: Mapping[str, Collection[str]]) -> str:
@@ -124,12 +141,18 @@ def about_logins(logins: Mapping[str, Collection[str]]) -> str:
             return " (as any user)"
         return f" (as {'one of ' * (len(names) > 1)}{listed(names)})"
 
-    notes = {topic: note(it) if it else " (nobody may read it)" for topic, it in logins.items()}
+    notes = {
+        topic: note(names) if names else " (nobody may read it)" for topic, names in logins.items()
+    }
     return listed(logins, notes)
 
 
-def _admitted(policy: Policy, action: str) -> frozenset[str]:
-    """Files of expectations and older manifests are not normalised."""
+def _allowed_logins(policy: Policy, action: str) -> frozenset[str]:
+    """Return the logins that ``policy`` allows to ``read`` or ``write``.
+
+    The text of the policy is normalised here, because that has not happened for a file of
+    expectations or an older manifest.
+    """
     kind = policy.auth_policy.strip().lower()
     if kind == "acl":
         names = policy.read_acl if action == "read" else policy.write_acl
@@ -138,8 +161,14 @@ def _admitted(policy: Policy, action: str) -> frozenset[str]:
 
 
 def _loses_keys(policy: Policy, other: Policy) -> bool:
-    """``delete,compact`` also lets retention delete the last record of a key."""
-    ours, theirs = (
-        {part.strip() for part in it.cleanup_policy.lower().split(",")} for it in (policy, other)
+    """Check whether ``policy`` can delete the last record of a key, which ``other`` would keep.
+
+    ``delete,compact`` also lets retention delete that record.
+    """
+    new_modes, old_modes = (
+        {part.strip() for part in item.cleanup_policy.lower().split(",")}
+        for item in (policy, other)
     )
-    return "compact" in theirs and ("compact" not in ours or "delete" in ours - theirs)
+    return "compact" in old_modes and (
+        "compact" not in new_modes or "delete" in new_modes - old_modes
+    )

@@ -1,4 +1,7 @@
-"""The three files that store the aggregates of a partition.
+"""Encode and decode the three files that store the aggregates of a partition.
+
+In an event-sourcing topic, an *aggregate* is the sequence of events with one key. Each event has
+the next version number of its aggregate.
 
 The files are in the directory ``<topic>/partition_<p>/``.
 
@@ -80,9 +83,9 @@ class AggregateSnapshot:
 
 def decode_index(data: bytes) -> tuple[list[AggregateIndexEntry], int]:
     """Return the complete entries, and the byte position after them."""
-    whole = len(data) - len(data) % INDEX_ENTRY_BYTES
-    entries = [AggregateIndexEntry(*fields) for fields in INDEX_ENTRY.iter_unpack(data[:whole])]
-    return entries, whole
+    end = len(data) - len(data) % INDEX_ENTRY_BYTES
+    entries = [AggregateIndexEntry(*fields) for fields in INDEX_ENTRY.iter_unpack(data[:end])]
+    return entries, end
 
 
 def encode_index_entry(entry: AggregateIndexEntry) -> bytes:
@@ -92,15 +95,15 @@ def encode_index_entry(entry: AggregateIndexEntry) -> bytes:
 
 def decode_keys(data: bytes) -> tuple[list[AggregateKey], int]:
     """Return the complete keys, and the byte position after them."""
-    found = []
-    at = 0
-    while at + 10 <= len(data):
-        key_hash, length = KEY_HEAD.unpack_from(data, at)
-        if at + 10 + length > len(data):
+    keys = []
+    position = 0
+    while position + 10 <= len(data):
+        key_hash, length = KEY_HEAD.unpack_from(data, position)
+        if position + 10 + length > len(data):
             break
-        found.append(AggregateKey(key_hash, data[at + 10 : at + 10 + length], at))
-        at += 10 + length
-    return found, at
+        keys.append(AggregateKey(key_hash, data[position + 10 : position + 10 + length], position))
+        position += 10 + length
+    return keys, position
 
 
 def encode_key(key: bytes) -> bytes:
@@ -110,21 +113,21 @@ def encode_key(key: bytes) -> bytes:
 
 def decode_snapshots(data: bytes) -> tuple[list[AggregateSnapshot], int]:
     """Return the complete snapshots in file order, and the byte position after them."""
-    found = []
-    at = 0
-    while at + 2 <= len(data):
-        (length,) = _U16.unpack_from(data, at)
-        fixed = at + 2 + length
-        if fixed + 12 > len(data):
+    snapshots = []
+    position = 0
+    while position + 2 <= len(data):
+        (length,) = _U16.unpack_from(data, position)
+        key_end = position + 2 + length
+        if key_end + 12 > len(data):
             break
-        version, size = VERSION_LENGTH.unpack_from(data, fixed)
-        end = fixed + 12 + size
+        version, size = VERSION_LENGTH.unpack_from(data, key_end)
+        end = key_end + 12 + size
         if end > len(data):
             break
-        key, payload = data[at + 2 : fixed], data[fixed + 12 : end]
-        found.append(AggregateSnapshot(key, version, payload, at, end - at))
-        at = end
-    return found, at
+        key, payload = data[position + 2 : key_end], data[key_end + 12 : end]
+        snapshots.append(AggregateSnapshot(key, version, payload, position, end - position))
+        position = end
+    return snapshots, position
 
 
 def encode_snapshot(key: bytes, version: int, payload: bytes) -> bytes:

@@ -1,9 +1,9 @@
-"""The checkpoint files of topics and partitions: high watermark, producers, lifecycle epoch.
+"""Encode and decode the checkpoint files: high watermark, producer state and lifecycle epoch.
 
 High watermark, ``partition_<p>.hwm``::
 
     decimal u64, "\\n"             consumers can read the records before this offset
-    {"version":2,"hwm":12}        the form of later releases, which this broker replaces
+    {"version":2,"hwm":12}        the form of later upstream releases; this broker replaces it
 
 Lifecycle marker, ``.cursus_lifecycle_epoch``::
 
@@ -86,10 +86,10 @@ def decode_hwm(data: bytes) -> int:
 def later_hwm(data: bytes) -> int | None:
     """Return the high watermark in the JSON form of later releases, or ``None`` for other bytes."""
     try:
-        found = _READER.object(canonical_json.parse(data), _LATER_HWM)
+        members = _READER.object(canonical_json.parse(data), _LATER_HWM)
     except (JsonError, FormatError):
         return None
-    return found["hwm"] if found["version"] == 2 and len(data) <= MAX_NUMBER_BYTES else None
+    return members["hwm"] if members["version"] == 2 and len(data) <= MAX_NUMBER_BYTES else None
 
 
 def decode_any_hwm(data: bytes) -> int:
@@ -144,43 +144,47 @@ def decode_producers(data: bytes) -> ProducerCheckpoint:
     ``producer_checkpoint_producers_missing``.
     """
     if len(data) > MAX_PRODUCERS_BYTES:
-        raise _invalid(f"more than {MAX_PRODUCERS_BYTES} bytes", MAX_PRODUCERS_BYTES)
+        raise _invalid_producers_error(
+            f"more than {MAX_PRODUCERS_BYTES} bytes", MAX_PRODUCERS_BYTES
+        )
     try:
         value = canonical_json.parse(data)
     except JsonError as error:
-        raise _invalid(error.message, error.position) from None
+        raise _invalid_producers_error(error.message, error.position) from None
     if value is None:
         return ProducerCheckpoint("epoch_sequence", {})
     if not isinstance(value, dict):
-        raise _invalid("not an object")
+        raise _invalid_producers_error("not an object")
     if isinstance(value.get("version"), Number) and "producers" in value:
-        return _versioned(value)
+        return _decode_versioned(value)
     if all(isinstance(item, dict) for item in value.values()):
-        return ProducerCheckpoint("epoch_sequence", _entries(value, with_offset=False))
-    found = {}
+        return ProducerCheckpoint("epoch_sequence", _decode_entries(value, with_offset=False))
+    entries = {}
     for name, item in value.items():
         sequence = _READER.scalar("u64", item, "a sequence")
         if name and sequence:
-            found[name] = ProducerEntry(0, sequence)
-    return ProducerCheckpoint("sequence_only", found)
+            entries[name] = ProducerEntry(0, sequence)
+    return ProducerCheckpoint("sequence_only", entries)
 
 
-def _invalid(reason: str, position: int | None = None) -> FormatError:
+def _invalid_producers_error(reason: str, position: int | None = None) -> FormatError:
     return FormatError("producer_checkpoint_invalid", reason, position=position)
 
 
-def _entries(value: Mapping[str, JsonValue], *, with_offset: bool) -> dict[str, ProducerEntry]:
-    found = {}
+def _decode_entries(
+    value: Mapping[str, JsonValue], *, with_offset: bool
+) -> dict[str, ProducerEntry]:
+    entries = {}
     for name, item in value.items():
         if not isinstance(item, dict):
-            raise _invalid("an entry is not an object")
+            raise _invalid_producers_error("an entry is not an object")
         entry = _READER.object(item, _ENTRY_WITH_OFFSET if with_offset else _ENTRY)
         if name and entry["seq"]:
-            found[name] = ProducerEntry(entry["epoch"], entry["seq"], entry.get("offset"))
-    return found
+            entries[name] = ProducerEntry(entry["epoch"], entry["seq"], entry.get("offset"))
+    return entries
 
 
-def _versioned(value: Mapping[str, JsonValue]) -> ProducerCheckpoint:
+def _decode_versioned(value: Mapping[str, JsonValue]) -> ProducerCheckpoint:
     version = _READER.scalar("i64", value["version"], "version")
     if version not in {2, 4}:
         raise FormatError(
@@ -190,12 +194,12 @@ def _versioned(value: Mapping[str, JsonValue]) -> ProducerCheckpoint:
     if producers is None:
         raise FormatError("producer_checkpoint_producers_missing", "producers is null")
     if not isinstance(producers, dict):
-        raise _invalid("producers is not an object")
+        raise _invalid_producers_error("producers is not an object")
     if version == 2:
-        return ProducerCheckpoint("version_2", _entries(producers, with_offset=False))
+        return ProducerCheckpoint("version_2", _decode_entries(producers, with_offset=False))
     return ProducerCheckpoint(
         "version_4",
-        _entries(producers, with_offset=True),
+        _decode_entries(producers, with_offset=True),
         _READER.scalar("u64", value.get("covered_offset"), "covered_offset"),
     )
 
@@ -203,5 +207,5 @@ def _versioned(value: Mapping[str, JsonValue]) -> ProducerCheckpoint:
 def encode_producers(producers: Mapping[str, ProducerEntry]) -> bytes:
     """Encode the epoch and sequence of each producer, sorted by the bytes of the producer IDs."""
     ordered = sorted(producers.items(), key=lambda item: name_order(item[0]))
-    found = {name: {"epoch": e.epoch, "seq": e.sequence} for name, e in ordered}
-    return canonical_json.compact(found) + b"\n"
+    members = {name: {"epoch": entry.epoch, "seq": entry.sequence} for name, entry in ordered}
+    return canonical_json.compact(members) + b"\n"

@@ -1,4 +1,8 @@
-"""The transaction journal, ``__transaction_state.journal``.
+"""Encode and decode the frames of the transaction journal, ``__transaction_state.journal``.
+
+The broker appends the whole state of a transaction after each change, and the startup check reads
+the states back. Records and offsets are *staged* in that state until the transaction commits.
+"Later releases" are those of upstream Cursus, the Go broker.
 
 The file is a sequence of frames without header, footer or padding::
 
@@ -20,7 +24,7 @@ Only the last frame of each ID is valid, even if an earlier frame has a higher e
 Readers ignore unknown members. They refuse duplicate members, and known members with different
 capitalisation (docs/spec/README.md, decisions 16 and 30).
 
-The last frame of a finished transaction still has its records. A broker keeps only their outline in
+The last frame of a finished transaction still has its records. A broker keeps only a summary in
 memory (:func:`outlined`), and copies them from the old file when it rewrites the journal.
 
 Source: docs/spec/journal.md, section 1.
@@ -48,7 +52,7 @@ from cursus.formats.json import schema as json_schema
 from cursus.formats.json.canonical import JsonError, Writable
 from cursus.formats.json.fast_decoder import TypedReader
 from cursus.formats.json.schema import U64, Member, Reader, Table
-from cursus.formats.metadata.packed_sequence import Packed
+from cursus.formats.metadata.packed_sequence import PackedSequence
 
 MAX_PAYLOAD_BYTES: Final = 33_554_432
 OVERHEAD: Final = 8
@@ -101,7 +105,7 @@ _MESSAGE: Final = Table.of("Message", Message)
 class StagedRecord(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
     """A record that the broker writes to a partition when the transaction commits.
 
-    The last two members describe the request, so that the broker recognises its repetition after a
+    The last two members describe the request, so that the broker recognises a retry after a
     restart (docs/spec/README.md, decision 72). ``client_sequence`` is the sequence number that the
     client sent, or 0 if the message has the same number. ``any_partition`` means that the broker
     chose the partition. Other brokers ignore both members.
@@ -129,7 +133,7 @@ class StagedOffset(msgspec.Struct, frozen=True, rename="pascal"):
     registration_epoch: Annotated[int, Member("u64", omit=True)] = field(name="registration_epoch")
 
 
-_ANY_RECORD: Final = StagedRecord("", 0, Message())
+_PLACEHOLDER_RECORD: Final = StagedRecord("", 0, Message())
 _MESSAGES: Final = Table.of("a staged record", StagedRecord)
 _OFFSETS: Final = Table.of("a staged offset", StagedOffset)
 _STREAMS: Final = Table(
@@ -192,8 +196,8 @@ class Transaction(msgspec.Struct, frozen=True):
 
     def partitions(self) -> list[tuple[str, int]]:
         """The partitions with staged records, sorted by topic name and partition number."""
-        found = {(item.topic, item.partition) for item in self.messages}
-        return sorted(found, key=lambda item: (layout.name_order(item[0]), item[1]))
+        partitions = {(item.topic, item.partition) for item in self.messages}
+        return sorted(partitions, key=lambda item: (layout.name_order(item[0]), item[1]))
 
 
 _SNAPSHOT: Final = Table(
@@ -259,16 +263,16 @@ _OWN_ENVELOPE: Final = Table(
 )
 
 
-def _misspelt(name: str, table: Table) -> FormatError | None:
+def _misspelling_error(name: str, table: Table) -> FormatError | None:
     """Ignore unknown members, but refuse known members with different capitalisation."""
-    spelled = next((known for known in table.members if known.lower() == name.lower()), None)
-    if spelled is None:
+    known_name = next((known for known in table.members if known.lower() == name.lower()), None)
+    if known_name is None:
         return None
-    text = f'member "{shorten(name)}" should be spelled "{spelled}"'
+    text = f'member "{shorten(name)}" should be spelled "{known_name}"'
     return FormatError("journal_payload_unknown_field", text, field=name)
 
 
-_READER: Final = Reader("journal_payload_json_invalid", _misspelt)
+_READER: Final = Reader("journal_payload_json_invalid", _misspelling_error)
 _TYPED_READER: Final = TypedReader(_ENVELOPE)
 
 
@@ -300,10 +304,10 @@ def decode(payload: bytes, *, versions: frozenset[int] = frozenset({1})) -> Enve
     rules of later releases. Raises :class:`FormatError` with the codes of docs/spec/journal.md,
     section 2.
     """
-    found = _TYPED_READER.read(payload)
-    if found is None:
+    members = _TYPED_READER.read(payload)
+    if members is None:
         return decode_strictly(payload, versions=versions)
-    return _envelope(found, (), versions)
+    return _build_envelope(members, (), versions)
 
 
 def decode_strictly(payload: bytes, *, versions: frozenset[int] = frozenset({1})) -> Envelope:
@@ -314,14 +318,17 @@ def decode_strictly(payload: bytes, *, versions: frozenset[int] = frozenset({1})
         raise error.with_code("journal_payload_json_invalid") from None
     if not isinstance(value, dict):
         raise FormatError("journal_payload_json_invalid", "the payload is not an object")
-    found = _READER.object(value, _OWN_ENVELOPE if versions == {VERSION} else _ENVELOPE)
+    members = _READER.object(value, _OWN_ENVELOPE if versions == {VERSION} else _ENVELOPE)
     unknown = tuple(name for name in value if name not in _ENVELOPE.members)
-    return _envelope(found, unknown, versions)
+    return _build_envelope(members, unknown, versions)
 
 
-def _envelope(found: Values, unknown: tuple[str, ...], versions: frozenset[int]) -> Envelope:
-    later = versions != {VERSION}
-    version = found["version"]
+def _build_envelope(
+    members: Values, unknown: tuple[str, ...], versions: frozenset[int]
+) -> Envelope:
+    """Check the version of a decoded payload, and return its content."""
+    later_rules = versions != {VERSION}
+    version = members["version"]
     if version not in versions:
         note = " (a bare snapshot without envelope)" if "id" in unknown else ""
         raise FormatError(
@@ -329,18 +336,21 @@ def _envelope(found: Values, unknown: tuple[str, ...], versions: frozenset[int])
             f"payload version {version} is not supported{note}",
             version=version,
         )
-    delta, watermark = (found["delta"], found["next_producer_epoch"]) if later else (None, None)
-    return _body(version, found["transaction"], delta, watermark, unknown, later)
+    delta, watermark = (
+        (members["delta"], members["next_producer_epoch"]) if later_rules else (None, None)
+    )
+    return _check_content(version, members["transaction"], delta, watermark, unknown, later_rules)
 
 
-def _body(
+def _check_content(
     version: int,
     transaction: Transaction | None,
     delta: Values | None,
     watermark: int | None,
     unknown: tuple[str, ...],
-    later: bool,
+    later_rules: bool,
 ) -> Envelope:
+    """Check that a payload has exactly one valid watermark, delta or transaction, and return it."""
     if watermark is not None:
         if version == 1 or transaction is not None or delta is not None:
             raise FormatError(
@@ -359,7 +369,7 @@ def _body(
         return Envelope(version, "delta", delta=delta, unknown_members=unknown)
     if transaction is None or not transaction.id:
         raise FormatError("journal_transaction_missing", "the frame holds no transaction")
-    if later and transaction.epoch < 0:
+    if later_rules and transaction.epoch < 0:
         raise FormatError("journal_epoch_negative", f"epoch {transaction.epoch}")
     return Envelope(version, "snapshot", transaction=transaction, unknown_members=unknown)
 
@@ -385,35 +395,40 @@ def merge(latest: Mapping[str, Transaction], delta: Values) -> Transaction:
         ("sequence_by_partition", "sequence"),
         ("request_assignments", "request_assignment"),
     ):
-        found = {**getattr(base, name), **delta[f"{prefix}_updates"]}
+        entries = {**getattr(base, name), **delta[f"{prefix}_updates"]}
         for key in delta[f"{prefix}_deletes"]:
-            found.pop(key, None)
-        merged[name] = found
+            entries.pop(key, None)
+        merged[name] = entries
     return structs.replace(metadata, **merged)
 
 
 def records_in(envelope: Envelope) -> Sequence[StagedRecord]:
     """Return the records that one frame contains, followed by the events of a later release."""
-    events = _collection(envelope, "streams")
-    records = _collection(envelope, "messages")
-    return [*records, *map(_as_record, events)] if events else records
+    events = _staged_items(envelope, "streams")
+    records = _staged_items(envelope, "messages")
+    return [*records, *map(_event_to_record, events)] if events else records
 
 
 def topics_besides_records(envelope: Envelope) -> list[str]:
     """Return the topics for which one frame has offsets or participants."""
-    offsets, participants = _collection(envelope, "offsets"), _collection(envelope, "participants")
+    offsets, participants = (
+        _staged_items(envelope, "offsets"),
+        _staged_items(envelope, "participants"),
+    )
     return [item.topic for item in offsets] + [item["topic"] for item in participants]
 
 
-def _collection(envelope: Envelope, name: str) -> Sequence[Any]:
+def _staged_items(envelope: Envelope, name: str) -> Sequence[Any]:
+    """Return the list ``name`` of a frame's transaction, or what its delta appends to that list."""
     delta = envelope.delta
-    found: Sequence[Any] = (
+    items: Sequence[Any] = (
         delta[f"{name}_append"] if delta else getattr(envelope.transaction, name, ())
     )
-    return found
+    return items
 
 
-def _as_record(event: Values) -> StagedRecord:
+def _event_to_record(event: Values) -> StagedRecord:
+    """Convert a staged event of a later release to a staged record."""
     message: Message = event["Message"]
     version = message.aggregate_version or event["ExpectedVersion"]
     message = structs.replace(message, key=message.key or event["Key"], aggregate_version=version)
@@ -432,7 +447,7 @@ def packed(state: Transaction) -> Transaction:
 
 
 def outlined(state: Transaction) -> Transaction:
-    """Return what a broker needs of a finished transaction. Other states are not changed.
+    """Reduce a finished transaction to what a broker keeps in memory. Other states are unchanged.
 
     Each record keeps its topic, partition, sequence and epoch, and loses everything else. So only
     :func:`copy_frame` can write the result.
@@ -440,19 +455,21 @@ def outlined(state: Transaction) -> Transaction:
     if state.state not in FINISHED or not (state.messages or state.offsets):
         return state
     if state.messages and not is_outline(state):
-        state = structs.replace(state, messages=_Outline(state.messages))
-    if state.offsets and not isinstance(state.offsets, Packed):
+        state = structs.replace(state, messages=_RecordSummaries(state.messages))
+    if state.offsets and not isinstance(state.offsets, PackedSequence):
         with suppress(UnicodeEncodeError):  # a group from a program that embeds the engine
             state = structs.replace(state, offsets=_PackedOffsets(state.offsets))
     return state
 
 
 def is_outline(state: Transaction) -> bool:
-    """Is the content of the staged records only in the journal?"""
-    return isinstance(state.messages, _Outline)
+    """Check whether :func:`outlined` has dropped the content of the staged records."""
+    return isinstance(state.messages, _RecordSummaries)
 
 
-class _Outline(Packed[StagedRecord]):
+class _RecordSummaries(PackedSequence[StagedRecord]):
+    """Staged records of which only topic, partition, sequence and epoch are kept."""
+
     __slots__ = ()
     repetitive = True
 
@@ -466,7 +483,7 @@ class _Outline(Packed[StagedRecord]):
         return StagedRecord(topic, partition, Message(sequence=sequence, epoch=epoch))
 
 
-class _PackedRecords(Packed[StagedRecord]):
+class _PackedRecords(PackedSequence[StagedRecord]):
     __slots__ = ()
 
     @staticmethod
@@ -480,7 +497,7 @@ class _PackedRecords(Packed[StagedRecord]):
         return StagedRecord(topic, partition, Message(*message), *request)
 
 
-class _PackedOffsets(Packed[StagedOffset]):
+class _PackedOffsets(PackedSequence[StagedOffset]):
     __slots__ = ()
     repetitive = True
 
@@ -505,8 +522,8 @@ def encode_payload(state: Transaction) -> bytes:
     """Encode a payload of version 1. Raises :class:`FormatError` ``journal_payload_too_large``."""
     if is_outline(state):
         raise ValueError(f"the records of transaction {state.id!r} are only in the journal")
-    # The library writes staged records like `written`, but much faster. One record is enough to
-    # give the member its place among the others.
+    # The library writes staged records like `json_schema`, but much faster. One record is enough to
+    # give the member its position among the others.
     members: dict[str, object] = {**written(structs.replace(state, messages=state.messages[:1]))}
     if state.messages:
         members["messages"] = list(state.messages)
@@ -542,9 +559,10 @@ def copy_frame(state: Transaction, stored: bytes) -> bytes:
     """
     payload = memoryview(stored)[4:-4]
     if stored[:4] + stored[-4:] == _U32.pack(len(payload)) + _U32.pack(checksum(payload)):
-        # If everything around the records is as it would be written now, they need no decoding.
-        around = encode_payload(structs.replace(state, messages=[_ANY_RECORD]))
-        head, _, tail = around.partition(msgspec.json.encode(_ANY_RECORD))
+        # Encode the state with one placeholder record. If the stored bytes before and after the
+        # records are the same, the stored frame can be reused without decoding it.
+        template = encode_payload(structs.replace(state, messages=[_PLACEHOLDER_RECORD]))
+        head, _, tail = template.partition(msgspec.json.encode(_PLACEHOLDER_RECORD))
         if tail and payload[: len(head)] == head and payload[-len(tail) :] == tail:
             return stored
         old = decode(bytes(payload)).transaction
@@ -597,5 +615,5 @@ def decode_manifest(data: bytes) -> JournalManifest:
             "journal_manifest_json_invalid", error.message, position=error.position
         ) from None
     stored = values.pop("checksum")
-    plain = canonical_json.compact({**values, "checksum": 0})
-    return JournalManifest(**values, checksum_ok=stored == google_crc32c.value(plain))
+    checksummed = canonical_json.compact({**values, "checksum": 0})
+    return JournalManifest(**values, checksum_ok=stored == google_crc32c.value(checksummed))

@@ -1,7 +1,8 @@
-"""A journal with only the last frame of each transactional ID, made frame by frame.
+"""Compact the transaction journal: produce only the last frame of each transactional ID.
 
-The records of finished transactions come from the old file, so a journal may be much larger than
-the memory. The startup plan, the broker's startup and its compactions all use this module.
+The frames are produced one at a time, and the records of finished transactions are read from the
+old file. So a journal may be much larger than the memory. The startup check, the broker's startup
+and its periodic compactions all use this module.
 
 Source: docs/spec/journal.md, section 1.8.
 """
@@ -14,7 +15,7 @@ from dataclasses import dataclass
 from cursus import layout
 from cursus.findings import FormatError
 from cursus.formats import timestamps
-from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata import journal
 from cursus.formats.metadata.journal import Transaction
 
 
@@ -29,18 +30,22 @@ class JournalCopy:
     def frames(self, pread: Callable[[int, int], bytes]) -> Iterator[tuple[str, bytes]]:
         """Yield each ID with its frame, in the order of the new file.
 
-        ``pread`` reads from the old file. Raises :class:`FormatError`, and the errors of ``pread``.
+        ``pread(length, position)`` reads from the old file. Raises :class:`FormatError`, and the
+        errors of ``pread``.
         """
         for name in sorted(self.states, key=layout.name_order):
             state = self.states[name]
             require_writable_times(state)
-            if state.state in tj.FINISHED and state.messages:
-                yield name, tj.copy_frame(state, pread(self.lengths[name], self.positions[name]))
+            if state.state in journal.FINISHED and state.messages:
+                yield (
+                    name,
+                    journal.copy_frame(state, pread(self.lengths[name], self.positions[name])),
+                )
             else:
-                yield name, tj.encode_frame(state)
+                yield name, journal.encode_frame(state)
 
 
 def require_writable_times(state: Transaction) -> None:
-    """Raise :class:`FormatError` if a time of the state has no text."""
+    """Raise :class:`FormatError` if a timestamp of the state is outside the years 0 to 9999."""
     if not timestamps.is_writable(state.created_at) or not timestamps.is_writable(state.updated_at):
         raise FormatError("txn_timestamps_invalid", "a time cannot be written")

@@ -1,4 +1,6 @@
-"""The topic manifest of later releases: version 4, or version 3 with the members of version 4.
+"""Decode the topic manifest of later upstream releases, for the startup check and the inspector.
+
+Such a manifest has version 4, or version 3 with the members of version 4.
 
 It adds these members to :mod:`cursus.formats.metadata.manifest`. Each is omitted if it is zero::
 
@@ -52,23 +54,23 @@ class LaterManifest:
     topics: dict[str, LaterTopic]
 
 
-def _topic(
+def _build_topic(
     policy: dict[str, Any],
     instance_id: str,
     truncate_revision: int,
     truncate_epoch: int,
     **rest: Any,
 ) -> LaterTopic:
-    replay = policy.pop("aggregate_replay")
+    aggregate_replay = policy.pop("aggregate_replay")
     definition = TopicDefinition(policy=Policy(**policy), **rest)
-    return LaterTopic(definition, instance_id, truncate_revision, truncate_epoch, replay)
+    return LaterTopic(definition, instance_id, truncate_revision, truncate_epoch, aggregate_replay)
 
 
-_READER: Final = Reader("manifest_json_invalid", topic_manifest.unknown_field)
+_READER: Final = Reader("manifest_json_invalid", topic_manifest.unknown_field_error)
 _POLICY: Final = Table("a policy", **topic_manifest.POLICY.members, aggregate_replay="bool")
 _TOPIC: Final = Table(
     "a topic",
-    _topic,
+    _build_topic,
     **{**topic_manifest.DEFINITION.members, "policy": Member(_POLICY)},
     instance_id="string",
     truncate_revision="u64",
@@ -91,14 +93,15 @@ def decode(data: bytes) -> LaterManifest:
     topics = {}
     for item in _READER.array(root["topics"], "topics"):
         topic: LaterTopic = _READER.object(item, _TOPIC)
-        topic_manifest.take(topic.definition, definitions, whole=False)
-        _check(topic)
+        topic_manifest.add_checked(topic.definition, definitions, all_rules=False)
+        _check_additions(topic)
         name = topic.definition.name
         topics[name] = LaterTopic(definitions[name], **topic.additions())
     return LaterManifest(root["version"], root["retention_time"], dict(sorted(topics.items())))
 
 
-def _check(topic: LaterTopic) -> None:
+def _check_additions(topic: LaterTopic) -> None:
+    """Raise :class:`FormatError` if the added members of a topic are invalid."""
     definition, revision, epoch = topic.definition, topic.truncate_revision, topic.truncate_epoch
     truncation_fits = (
         2 <= revision <= definition.revision and 2 <= epoch == definition.lifecycle_epoch

@@ -1,4 +1,7 @@
-"""The aggregate snapshots of later releases, ``partition_<p>_snapshots_v2.dat``.
+"""Read the aggregate snapshots of later upstream releases, ``partition_<p>_snapshots_v2.dat``.
+
+A snapshot is the state that a client has saved for one key of an event-sourcing topic, at one
+version. The startup check reads this file, and this broker never writes it.
 
 ::
 
@@ -9,8 +12,8 @@
     4+m payload             u32 length + bytes, at most 64 MiB
     4   checksum            CRC32C of the previous bytes of this snapshot
 
-Such a broker loads the older snapshot file first. It removes an unfinished last snapshot. It does
-not load a file with a wrong checksum, in which the version of a key falls, or which has two
+An upstream broker loads the older snapshot file first. It removes an unfinished last snapshot. It
+does not load a file with a wrong checksum, in which the version of a key falls, or which has two
 payloads for one key and version.
 
 Source: docs/spec/later-generations.md, section 5.
@@ -31,70 +34,78 @@ CHECKSUM_BYTES: Final = 4
 MAX_PAYLOAD_BYTES: Final = 64 << 20
 
 
-def read(get: Callable[[int, int], bytes], size: int) -> Iterator[AggregateSnapshot | FormatError]:
+def read(
+    read_bytes: Callable[[int, int], bytes], size: int
+) -> Iterator[AggregateSnapshot | FormatError]:
     """Return each valid snapshot and each problem, in file order.
 
-    ``get(position, length)`` reads the file. A problem has a ``position``, and a ``length`` in its
-    detail. Its code is ``snapshot_record_torn`` or ``snapshot_file_damaged``. After a wrong
+    ``read_bytes(position, length)`` reads the file. A problem has a ``position``, and a ``length``
+    in its detail. Its code is ``snapshot_record_torn`` or ``snapshot_file_damaged``. After a wrong
     checksum, the lengths may be wrong too, so reading continues only if the next snapshot is valid.
     """
-    head = get(0, min(size, len(MAGIC)))
+    head = read_bytes(0, min(size, len(MAGIC)))
     if head != MAGIC:
         if size:
             torn = MAGIC.startswith(head)
             yield (
-                _torn(0, size)
+                _torn_error(0, size)
                 if torn
-                else _damaged("the file does not begin with CRSSNP2", 0, size)
+                else _damaged_error("the file does not begin with CRSSNP2", 0, size)
             )
         return
-    latest: dict[bytes, tuple[int, bytes]] = {}
-    at, failed = len(MAGIC), False
-    while at < size:
+    latest: dict[bytes, tuple[int, bytes]] = {}  # version and payload digest, by key
+    position, previous_failed = len(MAGIC), False
+    while position < size:
         try:
-            item = _snapshot(get, at, size)
+            item = _read_snapshot(read_bytes, position, size)
         except FormatError as error:
-            if failed:
-                yield _damaged("no snapshot can be read after the damaged one", at, size - at)
+            if previous_failed:
+                yield _damaged_error(
+                    "no snapshot can be read after the damaged one", position, size - position
+                )
                 return
             yield error
-            at, failed = at + int(str(error.detail["length"])), True
+            position, previous_failed = position + int(str(error.detail["length"])), True
             continue
-        at, failed = at + item.length, False
-        now = (item.version, hashlib.sha256(item.payload).digest())
-        before = latest.get(item.key, now)
-        if now[0] > before[0] or now == before:
-            latest[item.key] = now
+        position, previous_failed = position + item.length, False
+        version, digest = item.version, hashlib.sha256(item.payload).digest()
+        last_version, last_digest = latest.get(item.key, (version, digest))
+        if version > last_version or (version, digest) == (last_version, last_digest):
+            latest[item.key] = version, digest
             yield item
         else:
             text = (
-                f"a snapshot of version {now[0]} contradicts an earlier one of version {before[0]}"
+                f"a snapshot of version {version} contradicts an earlier one "
+                f"of version {last_version}"
             )
-            yield _damaged(text, item.at, item.length)
+            yield _damaged_error(text, item.at, item.length)
 
 
-def _snapshot(get: Callable[[int, int], bytes], at: int, size: int) -> AggregateSnapshot:
-    left = size - at
-    fixed = 2 + int.from_bytes(get(at, min(left, 2)), "big")
-    start = fixed + VERSION_LENGTH.size
-    if start > left or len(head := get(at, start)) < start:
-        raise _torn(at, left)
-    version, payload_bytes = VERSION_LENGTH.unpack_from(head, fixed)
+def _read_snapshot(
+    read_bytes: Callable[[int, int], bytes], position: int, size: int
+) -> AggregateSnapshot:
+    """Read the snapshot at ``position``. ``size`` is that of the file. Raises ``FormatError``."""
+    remaining = size - position
+    key_end = 2 + int.from_bytes(read_bytes(position, min(remaining, 2)), "big")
+    start = key_end + VERSION_LENGTH.size
+    if start > remaining or len(head := read_bytes(position, start)) < start:
+        raise _torn_error(position, remaining)
+    version, payload_bytes = VERSION_LENGTH.unpack_from(head, key_end)
     if payload_bytes > MAX_PAYLOAD_BYTES:
-        raise _damaged(f"no snapshot can have {payload_bytes:,} bytes", at, left)
+        raise _damaged_error(f"no snapshot can have {payload_bytes:,} bytes", position, remaining)
     end = start + payload_bytes
     length = end + CHECKSUM_BYTES
-    if length > left or len(data := get(at, length)) < length:
-        raise _torn(at, left)
+    if length > remaining or len(data := read_bytes(position, length)) < length:
+        raise _torn_error(position, remaining)
     if crc32c(data[:end]) != int.from_bytes(data[end:], "big"):
-        raise _damaged("a snapshot does not match its checksum", at, length)
-    return AggregateSnapshot(data[2:fixed], version, data[start:end], at, length)
+        raise _damaged_error("a snapshot does not match its checksum", position, length)
+    return AggregateSnapshot(data[2:key_end], version, data[start:end], position, length)
 
 
-def _torn(at: int, length: int) -> FormatError:
+def _torn_error(position: int, length: int) -> FormatError:
     text = "the last snapshot is unfinished"
-    return FormatError("snapshot_record_torn", text, position=at, length=length)
+    return FormatError("snapshot_record_torn", text, position=position, length=length)
 
 
-def _damaged(text: str, at: int, length: int) -> FormatError:
-    return FormatError("snapshot_file_damaged", text, position=at, length=length)
+def _damaged_error(text: str, position: int, length: int) -> FormatError:
+    return FormatError("snapshot_file_damaged", text, position=position, length=length)

@@ -1,4 +1,6 @@
-"""The topic manifest, ``__topic_metadata.json``, version 3.
+"""Decode, check and encode the topic manifest, ``__topic_metadata.json``, version 3.
+
+The manifest lists every topic of a log directory with its settings.
 
 The file contains one JSON object in UTF-8, with two-space indentation and one newline at the end::
 
@@ -72,7 +74,7 @@ RESERVED_NAMES: Final = frozenset(
 )
 
 
-Judged = TypeVar("Judged")
+_Checked = TypeVar("_Checked")
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +119,7 @@ class Manifest:
 
 
 def trim(text: str) -> str:
-    """Remove whitespace from both ends of ``text``, with the same rules as the original broker."""
+    """Remove whitespace from both ends of ``text``, with the same rules as upstream Cursus."""
     return text.strip(WHITE_SPACE)
 
 
@@ -156,13 +158,14 @@ def normalize_cleanup_policy(value: str) -> str:
     return ",".join(name for name in ("delete", "compact") if name in parts)
 
 
-def _choice(value: str, allowed: tuple[str, ...], code: str) -> str:
+def _normalize_choice(value: str, allowed: tuple[str, ...], code: str) -> str:
+    """Normalise ``value`` and check that it is allowed. An empty value means the first choice."""
     if value == "":
         return allowed[0]
-    found = trim(value).lower()
-    if found not in allowed:
+    choice = trim(value).lower()
+    if choice not in allowed:
         raise FormatError(code, f'"{shorten(value)}" is not one of {allowed}')
-    return found
+    return choice
 
 
 def normalize_policy(policy: Policy) -> Policy:
@@ -171,8 +174,8 @@ def normalize_policy(policy: Policy) -> Policy:
     Source: docs/spec/manifest.md, section 2.2, item 5.
     """
     cleanup = normalize_cleanup_policy(policy.cleanup_policy) if policy.cleanup_policy else "delete"
-    partitioner = _choice(policy.partitioner, _PARTITIONERS, "partitioner_invalid")
-    auth = _choice(policy.auth_policy, _AUTH_POLICIES, "auth_policy_invalid")
+    partitioner = _normalize_choice(policy.partitioner, _PARTITIONERS, "partitioner_invalid")
+    auth = _normalize_choice(policy.auth_policy, _AUTH_POLICIES, "auth_policy_invalid")
     if policy.retention_hours < 0:
         raise FormatError("retention_hours_negative", "retention_hours is negative")
     if policy.retention_bytes < 0:
@@ -251,13 +254,13 @@ def check_compaction(definition: TopicDefinition) -> None:
 # -- reading -------------------------------------------------------------------
 
 
-def unknown_field(name: str, table: Table) -> FormatError:
+def unknown_field_error(name: str, table: Table) -> FormatError:
     """Return the error for a member that ``table`` does not have."""
-    shown = f'unknown field "{shorten(name)}" in {table.what}'
-    return FormatError("manifest_unknown_field", shown, field=name)
+    message = f'unknown field "{shorten(name)}" in {table.what}'
+    return FormatError("manifest_unknown_field", message, field=name)
 
 
-_READER: Final = Reader("manifest_json_invalid", unknown_field)
+_READER: Final = Reader("manifest_json_invalid", unknown_field_error)
 #: The members in the order in which they are written.
 POLICY: Final = Table(
     "a policy",
@@ -299,12 +302,12 @@ def decode(data: bytes, *, whole_definition_rules: bool = True) -> Manifest:
     """
     if len(data) > MAX_BYTES:
         raise FormatError("manifest_too_large", f"manifest is over {MAX_BYTES} bytes")
-    value, end = _first_value(data)
+    value, end = _parse_first_value(data)
     root = _READER.object(value, _ROOT)
     version, items = root["version"], _READER.array(root["topics"], "topics")
-    raw = [
-        _at(data, items, number, partial(_READER.object, item, DEFINITION))
-        for number, item in enumerate(items)
+    definitions = [
+        _with_topic_position(data, items, index, partial(_READER.object, item, DEFINITION))
+        for index, item in enumerate(items)
     ]
     if end != len(data):
         raise FormatError(
@@ -322,33 +325,34 @@ def decode(data: bytes, *, whole_definition_rules: bool = True) -> Manifest:
     # The inspector first checks the required numeric fields of all topics. A broker checks one
     # topic after another.
     if whole_definition_rules:
-        for number, definition in enumerate(raw):
-            _at(data, items, number, partial(_check_required, definition))
+        for index, definition in enumerate(definitions):
+            _with_topic_position(data, items, index, partial(_check_required, definition))
     seen: dict[str, TopicDefinition] = {}
-    for number, definition in enumerate(raw):
-        _at(data, items, number, partial(take, definition, seen, whole_definition_rules))
+    for index, definition in enumerate(definitions):
+        _with_topic_position(
+            data, items, index, partial(add_checked, definition, seen, whole_definition_rules)
+        )
     return Manifest(tuple(seen[name] for name in sorted(seen)))
 
 
-def _at(
+def _with_topic_position(
     data: bytes,
     items: list[JsonValue],
-    number: int,
-    judge: Callable[[], Judged],
-) -> Judged:
-    """Check one definition.
-
-    An error contains the number and the byte position of the definition.
+    index: int,
+    check: Callable[[], _Checked],
+) -> _Checked:
+    """Run ``check`` for the topic ``items[index]``, and add its index and byte position to an
+    error.
     """
     try:
-        return judge()
+        return check()
     except FormatError as error:
         position = None
-        if isinstance(items[number], dict):
-            before = sum(isinstance(item, dict) for item in items[:number])
+        if isinstance(items[index], dict):
+            earlier_objects = sum(isinstance(item, dict) for item in items[:index])
             starts = canonical_json.object_starts(data, 3)
-            position = next(islice(starts, before, None), None)
-        text = f"topics[{number}]: {error.message}"
+            position = next(islice(starts, earlier_objects, None), None)
+        text = f"topics[{index}]: {error.message}"
         raise FormatError(error.code, text, position=position, **error.detail) from None
 
 
@@ -363,21 +367,26 @@ def _check_required(definition: TopicDefinition) -> None:
             raise FormatError(code, f'topic "{shorten(definition.name)}": {problem}')
 
 
-def take(definition: TopicDefinition, seen: dict[str, TopicDefinition], whole: bool) -> None:
-    """Check a definition, and add its canonical form to ``seen``. Raises :class:`FormatError`."""
-    if not whole:
+def add_checked(
+    definition: TopicDefinition, seen: dict[str, TopicDefinition], all_rules: bool
+) -> None:
+    """Check a definition, and add its canonical form to ``seen``. Raises :class:`FormatError`.
+
+    ``all_rules`` has the meaning of ``whole_definition_rules`` in :func:`decode`.
+    """
+    if not all_rules:
         _check_required(definition)
-    found = normalize(definition)
-    if whole:
-        check_internal_contract(found)
-    if found.name in seen:
-        raise FormatError("topic_duplicate", f'topic "{found.name}" is declared twice')
-    if whole:
-        check_compaction(found)
-    seen[found.name] = found
+    normalized = normalize(definition)
+    if all_rules:
+        check_internal_contract(normalized)
+    if normalized.name in seen:
+        raise FormatError("topic_duplicate", f'topic "{normalized.name}" is declared twice')
+    if all_rules:
+        check_compaction(normalized)
+    seen[normalized.name] = normalized
 
 
-def _first_value(data: bytes) -> tuple[JsonValue, int]:
+def _parse_first_value(data: bytes) -> tuple[JsonValue, int]:
     try:
         return canonical_json.parse_prefix(data)
     except JsonError as error:
@@ -397,22 +406,22 @@ def topic_names(data: bytes) -> tuple[int | None, tuple[str, ...]]:
     if not isinstance(value, dict):
         return None, ()
     version: int | None = None
-    found = value.get("version")
-    if isinstance(found, Number):
+    version_value = value.get("version")
+    if isinstance(version_value, Number):
         try:
-            version = found.as_int(*INT64)
+            version = version_value.as_int(*INT64)
         except ValueError:
             version = None
-    listed = value.get("topics")
+    topics = value.get("topics")
     names = {
         name
-        for item in (listed if isinstance(listed, list) else [])
+        for item in (topics if isinstance(topics, list) else [])
         if isinstance(item, dict) and isinstance(name := item.get("name"), str)
     }
     return version, tuple(sorted(names, key=layout.name_order))
 
 
-#: Later releases also write these members under version 3.
+#: Later upstream releases also write these members under version 3.
 _LATER_MEMBER: Final = re.compile(
     rb'"(retention_time|instance_id|truncate_revision|truncate_epoch|aggregate_replay)"\s*:'
 )
@@ -440,7 +449,7 @@ def encode(definitions: Iterable[TopicDefinition]) -> bytes:
     """
     checked: dict[str, TopicDefinition] = {}
     for definition in definitions:
-        take(definition, checked, whole=True)
+        add_checked(definition, checked, all_rules=True)
     data = canonical_json.pretty(
         {
             "version": VERSION,
@@ -456,40 +465,40 @@ def encode(definitions: Iterable[TopicDefinition]) -> bytes:
 
 
 def patch(
-    current: TopicDefinition | None, name: str, given: Mapping[str, Any]
+    current: TopicDefinition | None, name: str, requested: Mapping[str, Any]
 ) -> tuple[TopicDefinition, bool]:
     """Apply a create request to a topic. Returns the definition, and whether it has changed.
 
-    ``given`` contains only the fields that are in the request (docs/spec/manifest.md, section 5.1).
-    They are applied even if they are zero, false or empty. Raises :class:`FormatError` for the
-    first violated rule.
+    ``requested`` contains only the fields that are in the request (docs/spec/manifest.md, section
+    5.1). They are applied even if they are zero, false or empty. Raises :class:`FormatError` for
+    the first violated rule.
     """
     # For a new topic, ``normalize`` adds the other defaults below.
     base = normalize(current) if current else TopicDefinition(name, partitions=DEFAULT_PARTITIONS)
     changes: dict[str, Any] = {}
-    if "partitions" in given:
-        if given["partitions"] <= 0:
+    if "partitions" in requested:
+        if requested["partitions"] <= 0:
             raise FormatError("partitions_invalid", "the number of partitions must be positive")
-        if current is not None and given["partitions"] < base.partitions:
+        if current is not None and requested["partitions"] < base.partitions:
             raise FormatError("partitions_decrease_forbidden", "a topic cannot lose partitions")
-        changes["partitions"] = given["partitions"]
-    if "replication_factor" in given:
-        if given["replication_factor"] <= 0:
+        changes["partitions"] = requested["partitions"]
+    if "replication_factor" in requested:
+        if requested["replication_factor"] <= 0:
             raise FormatError("replication_factor_invalid", "replication factor must be positive")
-        if current is not None and given["replication_factor"] != base.replication_factor:
+        if current is not None and requested["replication_factor"] != base.replication_factor:
             raise FormatError("replication_factor_immutable", "replication factor cannot change")
-        changes["replication_factor"] = given["replication_factor"]
-    for name_, code in (
+        changes["replication_factor"] = requested["replication_factor"]
+    for flag, code in (
         ("idempotent", "idempotent_immutable"),
         ("event_sourcing", "event_sourcing_immutable"),
     ):
-        if name_ in given:
-            if current is not None and given[name_] != getattr(base, name_):
-                raise FormatError(code, f"{name_} cannot change")
-            changes[name_] = given[name_]
+        if flag in requested:
+            if current is not None and requested[flag] != getattr(base, flag):
+                raise FormatError(code, f"{flag} cannot change")
+            changes[flag] = requested[flag]
     policy: dict[str, Any] = {
         key: tuple(value) if key in {"read_acl", "write_acl"} else value
-        for key, value in given.items()
+        for key, value in requested.items()
         if key in POLICY.members
     }
     result = normalize(replace(base, **changes, policy=replace(base.policy, **policy)))
@@ -513,7 +522,10 @@ _AFTER: Final = b"\n  ]" + _TAIL
 
 
 class ManifestEncoder:
-    """Gives the same results and errors as :func:`cursus.formats.metadata.manifest.encode`."""
+    """Encodes the manifest repeatedly, and reuses the bytes of topics that have not changed.
+
+    The results and errors are those of :func:`cursus.formats.metadata.manifest.encode`.
+    """
 
     def __init__(self) -> None:
         self._entries: dict[str, tuple[TopicDefinition, bytes]] = {}
@@ -522,6 +534,7 @@ class ManifestEncoder:
         """Encode definitions, which are given by name."""
         entries = self._entries
         for name, definition in definitions.items():
+            # An entry is the definition and its encoded bytes.
             if name not in entries or entries[name][0] is not definition:
                 entries[name] = definition, encode([definition])[len(_BEFORE) : -len(_AFTER)]
         if len(entries) > len(definitions):

@@ -1,7 +1,8 @@
-"""A sequence that keeps its items as bytes.
+"""A sequence that keeps its items as MessagePack bytes, to save memory.
 
-An object with its strings needs several times as much memory as its values. That matters where a
-replay keeps hundreds of thousands of objects and looks at each of them only once or twice.
+An object with its strings needs several times as much memory as its values. That matters for the
+staged records of the transaction journal: the startup check keeps hundreds of thousands of them,
+and reads each only once or twice.
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ import msgspec
 
 T = TypeVar("T")
 #: Fewer items are not worth the time of a compression.
-_MANY: Final = 16
+_MIN_COMPRESSED_ITEMS: Final = 16
 
 
-class Packed(Sequence[T]):
+class PackedSequence(Sequence[T]):
     """An immutable sequence that is equal to a list of the same items.
 
     Each access decodes all items, so iterate instead of using indexes in a loop. Text must not
@@ -38,7 +39,7 @@ class Packed(Sequence[T]):
 
     @property
     def _is_compressed(self) -> bool:
-        return self.repetitive and self._count >= _MANY
+        return self.repetitive and self._count >= _MIN_COMPRESSED_ITEMS
 
     @staticmethod
     @abstractmethod
@@ -61,14 +62,18 @@ class Packed(Sequence[T]):
         return reversed(list(self))
 
     @overload
-    def __getitem__(self, at: int) -> T: ...
+    def __getitem__(self, index: int) -> T: ...
     @overload
-    def __getitem__(self, at: slice) -> list[T]: ...
-    def __getitem__(self, at: int | slice) -> T | list[T]:
-        return list(self)[at]
+    def __getitem__(self, index: slice) -> list[T]: ...
+    def __getitem__(self, index: int | slice) -> T | list[T]:
+        return list(self)[index]
 
     def __eq__(self, other: object) -> bool:
-        return list(self) == list(other) if isinstance(other, list | Packed) else NotImplemented
+        return (
+            list(self) == list(other)
+            if isinstance(other, list | PackedSequence)
+            else NotImplemented
+        )
 
     __hash__ = None  # type: ignore[assignment]
 

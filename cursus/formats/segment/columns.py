@@ -22,7 +22,8 @@ All arrays have one element for each record, in file order, and native byte orde
 Numbers that are unsigned on disk stay unsigned. Do not mix them with signed numbers: NumPy would
 convert both to floating-point numbers, which have a precision of only 53 bits.
 
-The module ``record.py`` decodes one record at a time. Both modules return the same values.
+The segment scan and the fetch path use this module.
+:mod:`cursus.formats.record` decodes one record at a time. Both modules return the same values.
 
 Source: docs/spec/segments.md, section 4; docs/design.md, principle 10.
 """
@@ -38,10 +39,17 @@ from msgspec.structs import astuple
 from numpy.typing import NDArray
 
 from cursus.formats.record import MAGIC, MAX_TEXT, MIN_RECORD_BYTES, Record
-from cursus.formats.record_fields import FORMS, VALUES
-from cursus.formats.segment.later_records import IDS, ExtendedRecord, checksum_matches
+from cursus.formats.record_fields import FORMS, VARIABLE_FIELDS
+from cursus.formats.segment.later_records import EVENT_ID_FIELDS, ExtendedRecord, checksum_matches
 from cursus.formats.segment.older_records import OlderLayout
-from cursus.formats.segment.text_column import ROOM, Bytes, Int64s, Mask, TextColumn, UInt64s
+from cursus.formats.segment.text_column import (
+    READ_AHEAD_BYTES,
+    Bytes,
+    Int64s,
+    Mask,
+    TextColumn,
+    UInt64s,
+)
 from cursus.layout import MAX_PARTITION
 
 #: The number fields of a record, with the type of each column.
@@ -57,8 +65,8 @@ NUMBER_FIELDS: Final[dict[str, type[np.generic]]] = {
 }
 _TRANSACTION_FIELDS: Final = ("transactional_id", "transaction_state", "transaction_marker")
 _CONTROL_FIELDS: Final = ("control_type", "control_key", "control_value")
-_NOT_LATER: Final = ExtendedRecord(record_format="CDM2")
-assert {*VALUES, *NUMBER_FIELDS} == set(Record.__struct_fields__)
+_CDM2_DEFAULTS: Final = ExtendedRecord(record_format="CDM2")
+assert {*VARIABLE_FIELDS, *NUMBER_FIELDS} == set(Record.__struct_fields__)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -102,16 +110,16 @@ class RecordColumns:
         column: TextColumn = getattr(self, field)
         return column
 
-    def rows(self, chosen: Mask | NDArray[np.intp] | slice) -> Self:
+    def rows(self, selected: Mask | NDArray[np.intp] | slice) -> Self:
         """Return the columns with only the given rows."""
-        taken: dict[str, Any] = {"data": self.data}
+        columns: dict[str, Any] = {"data": self.data}
         for item in fields(self):
             value = getattr(self, item.name)
             if isinstance(value, TextColumn):
-                taken[item.name] = value.rows(chosen)
+                columns[item.name] = value.rows(selected)
             elif item.name != "data":
-                taken[item.name] = value[chosen]
-        return type(self)(**taken)
+                columns[item.name] = value[selected]
+        return type(self)(**columns)
 
     def by_offset(self) -> Self:
         """Return the rows in the order of their offsets."""
@@ -120,32 +128,32 @@ class RecordColumns:
         return self.rows(np.argsort(self.offset, kind="stable"))
 
     def transaction_runs(
-        self, chosen: NDArray[np.intp]
+        self, selected: NDArray[np.intp]
     ) -> tuple[NDArray[np.intp], Iterator[tuple[bytes, int]]]:
         """Divide the given rows into runs with one transactional ID and epoch.
 
-        A marker is a run of its own. Returns where in ``chosen`` each run begins, and its key.
+        A marker is a run of its own. Returns where in ``selected`` each run begins, and its key.
         """
-        names, codes = self.transactional_id.rows(chosen).distinct()
-        epochs, begins = self.epoch[chosen], self.transaction_marker.present[chosen]
-        begins[1:] |= begins[:-1] | (codes[1:] != codes[:-1]) | (epochs[1:] != epochs[:-1])
-        begins[:1] = True
-        ids = map(names.__getitem__, codes[begins].tolist())
-        return np.flatnonzero(begins), zip(ids, epochs[begins].tolist(), strict=True)
+        names, codes = self.transactional_id.rows(selected).distinct()
+        epochs, starts_run = self.epoch[selected], self.transaction_marker.present[selected]
+        starts_run[1:] |= starts_run[:-1] | (codes[1:] != codes[:-1]) | (epochs[1:] != epochs[:-1])
+        starts_run[:1] = True
+        ids = map(names.__getitem__, codes[starts_run].tolist())
+        return np.flatnonzero(starts_run), zip(ids, epochs[starts_run].tolist(), strict=True)
 
     def has_transaction_key(
-        self, chosen: NDArray[np.intp], keys: Collection[tuple[bytes, int]]
+        self, selected: NDArray[np.intp], keys: Collection[tuple[bytes, int]]
     ) -> Mask:
         """For each of the given rows: are its transactional ID and epoch among ``keys``?"""
         if not keys:
-            return np.zeros(len(chosen), np.bool_)
-        heads, own = self.transaction_runs(chosen)
-        found = np.fromiter(map(keys.__contains__, own), np.bool_, len(heads))
-        return np.repeat(found, np.diff(heads, append=len(chosen)))
+            return np.zeros(len(selected), np.bool_)
+        run_starts, run_keys = self.transaction_runs(selected)
+        run_matches = np.fromiter(map(keys.__contains__, run_keys), np.bool_, len(run_starts))
+        return np.repeat(run_matches, np.diff(run_starts, append=len(selected)))
 
     def record(self, row: int) -> Record:
         """Return one row as a :class:`Record`."""
-        values: dict[str, Any] = {name: self.text(name).at(row) for name in VALUES}
+        values: dict[str, Any] = {name: self.text(name).at(row) for name in VARIABLE_FIELDS}
         values |= {name: int(getattr(self, name)[row]) for name in NUMBER_FIELDS}
         return Record(**values)
 
@@ -161,7 +169,7 @@ class RecordColumns:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ExtendedColumns(RecordColumns):
-    """The columns of records of which some or all are from later releases.
+    """The columns of records of which some or all are from later upstream releases.
 
     ``generation`` is the digit in the magic. ``leader_epoch`` is -1, and ``append_time_ms`` is 0,
     if the format does not have the field.
@@ -188,10 +196,16 @@ class ExtendedColumns(RecordColumns):
             self.append_time_ms.tolist(),
             strict=True,
         )
-        for record, digit, leader, event_id, digest, time in rows:
-            added = (f"CDM{digit}", None if leader < 0 else leader, event_id, digest, time or None)
+        for record, generation, leader, event_id, digest, time in rows:
+            added = (
+                f"CDM{generation}",
+                None if leader < 0 else leader,
+                event_id,
+                digest,
+                time or None,
+            )
             values: tuple[Any, ...] = (*astuple(record), *added)
-            yield record if digit == 2 else ExtendedRecord(*values)
+            yield record if generation == 2 else ExtendedRecord(*values)
 
 
 def from_records(
@@ -205,21 +219,25 @@ def from_records(
     }
     columns["position"] = np.fromiter(positions, np.int64, count)
     columns["length"] = np.fromiter(lengths, np.int64, count)
-    parts = [getattr(item, name) for name in VALUES for item in records]
+    parts = [getattr(item, name) for name in VARIABLE_FIELDS for item in records]
     extended = ExtendedRecord in map(type, records)
     if extended:
-        later = [item if isinstance(item, ExtendedRecord) else _NOT_LATER for item in records]
-        parts += (getattr(item, name) for name in IDS for item in later)
+        later = [item if isinstance(item, ExtendedRecord) else _CDM2_DEFAULTS for item in records]
+        parts += (getattr(item, name) for name in EVENT_ID_FIELDS for item in later)
         numbers = {
             "generation": (int(item.record_format[3]) for item in later),
-            "leader_epoch": (-1 if it.leader_epoch is None else it.leader_epoch for it in later),
+            "leader_epoch": (
+                -1 if record.leader_epoch is None else record.leader_epoch for record in later
+            ),
             "append_time_ms": (item.append_time_ms or 0 for item in later),
         }
         columns |= {name: np.fromiter(values, np.int64, count) for name, values in numbers.items()}
-    data = np.frombuffer(b"".join([*parts, bytes(ROOM)]), np.uint8)
+    data = np.frombuffer(b"".join([*parts, bytes(READ_AHEAD_BYTES)]), np.uint8)
     sizes = np.fromiter(map(len, parts), np.int64, len(parts))
     starts = np.cumsum(sizes) - sizes
-    for number, name in enumerate((*VALUES, *IDS) if extended else VALUES):
+    for number, name in enumerate(
+        (*VARIABLE_FIELDS, *EVENT_ID_FIELDS) if extended else VARIABLE_FIELDS
+    ):
         part = slice(number * count, (number + 1) * count)
         columns[name] = TextColumn(data, starts[part], sizes[part])
     return (ExtendedColumns if extended else RecordColumns)(data=data, **columns)
@@ -234,11 +252,13 @@ def from_records(
 SLACK: Final = 1 << 20
 assert 13 * (2 + MAX_TEXT) + 256 < SLACK
 
-_PREFIX_AT: Final = 4  # size of the length field, which is followed by magic, topic and partition
+_LENGTH_BYTES: Final = (
+    4  # size of the length field, which is followed by magic, topic and partition
+)
 #: Number of bytes that the decoder copies from each record at once.
-_BLOCK: Final = 64
+_BLOCK_BYTES: Final = 64
 #: The last fields of a record without a transaction: 4 empty values, 2 zeros, 2 empty values.
-_PLAIN_TAIL: Final = bytes(4 * 2 + 2 + 8 + 2 * 2)
+_NO_TRANSACTION: Final = bytes(4 * 2 + 2 + 8 + 2 * 2)
 #: The formats that can be decoded by columns.
 MAGICS: Final = (MAGIC, b"CDM5", b"CDM6")
 _T = TypeVar("_T")
@@ -250,22 +270,22 @@ def record_prefix(topic: bytes, partition: int) -> bytes:
 
 
 def decode_frames(
-    data: Bytes, start: Int64s, length: Int64s, position: Int64s, begins: bytes
+    data: Bytes, start: Int64s, length: Int64s, position: Int64s, prefix: bytes
 ) -> tuple[RecordColumns, bool]:
-    """Decode frames with the magic of ``begins``, and stop before the first other frame.
+    """Decode frames with the magic of ``prefix``, and stop before the first other frame.
 
     For each frame, ``start`` contains its position in ``data``, ``length`` contains its size,
-    including the length field, and ``position`` contains its position in the file. ``begins`` is
+    including the length field, and ``position`` contains its position in the file. ``prefix`` is
     the :func:`record_prefix` of the partition, with one of :data:`MAGICS`.
     ``data`` must contain at least :data:`SLACK` bytes
     after the last frame. Otherwise, the function raises ``ValueError``.
 
-    Returns the columns, and True if every record begins with ``begins``. In that case, the caller
+    Returns the columns, and True if every record begins with ``prefix``. In that case, the caller
     does not need to compare topics and partitions. The columns have one row for each valid frame.
     If there are more frames, the frame after the last row is invalid. Decode it with
     ``record.decode`` to get the error.
     """
-    return _valid_rows(data, start, length, position, lambda decoder: decoder.decode(begins))
+    return _decode_valid_rows(data, start, length, position, lambda decoder: decoder.decode(prefix))
 
 
 def decode_older(
@@ -273,33 +293,38 @@ def decode_older(
     start: Int64s,
     length: Int64s,
     position: Int64s,
-    begins: bytes,
+    prefix: bytes,
     layout: OlderLayout,
-    counted: int,
+    first_offset: int,
 ) -> RecordColumns:
     """Like :func:`decode_frames`, for frames that have an older ``layout``.
 
-    ``begins`` is the ``record_older.address`` of the partition. In layout A, the offsets are
-    counted from ``counted``.
+    ``prefix`` is the :func:`cursus.formats.segment.older_records.address` of the partition. In
+    layout A, the offsets are counted from ``first_offset``.
     """
-    return _valid_rows(
-        data, start, length, position, lambda decoder: decoder.older(begins, layout, counted)
+    return _decode_valid_rows(
+        data,
+        start,
+        length,
+        position,
+        lambda decoder: decoder.decode_older(prefix, layout, first_offset),
     )
 
 
-def _valid_rows(
+def _decode_valid_rows(
     data: Bytes, start: Int64s, length: Int64s, position: Int64s, read: Callable[[_Decoder], _T]
 ) -> _T:
+    """Call ``read`` for the frames before the first invalid one, and return its result."""
     while True:
         try:
             return read(_Decoder(data, start, length, position))
-        except _NotGoodError as stop:
+        except _InvalidFrameError as stop:
             # All earlier rows passed the check that failed for this row. The next iteration
             # can therefore fail only at a later check, so this loop runs only a few times.
             start, length, position = start[: stop.row], length[: stop.row], position[: stop.row]
 
 
-class _NotGoodError(Exception):
+class _InvalidFrameError(Exception):
     """The frame of this row is invalid. Earlier frames can be valid."""
 
     def __init__(self, row: int) -> None:
@@ -323,23 +348,26 @@ class _Decoder:
         self.length = length
         self.position = position
         self.end = start + length
-        self.base, self.skip = start, _PREFIX_AT
+        self.base, self.skip = start, _LENGTH_BYTES
         self.block: NDArray[Any] | None = None
         self.empty = TextColumn(data, start, np.zeros(len(start), np.int64))
         if len(start) and (int(start.min()) < 0 or int(self.end.max()) + SLACK > len(data)):
             raise ValueError("a frame lies outside of the window")
 
-    def decode(self, begins: bytes) -> tuple[RecordColumns, bool]:
-        self._demand(self.length >= 4 + MIN_RECORD_BYTES)
-        alike, topic, partition = self._address(begins)
-        offset = self._number(">u8", np.uint64)
-        producer = self._text()
-        sequence = self._number(">u8", np.uint64)
-        epoch = self._number(">i8", np.int64)
-        self._demand(epoch >= 0)  # a negative number means that the unsigned number is above 2^63-1
-        leader_epoch = None if begins[:4] == MAGIC else self._number(">i8", np.int64)
-        payload = self._text(">u4")
-        self._demand(self._at() <= self.end)
+    def decode(self, prefix: bytes) -> tuple[RecordColumns, bool]:
+        """Read ``CDM2``, ``CDM5`` or ``CDM6`` records, for :func:`decode_frames`."""
+        self._require(self.length >= 4 + MIN_RECORD_BYTES)
+        same_prefix, topic, partition = self._read_prefix(prefix)
+        offset = self._read_number(">u8", np.uint64)
+        producer = self._read_text()
+        sequence = self._read_number(">u8", np.uint64)
+        epoch = self._read_number(">i8", np.int64)
+        self._require(
+            epoch >= 0
+        )  # a negative number means that the unsigned number is above 2^63-1
+        leader_epoch = None if prefix[:4] == MAGIC else self._read_number(">i8", np.int64)
+        payload = self._read_text(">u4")
+        self._require(self._positions() <= self.end)
         columns = RecordColumns(
             data=self.data,
             position=self.position,
@@ -351,157 +379,174 @@ class _Decoder:
             sequence=sequence,
             epoch=epoch,
             payload=payload,
-            event_type=self._text(),
-            schema_version=self._number(">u4", np.uint32),
-            aggregate_version=self._number(">u8", np.uint64),
-            metadata=self._text(),
-            key=self._text(),
-            **self._tail(),
+            event_type=self._read_text(),
+            schema_version=self._read_number(">u4", np.uint32),
+            aggregate_version=self._read_number(">u8", np.uint64),
+            metadata=self._read_text(),
+            key=self._read_text(),
+            **self._read_tail(),
         )
         if leader_epoch is not None:
-            return self._extended(columns, int(begins[3:4]), leader_epoch), alike
-        self._demand(self._at() == self.end)
-        return columns, alike
+            return self._read_extension(columns, int(prefix[3:4]), leader_epoch), same_prefix
+        self._require(self._positions() == self.end)
+        return columns, same_prefix
 
-    def older(self, begins: bytes, layout: OlderLayout, counted: int) -> RecordColumns:
+    def decode_older(self, prefix: bytes, layout: OlderLayout, first_offset: int) -> RecordColumns:
         """Read the fields that ``layout`` lists. All other fields are empty."""
         count = len(self.start)
-        if len(begins) < 8 or not self._skip_over(begins):
-            for at, byte in enumerate(begins):
-                self._demand(self._look("u1", at) == byte)
-            self.skip += len(begins)
-        found: dict[str, Any] = {}
+        if len(prefix) < 8 or not self._skip_if_equal(prefix):
+            for index, byte in enumerate(prefix):
+                self._require(self._peek("u1", index) == byte)
+            self.skip += len(prefix)
+        columns: dict[str, Any] = {}
         for name in layout.fields:
             size, has_length, signed = FORMS[name]
             if has_length:
-                found[name] = self._text(f">u{size}")
+                columns[name] = self._read_text(f">u{size}")
             else:
-                stored = f">{'i' if signed else 'u'}{size}"
-                found[name] = self._number(stored, NUMBER_FIELDS.get(name, np.int64))
+                type_code = f">{'i' if signed else 'u'}{size}"
+                columns[name] = self._read_number(type_code, NUMBER_FIELDS.get(name, np.int64))
             if name == "payload":
-                self._demand(self._at() <= self.end)
-        self._demand((self._at() == self.end) & (found["epoch"] >= 0))
-        envelope = self.length - (_PREFIX_AT + len(begins) + 12)
+                self._require(self._positions() <= self.end)
+        self._require((self._positions() == self.end) & (columns["epoch"] >= 0))
+        envelope = self.length - (_LENGTH_BYTES + len(prefix) + 12)
         if layout.name == "A":
-            self._demand(found.pop("envelope_length") == envelope)
-            found["offset"] = np.arange(count, dtype=np.uint64) + np.uint64(counted)
+            self._require(columns.pop("envelope_length") == envelope)
+            columns["offset"] = np.arange(count, dtype=np.uint64) + np.uint64(first_offset)
         elif layout.name == "B":
-            # The plain decoder decides about a record that may also fit layout A.
-            begun = found["producer_id"].length << 16
-            self._demand((envelope < begun) | (envelope - begun > MAX_TEXT) | (begun == 0))
-            self._demand((begun > 0) | ((found["sequence"] >> 48).astype(np.int64) != envelope))
-        elif "event_id" in found:
-            self._demand(found.pop("event_id").present | found.pop("payload_digest").present)
+            # A record that may also fit layout A is left to the decoder for single records. The
+            # size field of layout A would overlap the producer ID's length and the next 2 bytes.
+            producer_length_bits = columns["producer_id"].length << 16
+            self._require(
+                (envelope < producer_length_bits)
+                | (envelope - producer_length_bits > MAX_TEXT)
+                | (producer_length_bits == 0)
+            )
+            self._require(
+                (producer_length_bits > 0)
+                | ((columns["sequence"] >> 48).astype(np.int64) != envelope)
+            )
+        elif "event_id" in columns:
+            self._require(columns.pop("event_id").present | columns.pop("payload_digest").present)
         zeros = np.zeros(count, np.int64)
-        found["topic"] = TextColumn(
-            self.data, self.start + (_PREFIX_AT + 2), zeros + (len(begins) - 6)
+        columns["topic"] = TextColumn(
+            self.data, self.start + (_LENGTH_BYTES + 2), zeros + (len(prefix) - 6)
         )
-        found["partition"] = np.full(count, int.from_bytes(begins[-4:], "big"), np.int64)
-        absent: dict[str, Any] = dict.fromkeys(VALUES, self.empty)
+        columns["partition"] = np.full(count, int.from_bytes(prefix[-4:], "big"), np.int64)
+        absent: dict[str, Any] = dict.fromkeys(VARIABLE_FIELDS, self.empty)
         absent |= {
-            name: zeros.astype(kind) for name, kind in NUMBER_FIELDS.items() if name not in found
+            name: zeros.astype(kind) for name, kind in NUMBER_FIELDS.items() if name not in columns
         }
-        return RecordColumns(self.data, self.position, self.length, **(absent | found))
+        return RecordColumns(self.data, self.position, self.length, **(absent | columns))
 
-    def _extended(self, columns: RecordColumns, digit: int, leader_epoch: Int64s) -> RecordColumns:
+    def _read_extension(
+        self, columns: RecordColumns, generation: int, leader_epoch: Int64s
+    ) -> RecordColumns:
         """Read the last fields of ``CDM5`` or ``CDM6`` records, and check their checksums."""
         count = len(columns)
-        event_id, digest = self._text(), self._text()
-        times = self._number(">i8", np.int64) if digit == 6 else np.zeros(count, np.int64)
-        self._demand((self._at() + 4 == self.end) & (leader_epoch >= 0) & (times >= digit - 5))
-        spans = map(slice, (self.start + _PREFIX_AT).tolist(), self.end.tolist())
+        event_id, digest = self._read_text(), self._read_text()
+        times = self._read_number(">i8", np.int64) if generation == 6 else np.zeros(count, np.int64)
+        # The append time must be at least 1 in CDM6. It is 0 for CDM5.
+        self._require(
+            (self._positions() + 4 == self.end) & (leader_epoch >= 0) & (times >= generation - 5)
+        )
+        spans = map(slice, (self.start + _LENGTH_BYTES).tolist(), self.end.tolist())
         records = map(bytes, map(self.data.data.__getitem__, spans))
-        self._demand(np.fromiter(map(checksum_matches, records), np.bool_, count))
+        self._require(np.fromiter(map(checksum_matches, records), np.bool_, count))
         return ExtendedColumns(
             **{item.name: getattr(columns, item.name) for item in fields(columns)},
-            generation=np.full(count, digit, np.int64),
+            generation=np.full(count, generation, np.int64),
             leader_epoch=leader_epoch,
             event_id=event_id,
             payload_digest=digest,
             append_time_ms=times,
         )
 
-    def _demand(self, good: Mask) -> None:
-        if not good.all():
-            raise _NotGoodError(int(np.argmin(good)))
+    def _require(self, is_valid: Mask) -> None:
+        """Stop decoding at the first row for which ``is_valid`` is False."""
+        if not is_valid.all():
+            raise _InvalidFrameError(int(np.argmin(is_valid)))
 
-    def _at(self) -> Int64s:
+    def _positions(self) -> Int64s:
+        """Return the position of the next field of each record."""
         return self.base + self.skip if self.skip else self.base
 
-    def _look(self, kind: str, ahead: int = 0) -> NDArray[Any]:
+    def _peek(self, type_code: str, ahead: int = 0) -> NDArray[Any]:
         """Return the number that is ``ahead`` bytes after the current position of each record."""
-        size = ahead + np.dtype(kind).itemsize
+        size = ahead + np.dtype(type_code).itemsize
         if self.block is None or self.skip + size > self.block.itemsize:
-            # SLACK ensures that all positions are inside the buffer. ``take`` would copy the whole
+            # The padding keeps all positions inside the buffer. ``np.take`` would copy the whole
             # view. The type ``V`` copies each element in one step.
-            size = max(size, _BLOCK)
+            size = max(size, _BLOCK_BYTES)
             blocks: NDArray[Any] = np.ndarray(
                 (len(self.data) - size + 1,), f"V{size}", self.data, strides=(1,)
             )
-            self.base, self.skip = self._at(), 0
+            self.base, self.skip = self._positions(), 0
             self.block = blocks[self.base]
         block = self.block
         if not len(block):
-            return np.empty(0, kind)
-        return np.ndarray(block.shape, kind, block, self.skip + ahead, block.strides)
+            return np.empty(0, type_code)
+        return np.ndarray(block.shape, type_code, block, self.skip + ahead, block.strides)
 
-    def _number(self, stored: str, wanted: type[np.generic]) -> NDArray[Any]:
+    def _read_number(self, type_code: str, result_type: type[np.generic]) -> NDArray[Any]:
         """Read a number at the current position of each record, and advance the position."""
-        found = self._look(stored)
-        self.skip += found.itemsize
-        return found.astype(wanted)
+        numbers = self._peek(type_code)
+        self.skip += numbers.itemsize
+        return numbers.astype(result_type)
 
-    def _text(self, stored: str = ">u2") -> TextColumn:
+    def _read_text(self, length_type: str = ">u2") -> TextColumn:
         """Read a length field, and then a value of that length."""
-        length = self._number(stored, np.int64)
+        length = self._read_number(length_type, np.int64)
         longest = int(length.max(initial=0))
         if not longest:
             return self.empty
-        start = self._at()
+        start = self._positions()
         if length[0] == longest and length.min() == longest:
             self.skip += longest
         else:
             self.base, self.skip, self.block = start + length, 0, None
         return TextColumn(self.data, start, length)
 
-    def _skip_over(self, expected: bytes) -> bool:
+    def _skip_if_equal(self, expected: bytes) -> bool:
         """Advance past these bytes if all records continue with them. They must be at least 8.
 
         The bytes are compared in words of 8 bytes. The last word overlaps the previous word.
         """
         size = len(expected)
-        for at in (size - 8, *range(0, size - 8, 8)):
-            if not (self._look("u8", at) == np.frombuffer(expected, np.uint64, 1, at)[0]).all():
+        for ahead in (size - 8, *range(0, size - 8, 8)):
+            if not (
+                self._peek("u8", ahead) == np.frombuffer(expected, np.uint64, 1, ahead)[0]
+            ).all():
                 return False
         self.skip += size
         return True
 
-    def _address(self, begins: bytes) -> tuple[bool, TextColumn, Int64s]:
-        """Read magic, topic and partition. The first result is True if they equal ``begins``."""
-        if self._skip_over(begins):
+    def _read_prefix(self, prefix: bytes) -> tuple[bool, TextColumn, Int64s]:
+        """Read magic, topic and partition. The first result is True if they equal ``prefix``."""
+        if self._skip_if_equal(prefix):
             count = len(self.start)
-            size = np.full(count, len(begins) - 10, np.int64)
-            topic = TextColumn(self.data, self.start + (_PREFIX_AT + 6), size)
-            return True, topic, np.full(count, int.from_bytes(begins[-4:], "big"), np.int64)
-        self._demand(self._number(">u4", np.uint32) == int.from_bytes(begins[:4], "big"))
-        topic = self._text()
-        partition = self._number(">u4", np.int64)
-        self._demand(partition <= MAX_PARTITION)
+            size = np.full(count, len(prefix) - 10, np.int64)
+            topic = TextColumn(self.data, self.start + (_LENGTH_BYTES + 6), size)
+            return True, topic, np.full(count, int.from_bytes(prefix[-4:], "big"), np.int64)
+        self._require(self._read_number(">u4", np.uint32) == int.from_bytes(prefix[:4], "big"))
+        topic = self._read_text()
+        partition = self._read_number(">u4", np.int64)
+        self._require(partition <= MAX_PARTITION)
         return False, topic, partition
 
-    def _tail(self) -> dict[str, Any]:
+    def _read_tail(self) -> dict[str, Any]:
         """Read all fields after the key."""
-        if self._skip_over(_PLAIN_TAIL):
+        if self._skip_if_equal(_NO_TRANSACTION):
             return {
                 **dict.fromkeys((*_TRANSACTION_FIELDS, *_CONTROL_FIELDS), self.empty),
                 "control_version": np.zeros(len(self.start), np.int16),
                 "control_coordinator_epoch": np.zeros(len(self.start), np.int64),
             }
         return {
-            **{name: self._text() for name in _TRANSACTION_FIELDS},
-            "control_type": self._text(),
-            "control_version": self._number(">i2", np.int16),
-            "control_coordinator_epoch": self._number(">i8", np.int64),
-            "control_key": self._text(),
-            "control_value": self._text(),
+            **{name: self._read_text() for name in _TRANSACTION_FIELDS},
+            "control_type": self._read_text(),
+            "control_version": self._read_number(">i2", np.int16),
+            "control_coordinator_epoch": self._read_number(">i8", np.int64),
+            "control_key": self._read_text(),
+            "control_value": self._read_text(),
         }

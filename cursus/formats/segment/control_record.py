@@ -1,4 +1,4 @@
-"""The control record that commits or aborts a transaction in one partition.
+"""Create the control record (*marker*) that commits a transaction in one partition.
 
 The marker is a ``CDM2`` record with these values. The other fields are copied from the
 transaction::

@@ -1,5 +1,7 @@
 """Consecutive record frames in one array, which the log stores and reads without decoding them.
 
+A *frame* is a record after a 4-byte length field, as in a segment file.
+
 Source: docs/spec/segments.md, sections 3 and 4.
 """
 
@@ -39,8 +41,8 @@ class RecordFrames:
     def last_offset(self) -> int:
         """Return the offset in the last frame."""
         start = int(self.start[-2])
-        at = start + _BEFORE_OFFSET + int.from_bytes(self.data[start + 8 : start + 10], "big")
-        return int.from_bytes(self.data[at : at + 8], "big")
+        position = start + _BEFORE_OFFSET + int.from_bytes(self.data[start + 8 : start + 10], "big")
+        return int.from_bytes(self.data[position : position + 8], "big")
 
     def number(self, first_offset: int) -> None:
         """Write consecutive offsets into the frames."""
@@ -66,28 +68,29 @@ def window(data: Bytes, width: int) -> NDArray[Any]:
     return np.ndarray((len(data) - width + 1,), f"V{width}", data, strides=(1,))
 
 
-def item_starts(data: bytes, position: int = 0, most: int = sys.maxsize) -> Int64s:
+def item_starts(data: bytes, position: int = 0, max_items: int = sys.maxsize) -> Int64s:
     """Return the start of each item, and the end of the last item.
 
     Each item begins with a length field of 4 bytes. The function stops at the end of ``data`` or
-    before an incomplete item. ``most`` is the maximum number of items.
+    before an incomplete item. ``max_items`` is the maximum number of items.
     """
-    left = len(data) - position
-    if left >= 4 and most:
+    remaining = len(data) - position
+    if remaining >= 4 and max_items:
+        # If all items have the size of the first, no loop is needed.
         step = 4 + _SIZE.unpack_from(data, position)[0]
-        if left % step == 0 and left // step <= most:
-            sizes: NDArray[Any] = np.ndarray((left // step,), ">u4", data, position, (step,))
+        if remaining % step == 0 and remaining // step <= max_items:
+            sizes: NDArray[Any] = np.ndarray((remaining // step,), ">u4", data, position, (step,))
             if (sizes == step - 4).all():
                 return np.arange(position, len(data) + 1, step)
-    found: list[int] = []
-    size, add, at = _SIZE.unpack_from, found.append, position
+    starts: list[int] = []
+    unpack_length, add, cursor = _SIZE.unpack_from, starts.append, position
     try:
-        for _ in range(most):
-            add(at)
-            at += 4 + size(data, at)[0]
+        for _ in range(max_items):
+            add(cursor)
+            cursor += 4 + unpack_length(data, cursor)[0]
     except struct.error:  # fewer than 4 bytes are left
-        at = found.pop()
-    if at > len(data):
-        at = found.pop()
-    add(at)
-    return np.fromiter(found, np.int64, len(found))
+        cursor = starts.pop()
+    if cursor > len(data):
+        cursor = starts.pop()
+    add(cursor)
+    return np.fromiter(starts, np.int64, len(starts))

@@ -1,8 +1,11 @@
-"""The record formats ``CDM3`` to ``CDM6`` of later releases.
+"""Decode the record formats ``CDM3`` to ``CDM6`` of later upstream releases.
 
-They have the frames and the fields of ``CDM2`` (:mod:`cursus.formats.record`), and add these::
+The segment scan and the inspector read them. This broker writes only ``CDM2``.
 
-    field            size   place                  CDM3  CDM4  CDM5  CDM6
+These formats have the frames and the fields of ``CDM2`` (:mod:`cursus.formats.record`), and add
+these::
+
+    field            size   position               CDM3  CDM4  CDM5  CDM6
     leader_epoch     8      after epoch                        x     x     at most 2^63-1
     event_id         2+n    after control_value    x     x     x     x
     payload_digest   2+n                           x     x     x     x     no reader checks it
@@ -30,27 +33,37 @@ from cursus.formats.record import Record
 from cursus.formats.record_fields import FIELDS, FORMS, MAX_EPOCH, FieldReader, walk_fields
 from cursus.layout import MAX_PARTITION
 
-IDS: Final = ("event_id", "payload_digest")
-_HEAD, _REST = tuple(FIELDS)[:6], tuple(FIELDS)[6:]
+EVENT_ID_FIELDS: Final = ("event_id", "payload_digest")
+_UP_TO_EPOCH, _AFTER_EPOCH = tuple(FIELDS)[:6], tuple(FIELDS)[6:]
 #: The fields after each magic, in their order on disk.
 LAYOUTS: Final[Mapping[bytes, tuple[str, ...]]] = {
-    b"CDM3": (*FIELDS, *IDS),
-    b"CDM4": (*FIELDS, *IDS, "checksum"),
-    b"CDM5": (*_HEAD, "leader_epoch", *_REST, *IDS, "checksum"),
-    b"CDM6": (*_HEAD, "leader_epoch", *_REST, *IDS, "append_time_ms", "checksum"),
+    b"CDM3": (*FIELDS, *EVENT_ID_FIELDS),
+    b"CDM4": (*FIELDS, *EVENT_ID_FIELDS, "checksum"),
+    b"CDM5": (*_UP_TO_EPOCH, "leader_epoch", *_AFTER_EPOCH, *EVENT_ID_FIELDS, "checksum"),
+    b"CDM6": (
+        *_UP_TO_EPOCH,
+        "leader_epoch",
+        *_AFTER_EPOCH,
+        *EVENT_ID_FIELDS,
+        "append_time_ms",
+        "checksum",
+    ),
 }
 assert [4 + sum(FORMS[name].size for name in LAYOUTS[m]) for m in (b"CDM5", b"CDM6")] == [96, 104]
 
-_CODES: Final = {2: "H", 4: "I", 8: "Q"}
+_STRUCT_CODES: Final = {2: "H", 4: "I", 8: "Q"}
 
 
-def _step(name: str) -> tuple[str, Callable[[bytes, int], tuple[Any, ...]], int, bool]:
-    size, value, signed = FORMS[name]
-    code = _CODES[size].lower() if signed else _CODES[size]
-    return name, struct.Struct(f">{code}").unpack_from, size, value
+def _field_reader(name: str) -> tuple[str, Callable[[bytes, int], tuple[Any, ...]], int, bool]:
+    """Return how to read a field: its name, an unpack function, its size, and if it is a length."""
+    size, has_length, signed = FORMS[name]
+    code = _STRUCT_CODES[size].lower() if signed else _STRUCT_CODES[size]
+    return name, struct.Struct(f">{code}").unpack_from, size, has_length
 
 
-_STEPS: Final = {magic: tuple(map(_step, names)) for magic, names in LAYOUTS.items()}
+_FIELD_READERS: Final = {
+    magic: tuple(map(_field_reader, names)) for magic, names in LAYOUTS.items()
+}
 
 
 class ExtendedRecord(Record, frozen=True, gc=False):
@@ -78,7 +91,7 @@ def checksum_matches(data: bytes) -> bool:
     return len(data) >= 8 and int.from_bytes(data[-4:], "big") == crc32c(data[:-4])
 
 
-def wrong_checksum(data: bytes) -> FormatError:
+def checksum_error(data: bytes) -> FormatError:
     """Return the error for a record that does not match its checksum."""
     text = "CRC32C at the end of the record does not match"
     return FormatError("record_checksum_mismatch", text, position=max(len(data) - 4, 0))
@@ -95,25 +108,25 @@ def decode(data: bytes) -> Record:
     if magic not in LAYOUTS:
         return current.decode(data)
     if magic == b"CDM3":
-        values = _cdm3(data)
+        values = _read_cdm3_fields(data)
     elif checksum_matches(data):
-        values = _valid_fields(data) or _checked_fields(data)
+        values = _read_fields_fast(data) or _read_fields_slowly(data)
     else:
-        raise wrong_checksum(data)
+        raise checksum_error(data)
     return ExtendedRecord(record_format=magic.decode(), **values)
 
 
-def _valid_fields(data: bytes) -> dict[str, Any] | None:
+def _read_fields_fast(data: bytes) -> dict[str, Any] | None:
     """Read the fields of a valid record quickly. For any other record, the result is ``None``."""
     values: dict[str, Any] = {}
-    at = 4
+    position = 4
     try:
-        for name, unpack, size, has_length in _STEPS[data[:4]]:
-            (number,) = unpack(data, at)
-            at += size
+        for name, unpack, size, has_length in _FIELD_READERS[data[:4]]:
+            (number,) = unpack(data, position)
+            position += size
             if has_length:
-                values[name] = data[at : at + number]
-                at += number
+                values[name] = data[position : position + number]
+                position += number
             else:
                 values[name] = number
     except struct.error:
@@ -121,26 +134,28 @@ def _valid_fields(data: bytes) -> dict[str, Any] | None:
     del values["checksum"]
     time = values.get("append_time_ms", 1)
     largest = max(values["epoch"], values.get("leader_epoch", 0), time)
-    good = time and largest <= MAX_EPOCH and values["partition"] <= MAX_PARTITION
-    return values if good and at == len(data) else None
+    is_valid = time and largest <= MAX_EPOCH and values["partition"] <= MAX_PARTITION
+    return values if is_valid and position == len(data) else None
 
 
-def _checked_fields(data: bytes) -> dict[str, Any]:
+def _read_fields_slowly(data: bytes) -> dict[str, Any]:
+    """Read the fields one by one, so that an error names the invalid field."""
     reader = FieldReader(data[:-4], 4)
     values = reader.read(LAYOUTS[data[:4]][:-1])
     reader.finish()
     return values
 
 
-def _cdm3(data: bytes) -> dict[str, Any]:
+def _read_cdm3_fields(data: bytes) -> dict[str, Any]:
+    """Read the fields of a ``CDM3`` record, which ends with either two IDs or a checksum."""
     reader = FieldReader(data, 4)
     values = reader.read(FIELDS)
     # Four zeros are the lengths of two empty IDs. Any other four bytes are a checksum.
     if reader.left == 4 and any(data[-4:]):
         if not checksum_matches(data):
-            raise wrong_checksum(data)
+            raise checksum_error(data)
         return values
-    values |= reader.read(IDS)
+    values |= reader.read(EVENT_ID_FIELDS)
     reader.finish()
     return values
 
@@ -154,7 +169,7 @@ def record_length(read: Callable[[int, int], bytes], start: int, end: int) -> in
     if names is None:
         return current.record_length(read, start, end)
     try:
-        *_, (_, _, at) = walk_fields(read, names, start + 4, end)
+        *_, (_, _, record_end) = walk_fields(read, names, start + 4, end)
     except FormatError:
         return None
-    return at - start
+    return record_end - start

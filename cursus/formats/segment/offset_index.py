@@ -1,4 +1,4 @@
-"""The sparse offset index of a segment.
+"""Decode and encode the sparse offset index of a segment, which maps offsets to byte positions.
 
 The index contains entries of 16 bytes, big-endian::
 
@@ -29,14 +29,16 @@ from numpy.typing import NDArray
 
 ENTRY_BYTES: Final = 16
 DEFAULT_INTERVAL: Final = 4096
-_STEP: Final = 4096
+_BLOCK_ENTRIES: Final = 4096
 _ENTRY = struct.Struct(">QQ")
 assert _ENTRY.size == ENTRY_BYTES
 
 
 @dataclass(frozen=True, slots=True)
 class Prefix:
-    """The entries that pass rules 1 and 2 of docs/spec/segments.md, section 5.
+    """The valid entries at the start of an index: they are not zero, and they increase.
+
+    These are rules 1 and 2 of docs/spec/segments.md, section 5.
 
     ``not_increasing`` is the byte position of the first entry that is not above the previous entry.
     ``stray`` is the byte position of the first non-zero byte after the end of the list.
@@ -53,36 +55,41 @@ def valid_prefix(data: bytes) -> Prefix:
     """Return the valid entries. Runs in linear time and never raises an error."""
     count = len(data) // ENTRY_BYTES
     raw = np.frombuffer(data, ">u8", 2 * count).reshape(count, 2)
-    used = _used(raw)
+    used = _count_used_entries(raw)
     entries = raw[:used].astype(np.uint64)
     ascends = (entries[1:] > entries[:-1]).all(axis=1)
     if not ascends.all():
-        at = int(np.argmin(ascends)) + 1
-        return Prefix(_array(entries[:at, 0]), _array(entries[:at, 1]), at * ENTRY_BYTES, None)
+        count_valid = int(np.argmin(ascends)) + 1
+        return Prefix(
+            _to_array(entries[:count_valid, 0]),
+            _to_array(entries[:count_valid, 1]),
+            count_valid * ENTRY_BYTES,
+            None,
+        )
     stray = None
     if used < count:
-        left = np.frombuffer(data, np.uint8, offset=used * ENTRY_BYTES) != 0
-        if left.any():
-            stray = used * ENTRY_BYTES + int(np.argmax(left))
-    return Prefix(_array(entries[:, 0]), _array(entries[:, 1]), None, stray)
+        is_nonzero = np.frombuffer(data, np.uint8, offset=used * ENTRY_BYTES) != 0
+        if is_nonzero.any():
+            stray = used * ENTRY_BYTES + int(np.argmax(is_nonzero))
+    return Prefix(_to_array(entries[:, 0]), _to_array(entries[:, 1]), None, stray)
 
 
-def _used(raw: NDArray[Any]) -> int:
+def _count_used_entries(raw: NDArray[Any]) -> int:
     """Return the number of entries before the first zero entry.
 
     The entries are checked in blocks. No block after the first zero entry is read.
     """
-    for begin in range(0, len(raw), _STEP):
-        empty = ~raw[begin : begin + _STEP].any(axis=1)
+    for begin in range(0, len(raw), _BLOCK_ENTRIES):
+        empty = ~raw[begin : begin + _BLOCK_ENTRIES].any(axis=1)
         if empty.any():
             return begin + int(np.argmax(empty))
     return len(raw)
 
 
-def _array(column: NDArray[np.uint64]) -> array[int]:
-    found = array("Q")
-    found.frombytes(column.tobytes())
-    return found
+def _to_array(column: NDArray[np.uint64]) -> array[int]:
+    numbers = array("Q")
+    numbers.frombytes(column.tobytes())
+    return numbers
 
 
 def without_entries_from(data: bytes, log_bytes: int) -> bytes:

@@ -1,4 +1,7 @@
-"""The record layouts of older releases. They have the frames of ``CDM2``, but no magic::
+"""Decode the record layouts of older upstream releases, for the segment scan and the inspector.
+
+They have the frames of the current format ``CDM2`` (a length field, then the record), but no
+magic::
 
     all           topic, partition, offset, and then:
     A             u32 size of the rest; producer_id, sequence, payload, key, epoch
@@ -6,8 +9,8 @@
     unversioned   the fields of B, then up to six groups of fields (:data:`GROUPS`)
 
 The offset field of layout A is meaningless. The offset of such a record is its position in the
-partition. A record has a layout only if it names the topic and the partition of its file, and if
-the fields of the layout fill it exactly. Nothing else tells it from damage.
+partition. A record is accepted only if it names the topic and the partition of its file, and if
+the fields of the layout fill it exactly. Nothing else distinguishes it from damaged bytes.
 
 Source: docs/spec/older-generations.md; docs/spec/segments.md, section 19.
 """
@@ -32,8 +35,16 @@ GROUPS: Final = (
     ("control_key", "control_value"),
     ("event_id", "payload_digest"),
 )
-_OF_A: Final = ("offset", "envelope_length", "producer_id", "sequence", "payload", "key", "epoch")
-_OF_B: Final = ("offset", "producer_id", "sequence", "epoch", "payload")
+_FIELDS_OF_A: Final = (
+    "offset",
+    "envelope_length",
+    "producer_id",
+    "sequence",
+    "payload",
+    "key",
+    "epoch",
+)
+_FIELDS_OF_B: Final = ("offset", "producer_id", "sequence", "epoch", "payload")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -46,7 +57,7 @@ class OlderLayout:
     @property
     def fields(self) -> tuple[str, ...]:
         """The fields after the topic and the partition, in their order on disk."""
-        return _OF_A if self.name == "A" else sum(GROUPS[: self.groups], _OF_B)
+        return _FIELDS_OF_A if self.name == "A" else sum(GROUPS[: self.groups], _FIELDS_OF_B)
 
 
 A: Final = OlderLayout("A")
@@ -56,18 +67,21 @@ B: Final = OlderLayout("B")
 NUMBERED: Final = (A, B)
 UNVERSIONED: Final = tuple(OlderLayout("unversioned", count) for count in range(len(GROUPS) + 1))
 #: Size of the smallest record, which has a topic name of one byte.
-MIN_OLDER_BYTES: Final = 7 + sum(FORMS[name].size for name in _OF_B)
+MIN_OLDER_BYTES: Final = 7 + sum(FORMS[name].size for name in _FIELDS_OF_B)
 
-_CODES: Final = {2: "H", 4: "I", 8: "Q"}
-
-
-def _step(name: str) -> tuple[str, Callable[[bytes, int], tuple[Any, ...]], int, bool]:
-    size, value, signed = FORMS[name]
-    code = _CODES[size].lower() if signed else _CODES[size]
-    return name, struct.Struct(f">{code}").unpack_from, size, value
+_STRUCT_CODES: Final = {2: "H", 4: "I", 8: "Q"}
 
 
-_STEPS: Final = {item: tuple(map(_step, item.fields)) for item in (*NUMBERED, *UNVERSIONED)}
+def _field_reader(name: str) -> tuple[str, Callable[[bytes, int], tuple[Any, ...]], int, bool]:
+    """Return how to read a field: its name, an unpack function, its size, and if it is a length."""
+    size, has_length, signed = FORMS[name]
+    code = _STRUCT_CODES[size].lower() if signed else _STRUCT_CODES[size]
+    return name, struct.Struct(f">{code}").unpack_from, size, has_length
+
+
+_FIELD_READERS: Final = {
+    item: tuple(map(_field_reader, item.fields)) for item in (*NUMBERED, *UNVERSIONED)
+}
 
 
 def address(topic: bytes, partition: int) -> bytes:
@@ -76,27 +90,32 @@ def address(topic: bytes, partition: int) -> bytes:
 
 
 def decode(
-    data: bytes, topic: bytes, partition: int, layouts: tuple[OlderLayout, ...], counted: int = 0
+    data: bytes,
+    topic: bytes,
+    partition: int,
+    layouts: tuple[OlderLayout, ...],
+    implied_offset: int = 0,
 ) -> tuple[OlderLayout, Record] | None:
     """Decode a record without its length field, in the first of ``layouts`` that fits.
 
-    ``counted`` becomes the offset of a record in layout A. Returns ``None`` if no layout fits.
+    ``implied_offset`` becomes the offset of a record in layout A. Returns ``None`` if no layout
+    fits.
     """
-    begins = address(topic, partition)
-    if not data.startswith(begins):
+    prefix = address(topic, partition)
+    if not data.startswith(prefix):
         return None
     for layout in layouts:
-        values = _values(data, len(begins), layout)
+        values = _read_fields(data, len(prefix), layout)
         if values is not None:
             if layout.name == "A":
-                values["offset"] = counted
+                values["offset"] = implied_offset
             known = {name: value for name, value in values.items() if name in FIELDS}
             return layout, Record(topic, partition, **known)
     return None
 
 
 def decode_alone(data: bytes) -> tuple[OlderLayout, Record] | None:
-    """Like :func:`decode`, if the file is unknown. The record must name a valid topic."""
+    """Like :func:`decode`, but for a record of an unknown file. It must name a valid topic."""
     end = 2 + int.from_bytes(data[:2], "big")
     topic, partition = data[2:end], int.from_bytes(data[end : end + 4], "big")
     if partition > MAX_PARTITION or not is_topic_name(topic.decode("latin-1")):
@@ -104,23 +123,24 @@ def decode_alone(data: bytes) -> tuple[OlderLayout, Record] | None:
     return decode(data, topic, partition, (A, *UNVERSIONED))
 
 
-def _values(data: bytes, at: int, layout: OlderLayout) -> dict[str, Any] | None:
+def _read_fields(data: bytes, position: int, layout: OlderLayout) -> dict[str, Any] | None:
+    """Read the fields of ``layout`` from ``position`` on. Return ``None`` if they do not fit."""
     values: dict[str, Any] = {}
-    envelope = len(data) - at - 12
+    envelope_length = len(data) - position - 12
     try:
-        for name, unpack, size, has_length in _STEPS[layout]:
-            (number,) = unpack(data, at)
-            at += size
+        for name, unpack, size, has_length in _FIELD_READERS[layout]:
+            (number,) = unpack(data, position)
+            position += size
             if has_length:
-                values[name] = data[at : at + number]
-                at += number
+                values[name] = data[position : position + number]
+                position += number
             else:
                 values[name] = number
     except struct.error:
         return None
-    if at != len(data) or values["epoch"] > MAX_EPOCH:
+    if position != len(data) or values["epoch"] > MAX_EPOCH:
         return None
     # The last group was written only if it had a value, so four zeros in its place are damage.
     if "event_id" in values and not (values["event_id"] or values["payload_digest"]):
         return None
-    return values if values.get("envelope_length", envelope) == envelope else None
+    return values if values.get("envelope_length", envelope_length) == envelope_length else None

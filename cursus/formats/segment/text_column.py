@@ -1,6 +1,7 @@
-"""One field of many records, with values of variable length.
+""":class:`TextColumn`, which holds one variable-length field, such as the key, of many records.
 
-A column contains the position and length of each value in a read window, but not the bytes.
+The columnar decoders create it. It contains the position and length of each value in the buffer
+that was read, so that values can be compared and grouped with NumPy without copying each one.
 
 Source: docs/design.md, principle 10.
 """
@@ -20,18 +21,19 @@ Bytes = NDArray[np.uint8]
 Mask = NDArray[np.bool_]
 
 #: Maximum length of values that are compared as words of 8 bytes.
-_LONGEST: Final = 64
-_WORD: Final = 8
+_MAX_WORD_COMPARED_BYTES: Final = 64
+_WORD_BYTES: Final = 8
 #: When a value is compared as words, at most this number of bytes is read from its start.
-ROOM: Final = _LONGEST + _WORD
+READ_AHEAD_BYTES: Final = _MAX_WORD_COMPARED_BYTES + _WORD_BYTES
 #: Masks that select the first 0 to 8 bytes of a word in memory.
 _MASKS: Final[UInt64s] = np.frombuffer(
-    b"".join((b"\xff" * n).ljust(_WORD, b"\0") for n in range(_WORD + 1)), np.uint64
+    b"".join((b"\xff" * n).ljust(_WORD_BYTES, b"\0") for n in range(_WORD_BYTES + 1)), np.uint64
 )
-_FACTORS: Final[UInt64s] = np.array(
+#: The multiplier of the hash function, for each attempt of :func:`_first_equal_columns`.
+_HASH_FACTORS: Final[UInt64s] = np.array(
     [0x9E3779B97F4A7C15, 0xC2B2AE3D27D4EB4F, 0xD6E8FEB86659FD93, 0xA0761D6478BD642F], np.uint64
 )
-_HALF: Final = np.uint64(32)
+_HALF_WORD_BITS: Final = np.uint64(32)
 _ZERO: Final[Int64s] = np.zeros(1, np.int64)
 
 
@@ -65,15 +67,15 @@ class TextColumn:
         start = int(self.start[row])
         return self.data[start : start + int(self.length[row])].tobytes()
 
-    def rows(self, chosen: Mask | NDArray[np.intp] | slice) -> TextColumn:
+    def rows(self, selected: Mask | NDArray[np.intp] | slice) -> TextColumn:
         """Return a column with only the given rows."""
-        return TextColumn(self.data, self.start[chosen], self.length[chosen])
+        return TextColumn(self.data, self.start[selected], self.length[selected])
 
     def values(self) -> list[bytes]:
         """Return copies of all values."""
         size = self._common_length()
         if size is not None:
-            return _as_bytes(self._matrix(self.start, size))
+            return _as_bytes(self._copy_to_matrix(self.start, size))
         first, end = self._extent()
         raw = self.data[first:end].tobytes()
         starts = (self.start - first).tolist()
@@ -87,25 +89,27 @@ class TextColumn:
         if not size or not same.any():
             return same
         if same.all():
-            return self._all_of(value)
-        chosen = np.flatnonzero(same)
-        same[chosen] = self.rows(chosen)._all_of(value)
+            return self._equals_same_length(value)
+        selected = np.flatnonzero(same)
+        same[selected] = self.rows(selected)._equals_same_length(value)
         return same
 
-    def _all_of(self, value: bytes) -> Mask:
+    def _equals_same_length(self, value: bytes) -> Mask:
         """Like :meth:`equals`, but every row must have the same length as ``value``."""
-        wanted = TextColumn(
-            np.frombuffer(value + bytes(ROOM), np.uint8), _ZERO, np.array([len(value)])
+        expected = TextColumn(
+            np.frombuffer(value + bytes(READ_AHEAD_BYTES), np.uint8), _ZERO, np.array([len(value)])
         )
-        words, others = self._words(), wanted._words()
-        if words is None or others is None:
-            bytes_ = np.frombuffer(value, np.uint8)
-            found: Mask = (self._matrix(self.start, len(value)) == bytes_).all(axis=1)
-            return found
-        found = words[0] == others[0]
-        for word, other in zip(words[1:], others[1:], strict=True):
-            found &= word == other
-        return found
+        words, expected_words = self._as_words(), expected._as_words()
+        if words is None or expected_words is None:
+            expected_bytes = np.frombuffer(value, np.uint8)
+            matches: Mask = (self._copy_to_matrix(self.start, len(value)) == expected_bytes).all(
+                axis=1
+            )
+            return matches
+        matches = words[0] == expected_words[0]
+        for word, other in zip(words[1:], expected_words[1:], strict=True):
+            matches &= word == other
+        return matches
 
     def distinct(self) -> tuple[list[bytes], Int64s]:
         """Return the distinct values in order of first appearance, and a code for each row.
@@ -118,55 +122,55 @@ class TextColumn:
             return [], np.zeros(0, np.int64)
         if self.all_empty:
             return [b""], np.zeros(count, np.int64)
-        words = self._words()
+        words = self._as_words()
         if words is None:
-            known: dict[bytes, int] = {}
-            codes = [known.setdefault(value, len(known)) for value in self.values()]
-            return list(known), np.array(codes, np.int64)
+            code_of: dict[bytes, int] = {}
+            codes = [code_of.setdefault(value, len(code_of)) for value in self.values()]
+            return list(code_of), np.array(codes, np.int64)
         if self._common_length() is None:
             words.append(self.length.astype(np.uint64))
         if all(word[0] == word[-1] and (word == word[0]).all() for word in words):
             return [self.at(0)], np.zeros(count, np.int64)
-        first = _first_rows(np.stack(words))
-        heads = np.flatnonzero(first == np.arange(count))
-        numbers = np.empty(count, np.int64)
-        numbers[heads] = np.arange(len(heads))
-        return [self.at(row) for row in heads.tolist()], numbers[first]
+        first_equal_row = _first_equal_columns(np.stack(words))
+        distinct_rows = np.flatnonzero(first_equal_row == np.arange(count))
+        row_codes = np.empty(count, np.int64)
+        row_codes[distinct_rows] = np.arange(len(distinct_rows))
+        return [self.at(row) for row in distinct_rows.tolist()], row_codes[first_equal_row]
 
-    def _words(self) -> list[UInt64s] | None:
+    def _as_words(self) -> list[UInt64s] | None:
         """Return the values as words of 8 bytes, padded with zeros.
 
         Returns ``None`` if a value is too long, or ``data`` is too short.
         """
         longest = int(self.length.max(initial=0))
-        if longest > _LONGEST or len(self.data) < ROOM:
+        if longest > _MAX_WORD_COMPARED_BYTES or len(self.data) < READ_AHEAD_BYTES:
             return None
         if int(self.start.min(initial=0)) < 0:
             return None
         if not longest:
             return []
         # Copying all words of a value at once takes as long as copying one of them.
-        size = -(-longest // _WORD) * _WORD
-        matrix = self._padded(size).view(np.uint64).reshape(len(self), -1)
+        size = -(-longest // _WORD_BYTES) * _WORD_BYTES
+        matrix = self._copy_padded(size).view(np.uint64).reshape(len(self), -1)
         shortest = int(self.length.min())
         words = []
-        for at, word in zip(range(0, longest, _WORD), matrix.T, strict=True):
-            if shortest == longest or shortest >= at + _WORD:
-                words.append(word & _MASKS[min(shortest - at, _WORD)])
+        for position, word in zip(range(0, longest, _WORD_BYTES), matrix.T, strict=True):
+            if shortest == longest or shortest >= position + _WORD_BYTES:
+                words.append(word & _MASKS[min(shortest - position, _WORD_BYTES)])
             else:
-                words.append(word & _MASKS.take(self.length - at, mode="clip"))
+                words.append(word & _MASKS.take(self.length - position, mode="clip"))
         return words
 
-    def _padded(self, size: int) -> NDArray[np.void]:
+    def _copy_padded(self, size: int) -> NDArray[np.void]:
         """Copy ``size`` bytes from the start of each value, with zeros where ``data`` ends."""
         last = len(self.data) - size
         view: NDArray[np.void] = np.ndarray((last + 1,), f"V{size}", self.data, strides=(1,))
         if int(self.start.max()) <= last:
             return view[self.start]
-        found = view[np.minimum(self.start, last)]
+        padded = view[np.minimum(self.start, last)]
         for row in np.flatnonzero(self.start > last).tolist():
-            found[row] = self.at(row).ljust(size, b"\0")
-        return found
+            padded[row] = self.at(row).ljust(size, b"\0")
+        return padded
 
     def _common_length(self) -> int | None:
         """Return the length that all values have in common, or ``None`` if their lengths differ."""
@@ -183,7 +187,7 @@ class TextColumn:
         starts = self.start[present]
         return int(starts.min()), int((starts + self.length[present]).max())
 
-    def _matrix(self, start: Int64s, size: int) -> Bytes:
+    def _copy_to_matrix(self, start: Int64s, size: int) -> Bytes:
         """Copy values of equal length into the rows of a matrix."""
         if size == 0:
             return np.empty((len(start), 0), np.uint8)
@@ -193,7 +197,7 @@ class TextColumn:
         return windows[start]
 
 
-def _first_rows(words: UInt64s) -> NDArray[np.intp]:
+def _first_equal_columns(words: UInt64s) -> NDArray[np.intp]:
     """For each column of a matrix, return the number of the first column that is equal to it.
 
     The columns are inserted into a hash table in reverse order, so that each slot contains its
@@ -203,28 +207,28 @@ def _first_rows(words: UInt64s) -> NDArray[np.intp]:
     """
     count = words.shape[1]
     first = np.arange(count)
-    left = first
-    bits = np.uint64(64 - max(int(4 * count).bit_length(), 4))
-    table = np.empty(1 << int(np.uint64(64) - bits), np.intp)
-    for factor in _FACTORS:
-        part = words if len(left) == count else words[:, left]
-        mixed = part[0] * factor
+    unresolved = first
+    shift = np.uint64(64 - max(int(4 * count).bit_length(), 4))
+    table = np.empty(1 << int(np.uint64(64) - shift), np.intp)
+    for factor in _HASH_FACTORS:
+        part = words if len(unresolved) == count else words[:, unresolved]
+        hashes = part[0] * factor
         for word in part[1:]:
-            mixed = (mixed ^ (mixed >> _HALF) ^ word) * factor
-        slots = (mixed >> bits).view(np.int64)
-        table[slots[::-1]] = left[::-1]
-        found: NDArray[np.intp] = table[slots]
-        same = (words.take(found, axis=1) == part).all(axis=0)
+            hashes = (hashes ^ (hashes >> _HALF_WORD_BITS) ^ word) * factor
+        slots = (hashes >> shift).view(np.int64)
+        table[slots[::-1]] = unresolved[::-1]
+        candidates: NDArray[np.intp] = table[slots]
+        same = (words.take(candidates, axis=1) == part).all(axis=0)
         if part is words and same.all():
-            return found
-        first[left] = np.where(same, found, left)
-        left = left[~same]
-        if not len(left):
+            return candidates
+        first[unresolved] = np.where(same, candidates, unresolved)
+        unresolved = unresolved[~same]
+        if not len(unresolved):
             return first
     # Equal columns have equal hashes, so either all or none of them remain at this point.
-    known: dict[bytes, int] = {}
-    for row in left.tolist():
-        first[row] = known.setdefault(words[:, row].tobytes(), row)
+    first_row_of: dict[bytes, int] = {}
+    for row in unresolved.tolist():
+        first[row] = first_row_of.setdefault(words[:, row].tobytes(), row)
     return first
 
 
@@ -237,5 +241,5 @@ def _as_bytes(matrix: Bytes) -> list[bytes]:
     count, size = matrix.shape
     if size == 0:
         return [b""] * count
-    found: list[bytes] = np.ascontiguousarray(matrix).view(f"V{size}").ravel().tolist()
-    return found
+    values: list[bytes] = np.ascontiguousarray(matrix).view(f"V{size}").ravel().tolist()
+    return values

@@ -1,8 +1,8 @@
-"""Read the record formats of older and newer builds.
+"""Decode a record in any format that older or newer upstream builds have written.
 
-::
+A *generation* is one such format. This broker writes ``CDM2``. The others are::
 
-    A, unversioned  see ``record_older``; layout B is reported as unversioned
+    A, unversioned  see ``older_records``; layout B is reported as unversioned
     CDM3 to CDM6    see ``later_records``
     CDM7 to CDM9    recognised, but not decoded
 
@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from typing import Final, Literal, cast
 
 from cursus.findings import FormatError
-from cursus.formats.record import MAGIC, Record, decode, unsupported
+from cursus.formats.record import MAGIC, Record, decode, unsupported_format_error
 from cursus.formats.record_fields import FIELDS, FieldReader
 from cursus.formats.segment import later_records, older_records
-from cursus.formats.segment.later_records import IDS, ExtendedRecord, crc32c
+from cursus.formats.segment.later_records import EVENT_ID_FIELDS, ExtendedRecord, crc32c
 
 __all__ = ["ForeignRecord", "Generation", "crc32c", "decode_any"]
 
@@ -29,23 +29,23 @@ Generation = Literal[
 ]
 
 #: The fields that every unversioned record has.
-_HEAD: Final = tuple(FIELDS)[:7]
+_REQUIRED_FIELDS: Final = tuple(FIELDS)[:7]
 
 
 @dataclass(frozen=True, slots=True)
 class ForeignRecord:
     """A record in the format of another build.
 
-    ``record`` is ``None`` if the format is recognised but not decoded. ``side_line`` is True for
-    the ``CDM3`` records of one development branch. They end with a checksum instead of an event ID.
-    From ``CDM3`` on, ``extended`` has all fields of the record.
+    ``record`` is ``None`` if the format is recognised but not decoded. ``from_development_branch``
+    is True for the ``CDM3`` records of one development branch. They end with a checksum instead of
+    an event ID. From ``CDM3`` on, ``extended`` has all fields of the record.
     """
 
     generation: Generation
     record: Record | None
     event_id: bytes = b""
     payload_digest: bytes = b""
-    side_line: bool = False
+    from_development_branch: bool = False
     extended: ExtendedRecord | None = None
 
 
@@ -58,21 +58,22 @@ def decode_any(data: bytes, topic: bytes, partition: int) -> ForeignRecord:
     format, or one of the codes of :func:`decode`. A record in layout A gets the offset 0.
     """
     magic = data[:4]
-    reader = _GENERATIONS.get(magic)
+    reader = _DECODERS.get(magic)
     if reader is not None:
         return reader(data)
-    if found := older_records.decode(data, topic, partition, (older_records.A,)):
-        return ForeignRecord("A", found[1])
+    if decoded := older_records.decode(data, topic, partition, (older_records.A,)):
+        _, record = decoded
+        return ForeignRecord("A", record)
     return _decode_unversioned(data, topic, partition)
 
 
-def _as_current(data: bytes) -> ForeignRecord:
+def _decode_current(data: bytes) -> ForeignRecord:
     return ForeignRecord("CDM2", decode(data))
 
 
 def _decode_later(data: bytes) -> ForeignRecord:
     try:
-        found = later_records.decode(data)
+        extended = later_records.decode(data)
     except FormatError:
         if data[:4] >= b"CDM5":
             if later_records.checksum_matches(data):
@@ -80,17 +81,20 @@ def _decode_later(data: bytes) -> ForeignRecord:
                 return ForeignRecord(cast(Generation, data[:4].decode()), None)
             _refuse_changed_magic(data)
         raise
-    assert isinstance(found, ExtendedRecord)
-    record = Record(*(getattr(found, name) for name in FIELDS))
-    ids = (found.event_id, found.payload_digest)
-    side_line = found.record_format == "CDM3" and not any(ids) and any(data[-4:])
-    return ForeignRecord(cast(Generation, found.record_format), record, *ids, side_line, found)
+    assert isinstance(extended, ExtendedRecord)
+    record = Record(*(getattr(extended, name) for name in FIELDS))
+    ids = (extended.event_id, extended.payload_digest)
+    from_branch = extended.record_format == "CDM3" and not any(ids) and any(data[-4:])
+    return ForeignRecord(
+        cast(Generation, extended.record_format), record, *ids, from_branch, extended
+    )
 
 
-def _name_unknown(data: bytes) -> ForeignRecord:
+def _recognise_unknown(data: bytes) -> ForeignRecord:
+    """Recognise ``CDM7`` to ``CDM9``, but refuse a known record whose magic is damaged."""
     _refuse_changed_magic(data)
     if any(later_records.checksum_matches(magic + data[4:]) for magic in later_records.LAYOUTS):
-        raise later_records.wrong_checksum(data)  # only the magic has changed
+        raise later_records.checksum_error(data)  # only the magic has changed
     return ForeignRecord(cast(Generation, data[:4].decode()), None)
 
 
@@ -100,29 +104,29 @@ def _refuse_changed_magic(data: bytes) -> None:
         decode(MAGIC + data[4:])
     except FormatError:
         return
-    raise unsupported(data) from None
+    raise unsupported_format_error(data) from None
 
 
 #: The decoder for each magic (docs/spec/README.md, decision 1).
-_GENERATIONS = {
-    b"CDM2": _as_current,
+_DECODERS = {
+    b"CDM2": _decode_current,
     **dict.fromkeys(later_records.LAYOUTS, _decode_later),
-    **dict.fromkeys((b"CDM7", b"CDM8", b"CDM9"), _name_unknown),
+    **dict.fromkeys((b"CDM7", b"CDM8", b"CDM9"), _recognise_unknown),
 }
 
 
 def _decode_unversioned(data: bytes, topic: bytes, partition: int) -> ForeignRecord:
     reader = FieldReader(data, 0)
     try:
-        values = reader.read(_HEAD)
+        values = reader.read(_REQUIRED_FIELDS)
         # A group exists only if all earlier groups exist. Old builds ignored bytes after the last
         # group.
-        for tail in older_records.GROUPS:
-            if reader.left >= (2 if tail == ("key",) else 1):
-                values |= reader.read(tail)
+        for group in older_records.GROUPS:
+            if reader.left >= (2 if group == ("key",) else 1):
+                values |= reader.read(group)
     except FormatError:
-        raise unsupported(data) from None
+        raise unsupported_format_error(data) from None
     if values["topic"] != topic or values["partition"] != partition:
-        raise unsupported(data)
-    ids = {name: values.pop(name, b"") for name in IDS}
+        raise unsupported_format_error(data)
+    ids = {name: values.pop(name, b"") for name in EVENT_ID_FIELDS}
     return ForeignRecord("unversioned", Record(**values), **ids)

@@ -345,7 +345,7 @@ def outcome(read: Any, payload: bytes) -> object:
 
 def written(payload: bytes) -> bool:
     """Is it read in one go? If so, as JSON says it."""
-    assert outcome(cm.decode, payload) == outcome(cm._decode, payload)
+    assert outcome(cm.decode, payload) == outcome(cm._decode_strictly, payload)
     return fast_decoder.read(payload) is not None
 
 
@@ -414,7 +414,7 @@ def test_what_is_not_quite_that_is_read_as_json(before: str, after: str) -> None
     assert found
     payload = (head + after + tail).encode()
     written(payload)
-    assert outcome(cm.decode, payload) == outcome(cm._decode, payload)
+    assert outcome(cm.decode, payload) == outcome(cm._decode_strictly, payload)
 
 
 @pytest.mark.slow
@@ -442,11 +442,11 @@ def test_any_change_of_a_snapshot_reads_the_same_both_ways(data: st.DataObject) 
         if not payload:
             return
     written(bytes(payload))
-    assert outcome(cm.decode, bytes(payload)) == outcome(cm._decode, bytes(payload))
+    assert outcome(cm.decode, bytes(payload)) == outcome(cm._decode_strictly, bytes(payload))
 
 
 def test_every_vector_reads_the_same_both_ways() -> None:
     assert len(PAYLOADS) > 80
     assert any(map(written, PAYLOADS))
     for payload in PAYLOADS:
-        assert outcome(cm.decode, payload) == outcome(cm._decode, payload)
+        assert outcome(cm.decode, payload) == outcome(cm._decode_strictly, payload)

@@ -64,7 +64,7 @@ def test_mutated_documents_read_the_same_both_ways(
     key = cm.decode((ORIGINALS[0] + TIME).encode()).key().encode()
     for _ in range(2000):
         payload = mutated(chance)
-        strict = outcome(cm._decode, payload)
+        strict = outcome(cm._decode_strictly, payload)
         assert outcome(cm.decode, payload) == strict, payload
         fast += fast_decoder.read(payload) is not None
         valid = isinstance(strict[0], cm.ConsumerRecord) and strict[0].key().encode() == key
@@ -75,7 +75,7 @@ def test_mutated_documents_read_the_same_both_ways(
 
 def test_a_large_snapshot_is_decoded_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fast_decoder, "PIECE_BYTES", 800)
-    found = fast_decoder._in_pieces((ORIGINALS[1] + TIME).encode())
+    found = fast_decoder._read_in_pieces((ORIGINALS[1] + TIME).encode())
     assert [(item.partition, item.offset) for item in found.offsets] == [
         (at, at * 11) for at in range(40)
     ]
@@ -86,5 +86,5 @@ def test_the_fast_reader_knows_the_calendar(year: int) -> None:
     for month in range(14):
         for day in (0, 1, 28, 29, 30, 31, 32):
             text = f'{ORIGINALS[3]}"timestamp":"{year:04}-{month:02}-{day:02}T00:00:00Z"}}'
-            valid = isinstance(outcome(cm._decode, text.encode())[0], cm.ConsumerRecord)
+            valid = isinstance(outcome(cm._decode_strictly, text.encode())[0], cm.ConsumerRecord)
             assert (fast_decoder.read(text.encode()) is not None) == valid

@@ -1,4 +1,4 @@
-"""The law on access. The broker's own check says who is admitted."""
+"""Warnings about wider access. The broker's own access check defines who is allowed."""
 
 import json
 from itertools import product

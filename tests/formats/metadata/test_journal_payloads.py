@@ -54,23 +54,23 @@ def payloads() -> list[bytes]:
     return [*sorted(item for item in found if len(item) < 2500), *[tj.encode_payload(STATE)] * 20]
 
 
-def mutated(dice: Random, data: bytes) -> bytes:
+def mutated(rng: Random, data: bytes) -> bytes:
     members = list(MEMBER.finditer(data))
-    at = dice.randrange(len(data) + 1)
-    if not members or dice.random() < 0.15:
-        return data[:at] + dice.choice([b"", b" ", b'"', b",", b"}", b"\\"]) + data[at + at % 2 :]
-    member, other = dice.choice(members), dice.choice(members)
-    name = dice.choice(NAME.findall(data))
-    replacement = dice.choice(
+    at = rng.randrange(len(data) + 1)
+    if not members or rng.random() < 0.15:
+        return data[:at] + rng.choice([b"", b" ", b'"', b",", b"}", b"\\"]) + data[at + at % 2 :]
+    member, other = rng.choice(members), rng.choice(members)
+    name = rng.choice(NAME.findall(data))
+    replacement = rng.choice(
         [
-            *[member[1] + dice.choice(VALUES)] * 6,
+            *[member[1] + rng.choice(VALUES)] * 6,
             member[1] + other[2],
             member[0] + b"," + member[0],
             member[0] + b"," + other[0],
-            member[0] + b"," + name + dice.choice(VALUES),
+            member[0] + b"," + name + rng.choice(VALUES),
             member[1].swapcase() + member[2],
             b'"\\u%04x' % member[1][1] + member[0][2:],
-            b'"unknown":' + dice.choice(VALUES),
+            b'"unknown":' + rng.choice(VALUES),
             b"",
         ]
     )
@@ -88,12 +88,12 @@ def outcome(decode, data: bytes, versions: frozenset[int]) -> str:
 
 @pytest.mark.parametrize("seed", range(2))
 def test_both_readers_give_the_same_value_or_error(seed: int) -> None:
-    dice, originals, seen = Random(seed), payloads(), Counter()
+    rng, originals, seen = Random(seed), payloads(), Counter()
     for _ in range(1000):
-        data = dice.choice(originals)
-        for _ in range(dice.choice([0, 1, 1, 1, 2])):
-            data = mutated(dice, data)
-        versions = dice.choice(PROFILES)
+        data = rng.choice(originals)
+        for _ in range(rng.choice([0, 1, 1, 1, 2])):
+            data = mutated(rng, data)
+        versions = rng.choice(PROFILES)
         expected = outcome(tj.decode_strictly, data, versions)
         assert outcome(tj.decode, data, versions) == expected, data
         seen[tj._TYPED_READER.read(data) is None, expected.startswith("error")] += 1

@@ -17,7 +17,7 @@ from support.producer_runs import count_runs
 
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.record import Record
-from cursus.formats.record_fields import VALUES
+from cursus.formats.record_fields import VARIABLE_FIELDS
 from cursus.formats.segment import text_column
 from cursus.formats.segment.columns import from_records
 from cursus.formats.segment.text_column import TextColumn
@@ -111,7 +111,7 @@ def test_a_column_knows_its_values(values: list[bytes]) -> None:
 @given(values=st.lists(st.one_of(FEW, st.binary(max_size=70)), max_size=60))
 def test_values_whose_hashes_collide_are_told_apart(values: list[bytes]) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(text_column, "_FACTORS", np.zeros(2, np.uint64))
+        patch.setattr(text_column, "_HASH_FACTORS", np.zeros(2, np.uint64))
         different, codes = column_of(values).distinct()
     assert different == list(dict.fromkeys(values))
     assert [different[code] for code in codes.tolist()] == values
@@ -249,4 +249,4 @@ def test_evidence_has_no_rows(changes: dict[str, bool]) -> None:
 
 def test_every_text_field_has_a_column() -> None:
     columns = batch_of([Record()]).columns()
-    assert all(len(columns.text(name)) == 1 for name in VALUES)
+    assert all(len(columns.text(name)) == 1 for name in VARIABLE_FIELDS)

@@ -1,6 +1,9 @@
-"""Parse the arguments of a command in the same way as the reference broker.
+"""Parse the named arguments of a command in the same way as upstream Cursus, the Go broker.
 
-The reference broker converts each decoded command to one line of text, and then parses that line::
+The server calls :func:`arguments` for each request, and the client builds its requests with
+:func:`command_payload`.
+
+Upstream Cursus converts each decoded command to one line of text, and then parses that line::
 
     PUBLISH topic=orders key=a producerId=p1 message=some words
 
@@ -40,57 +43,59 @@ _ARGUMENT: Final = re.compile(r"(?<![^ \t\n\v\f\r])([^= \t\n\v\f\r]*+)=([^ \t\n\
 _SIGNED: Final = re.compile(r"([+-]?)0*([0-9]{1,20})")
 _UNSIGNED: Final = re.compile(r"0*([0-9]{1,20})")
 #: A number with at most this many digits is in the range of every numeric field.
-_FEW_DIGITS: Final = 9
+_ALWAYS_VALID_DIGITS: Final = 9
 #: For each command, the fields whose values are used as they were sent. The other fields are
 #: converted to one line of text, which is then parsed.
-_WHOLE: Final[Mapping[Command, frozenset[str]]] = {
+_VERBATIM_FIELDS: Final[Mapping[Command, frozenset[str]]] = {
     Command.APPEND_STREAM: frozenset({"metadata"}),
 }
-_NONE: Final[frozenset[str]] = frozenset()
+_NO_FIELDS: Final[frozenset[str]] = frozenset()
 
 
 def command_line(command: Command, payload: CommandPayload) -> str:
     """Return the command as one line, for the error about an unknown command."""
-    return " ".join([command.name, *_pieces(payload, _NONE)])
+    return " ".join([command.name, *_line_parts(payload, _NO_FIELDS)])
 
 
-def _pieces(payload: CommandPayload, without: frozenset[str]) -> list[str]:
+def _line_parts(payload: CommandPayload, excluded: frozenset[str]) -> list[str]:
+    """Return the positional arguments and the fields as ``name=value``, in the sender's order."""
     fields: Iterable[tuple[str, str]] = payload.fields.items()
-    if without:
-        fields = (item for item in fields if item[0] not in without)
+    if excluded:
+        fields = (item for item in fields if item[0] not in excluded)
     return [*payload.positionals, *map("=".join, fields)]
 
 
 def arguments(command: Command, payload: CommandPayload) -> dict[str, str]:
     """Return the arguments of a command by name."""
-    return _plain(payload) or _parsed(command, payload)
+    return _simple_arguments(payload) or _parse_as_line(command, payload)
 
 
-def _plain(payload: CommandPayload) -> dict[str, str] | None:
-    """Return the same result as :func:`_parsed` faster, or ``None`` if a field is unusual."""
-    found = dict(payload.fields)
-    if payload.positionals or not found:
+def _simple_arguments(payload: CommandPayload) -> dict[str, str] | None:
+    """Do the same as :func:`_parse_as_line` faster, or return ``None`` for an unusual field."""
+    values = dict(payload.fields)
+    if payload.positionals or not values:
         return None
-    message = found.pop("message") if next(reversed(found)) == "message" else None
-    text = "".join([*found, *found.values()])
+    message = values.pop("message") if next(reversed(values)) == "message" else None
+    text = "".join([*values, *values.values()])
     # The space is the only whitespace character that is printable.
     if "message" in text or "=" in text or " " in text or not text.isprintable():
         return None
     if message is not None:
-        found["message"] = message.strip(_WHITE_SPACE)
-    return found
+        values["message"] = message.strip(_WHITE_SPACE)
+    return values
 
 
-def _parsed(command: Command, payload: CommandPayload) -> dict[str, str]:
-    whole = _WHOLE.get(command, _NONE)
-    head, mark, message = " ".join(_pieces(payload, whole)).partition(_MESSAGE)
-    found: dict[str, str] = dict(_ARGUMENT.findall(head))
-    if mark:
-        found["message"] = message.strip(_WHITE_SPACE)
-    for name in whole:
+def _parse_as_line(command: Command, payload: CommandPayload) -> dict[str, str]:
+    """Join the payload into one line and parse that line, as the module's docstring describes."""
+    verbatim_names = _VERBATIM_FIELDS.get(command, _NO_FIELDS)
+    head, separator, message = " ".join(_line_parts(payload, verbatim_names)).partition(_MESSAGE)
+    values: dict[str, str] = dict(_ARGUMENT.findall(head))
+    if separator:
+        values["message"] = message.strip(_WHITE_SPACE)
+    for name in verbatim_names:
         if name in payload.fields:
-            found[name] = payload.fields[name]
-    return found
+            values[name] = payload.fields[name]
+    return values
 
 
 def check_separators(payload: CommandPayload) -> None:
@@ -121,7 +126,7 @@ def sent_acks(payload: CommandPayload) -> str:
 
 
 def expects_no_answer(payload: CommandPayload) -> bool:
-    """Check whether ``acks`` is 0."""
+    """Check whether ``acks`` is 0, which means that the broker sends no response."""
     return sent_acks(payload) == "0"
 
 
@@ -137,10 +142,10 @@ def command_payload(
     if "message" in fields:
         ordered["message"] = fields["message"]
     payload = CommandPayload(ordered, tuple(positionals))
-    read = arguments(command, payload)
+    parsed = arguments(command, payload)
     for name, value in ordered.items():
-        if read.get(name) != value:
-            message = f"the broker would read {name} as {read.get(name)!r}, not as {value!r}"
+        if parsed.get(name) != value:
+            message = f"the broker would read {name} as {parsed.get(name)!r}, not as {value!r}"
             raise WireError("invalid_field_value", message)
     return payload
 
@@ -150,7 +155,7 @@ def signed(value: str, bits: int = 64) -> int | None:
 
     Returns ``None`` if it is invalid or too large.
     """
-    if len(value) <= _FEW_DIGITS and value.isdigit() and value.isascii():
+    if len(value) <= _ALWAYS_VALID_DIGITS and value.isdigit() and value.isascii():
         return int(value)
     match = _SIGNED.fullmatch(value)
     if match is None:
@@ -161,7 +166,7 @@ def signed(value: str, bits: int = 64) -> int | None:
 
 def unsigned(value: str, bits: int = 64) -> int | None:
     """Parse a decimal number without a sign. Returns ``None`` if it is invalid or too large."""
-    if len(value) <= _FEW_DIGITS and value.isdigit() and value.isascii():
+    if len(value) <= _ALWAYS_VALID_DIGITS and value.isdigit() and value.isascii():
         return int(value)
     match = _UNSIGNED.fullmatch(value)
     if match is None:
@@ -182,7 +187,7 @@ def parse_offsets(value: str) -> dict[int, int]:
         raise WireError("missing_offset_pairs", "the list of offsets is empty")
     if value.count(",") >= MAX_OFFSET_PAIRS:
         raise WireError("too_many_offset_pairs", f"more than {MAX_OFFSET_PAIRS} offsets")
-    found: dict[int, int] = {}
+    offsets: dict[int, int] = {}
     position = 0
     for pair in value.split(","):
         left, colon, right = pair.partition(":")
@@ -193,11 +198,11 @@ def parse_offsets(value: str) -> dict[int, int]:
             raise WireError("invalid_partition", f"partition {left[1:]!r}", position)
         if offset is None:
             raise WireError("invalid_offset", f"offset {right!r}", position)
-        if partition in found:
+        if partition in offsets:
             raise WireError("duplicate_partition", f"partition {partition} is repeated", position)
-        found[partition] = offset
+        offsets[partition] = offset
         position += len(pair) + 1
-    return found
+    return offsets
 
 
 def format_offsets(offsets: Mapping[int, int]) -> str:

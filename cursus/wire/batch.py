@@ -13,7 +13,7 @@
     u32      record count     at most 100,000
     bytes    record * n       a u32 length and a record (cursus.wire.record)
 
-Every record repeats the topic and partition of the batch. In the answer to a fetch, ``acks`` is
+Every record repeats the topic and partition of the batch. In the response to a fetch, ``acks`` is
 ``1``, and the topic is the topic or pattern from the request.
 
 Source: docs/spec/wire-v2.md, section 6.
@@ -29,7 +29,7 @@ import msgspec
 
 from cursus.wire.errors import WireError
 from cursus.wire.frame import MAX_PAYLOAD_BYTES
-from cursus.wire.reader import Reader, text
+from cursus.wire.reader import Reader, encode_string
 from cursus.wire.record import WireRecord, decode_record, encode_record
 
 MAGIC: Final = b"CBV2"
@@ -73,23 +73,23 @@ def decode_head(data: bytes) -> tuple[BatchHead, int, int]:
     """
     try:
         magic, version, flags, size = _HEAD_TOPIC.unpack_from(data)
-        at = _HEAD_TOPIC.size + size
-        topic = data[_HEAD_TOPIC.size : at]
-        partition, size = _PARTITION_ACKS.unpack_from(data, at)
-        start = at + _PARTITION_ACKS.size
-        at = start + size
-        acks = data[start:at]
-        first, last, count = _RANGE_COUNT.unpack_from(data, at)
+        position = _HEAD_TOPIC.size + size
+        topic = data[_HEAD_TOPIC.size : position]
+        partition, size = _PARTITION_ACKS.unpack_from(data, position)
+        start = position + _PARTITION_ACKS.size
+        position = start + size
+        acks = data[start:position]
+        first, last, count = _RANGE_COUNT.unpack_from(data, position)
     except struct.error:
-        return _decode_head(data)
-    good = magic == MAGIC and version == BATCH_VERSION and flags <= _IDEMPOTENT and acks in ACKS
-    if not good or count > MAX_RECORDS:
-        return _decode_head(data)
+        return _decode_head_by_field(data)
+    is_valid = magic == MAGIC and version == BATCH_VERSION and flags <= _IDEMPOTENT and acks in ACKS
+    if not is_valid or count > MAX_RECORDS:
+        return _decode_head_by_field(data)
     head = BatchHead(topic, partition, acks.decode("ascii"), flags == _IDEMPOTENT, first, last)
-    return head, count, at + _RANGE_COUNT.size
+    return head, count, position + _RANGE_COUNT.size
 
 
-def _decode_head(data: bytes) -> tuple[BatchHead, int, int]:
+def _decode_head_by_field(data: bytes) -> tuple[BatchHead, int, int]:
     """Decode the head field by field, to find the first error."""
     if data[:4] != MAGIC:
         raise WireError("bad_batch_magic", f"the payload starts with {data[:4].hex(' ')}", 0)
@@ -155,9 +155,9 @@ def encode_head(head: BatchHead, count: int) -> bytes:
         return b"".join(
             (
                 _HEAD.pack(MAGIC, BATCH_VERSION, head.idempotent),
-                text(head.topic),
+                encode_string(head.topic),
                 _I32.pack(head.partition),
-                text(acks),
+                encode_string(acks),
                 _RANGE_COUNT.pack(head.first_sequence, head.last_sequence, count),
             )
         )
@@ -184,7 +184,7 @@ def encode_batch(batch: Batch) -> bytes:
     for record in records:
         if record.topic != head.topic or record.partition != head.partition:
             record = msgspec.structs.replace(record, topic=head.topic, partition=head.partition)
-        parts.append(text(encode_record(record)))
+        parts.append(encode_string(encode_record(record)))
     size = sum(map(len, parts))
     if size > MAX_PAYLOAD_BYTES:
         raise WireError("frame_too_large", f"a batch of {size} bytes")

@@ -1,4 +1,4 @@
-"""The payload of a request: a command with its fields, or a batch of records.
+"""Encode and decode the payload of a request: a command with its fields, or a batch of records.
 
 ::
 
@@ -32,7 +32,7 @@ import msgspec
 
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
-from cursus.wire.reader import text
+from cursus.wire.reader import encode_string
 
 MAGIC: Final = b"CRQ2"
 SCHEMA_VERSION: Final = 2
@@ -45,11 +45,11 @@ _U16: Final = struct.Struct(">H")
 _U32: Final = struct.Struct(">I")
 _FIELD_NAME: Final = re.compile(rb"[a-z_][A-Za-z0-9_]*")
 #: Field names that were decoded before. Long names are not kept, to save memory.
-_KNOWN_NAMES: Final[dict[bytes, str]] = {}
-_SHORT: Final = 40
-_MOST_NAMES: Final = 1024
+_NAME_CACHE: Final[dict[bytes, str]] = {}
+_MAX_CACHED_NAME_BYTES: Final = 40
+_MAX_CACHED_NAMES: Final = 1024
 #: Maximum size in bytes of the part of a command that a connection keeps.
-_MOST_REMEMBERED: Final = 1024
+_MAX_PREFIX_BYTES: Final = 1024
 _POSITIONAL: Final = re.compile(rb"[^ \t\r\n]+")
 
 
@@ -74,13 +74,13 @@ def decode_command(data: bytes) -> CommandPayload:
     _, version, count = _HEAD.unpack_from(data)
     if version != SCHEMA_VERSION:
         raise WireError("unsupported_command_version", f"schema version {version}", 4)
-    positionals, at = _positionals(data, _HEAD.size, _checked(count, 6))
-    if at + 2 > len(data):
-        raise WireError("truncated", "the number of fields is missing", at)
-    count = _checked(_U16.unpack_from(data, at)[0], at)
-    fields = _quick_fields(data, at + 2, count)
+    positionals, position = _decode_positionals(data, _HEAD.size, _check_count(count, 6))
+    if position + 2 > len(data):
+        raise WireError("truncated", "the number of fields is missing", position)
+    count = _check_count(_U16.unpack_from(data, position)[0], position)
+    fields = _decode_fields_fast(data, position + 2, count)
     if fields is None:
-        fields = _fields(data, at + 2, count)
+        fields = _decode_fields(data, position + 2, count)
     return CommandPayload(fields, positionals)
 
 
@@ -91,139 +91,144 @@ class RequestDecoder:
     The decoder then reuses the other fields of the previous command.
     """
 
-    __slots__ = ("_fields", "_last", "_positionals", "_start")
+    __slots__ = ("_fields", "_last_name", "_positionals", "_prefix")
 
     def __init__(self) -> None:
         #: The bytes of the previous command before its last value. Empty before the first command.
-        self._start = b""
+        self._prefix = b""
         self._positionals: tuple[str, ...] = ()
         self._fields: dict[str, str] = {}
-        self._last = ""
+        self._last_name = ""
 
     def decode(self, command: Command, data: bytes) -> CommandPayload | bytes:
         """Decode the payload of a request. If the payload is a batch, return it unchanged.
 
-        A batch is decoded later, because a broker must answer an invalid batch instead of closing
-        the connection. Raises :class:`WireError` ``batch_requires_publish``, or one of the errors
-        of :func:`decode_command`.
+        A batch is decoded later, because a broker must respond to an invalid batch instead of
+        closing the connection. Raises :class:`WireError` ``batch_requires_publish``, or one of the
+        errors of :func:`decode_command`.
         """
-        start = self._start
-        if start and data.startswith(start):
-            value = data[len(start) + 4 :]
-            if data[len(start) : len(start) + 4] == _U32.pack(len(value)):
-                fields = {**self._fields, self._last: _decoded(value)}
+        prefix = self._prefix
+        if prefix and data.startswith(prefix):
+            value = data[len(prefix) + 4 :]
+            if data[len(prefix) : len(prefix) + 4] == _U32.pack(len(value)):
+                fields = {**self._fields, self._last_name: _decode_text(value)}
                 return CommandPayload(fields, self._positionals)
         if data.startswith(BATCH_START):
             if command == Command.PUBLISH:
                 return data
             message = f"a batch with the command {command.name}"
             raise WireError("batch_requires_publish", message, 0)
-        found = decode_command(data)
-        self._remember(data, found)
-        return found
+        payload = decode_command(data)
+        self._cache_prefix(data, payload)
+        return payload
 
-    def _remember(self, data: bytes, payload: CommandPayload) -> None:
+    def _cache_prefix(self, data: bytes, payload: CommandPayload) -> None:
+        """Keep everything before the last value of a command, for decoding the next command."""
         if not payload.fields:
             return
         fields = dict(payload.fields)
-        last, value = fields.popitem()
-        size = len(data) - len(_encoded(value)) - 4
-        if size <= _MOST_REMEMBERED:
-            self._start, self._last = data[:size], last
+        last_name, value = fields.popitem()
+        size = len(data) - len(_encode_text(value)) - 4
+        if size <= _MAX_PREFIX_BYTES:
+            self._prefix, self._last_name = data[:size], last_name
             self._fields, self._positionals = fields, payload.positionals
 
 
-def _quick_fields(data: bytes, at: int, count: int) -> dict[str, str] | None:
-    """Decode valid fields faster than :func:`_fields`. Return ``None`` if there is any problem.
+def _decode_fields_fast(data: bytes, position: int, count: int) -> dict[str, str] | None:
+    """Decode valid fields faster than :func:`_decode_fields`. Return ``None`` for any problem.
 
     This function does not check each length. It only checks that the last string ends at the end of
     the data, because this fails if any length is wrong.
     """
-    size, known, fields = _U32.unpack_from, _KNOWN_NAMES.get, dict[str | None, str]()
+    unpack_length, cached_name, fields = _U32.unpack_from, _NAME_CACHE.get, dict[str | None, str]()
     try:
         for _ in range(count):
-            start = at + 4
-            at = start + size(data, at)[0]
-            name = known(data[start:at])
-            start = at + 4
-            at = start + size(data, at)[0]
-            fields[name] = data[start:at].decode()
+            start = position + 4
+            position = start + unpack_length(data, position)[0]
+            name = cached_name(data[start:position])
+            start = position + 4
+            position = start + unpack_length(data, position)[0]
+            fields[name] = data[start:position].decode()
     except (struct.error, UnicodeDecodeError):
         return None
-    good = at == len(data) and len(fields) == count and None not in fields
-    return cast(dict[str, str], fields) if good else None
+    is_valid = position == len(data) and len(fields) == count and None not in fields
+    return cast(dict[str, str], fields) if is_valid else None
 
 
-def _fields(data: bytes, at: int, count: int) -> dict[str, str]:
-    """Decode the fields from ``at`` to the end of ``data``.
+def _decode_fields(data: bytes, position: int, count: int) -> dict[str, str]:
+    """Decode the fields from ``position`` to the end of ``data``.
 
     Raises the same errors as :func:`decode_command`.
     """
     fields: dict[str, str] = {}
     for _ in range(count):
-        start = at
-        raw, at = _text(data, at)
-        name = _field_name(raw)
+        start = position
+        raw, position = _read_string(data, position)
+        name = _decode_field_name(raw)
         if name is None:
             raise WireError("invalid_field_name", f"field name {raw!r}", start)
         if name in fields:
             raise WireError("duplicate_field", f"the field {name} is repeated", start)
-        value, end = _text(data, at)
+        value, end = _read_string(data, position)
         if value is None:
-            raise WireError("truncated", f"the value of {name} runs past the end", at)
-        fields[name] = _decoded(value)
-        at = end
-    if at != len(data):
-        raise WireError("trailing_bytes", f"{len(data) - at} bytes after the last field", at)
+            raise WireError("truncated", f"the value of {name} runs past the end", position)
+        fields[name] = _decode_text(value)
+        position = end
+    if position != len(data):
+        raise WireError(
+            "trailing_bytes", f"{len(data) - position} bytes after the last field", position
+        )
     return fields
 
 
-def _checked(count: int, position: int) -> int:
+def _check_count(count: int, position: int) -> int:
+    """Return a number of arguments, or raise ``too_many_arguments`` if it is above the limit."""
     if count > MAX_ARGUMENTS:
         message = f"{count} arguments; the limit is {MAX_ARGUMENTS}"
         raise WireError("too_many_arguments", message, position)
     return count
 
 
-def _field_name(raw: bytes | None) -> str | None:
+def _decode_field_name(raw: bytes | None) -> str | None:
     """Decode a field name. Return ``None`` if it is invalid."""
     if raw is None or _FIELD_NAME.fullmatch(raw) is None:
         return None
     name = raw.decode("ascii")
-    if len(raw) <= _SHORT:
-        if len(_KNOWN_NAMES) >= _MOST_NAMES:
+    if len(raw) <= _MAX_CACHED_NAME_BYTES:
+        if len(_NAME_CACHE) >= _MAX_CACHED_NAMES:
             # A client may have filled the cache with useless names.
-            _KNOWN_NAMES.clear()
-        _KNOWN_NAMES[raw] = name
+            _NAME_CACHE.clear()
+        _NAME_CACHE[raw] = name
     return name
 
 
-def _decoded(value: bytes) -> str:
+def _decode_text(value: bytes) -> str:
     try:
         return value.decode()
     except UnicodeDecodeError:
         return value.decode("utf-8", "surrogateescape")
 
 
-def _positionals(data: bytes, at: int, count: int) -> tuple[tuple[str, ...], int]:
-    found = []
+def _decode_positionals(data: bytes, position: int, count: int) -> tuple[tuple[str, ...], int]:
+    """Decode ``count`` positional arguments. Return them and the position after them."""
+    values = []
     for _ in range(count):
-        start = at
-        value, at = _text(data, at)
+        start = position
+        value, position = _read_string(data, position)
         if value is None or _POSITIONAL.fullmatch(value) is None:
             raise WireError("invalid_positional", f"positional argument {value!r}", start)
-        found.append(_decoded(value))
-    return tuple(found), at
+        values.append(_decode_text(value))
+    return tuple(values), position
 
 
-def _text(data: bytes, at: int) -> tuple[bytes | None, int]:
+def _read_string(data: bytes, position: int) -> tuple[bytes | None, int]:
     """Return the string at a position, and its end. The string is ``None`` if it is incomplete."""
-    start = at + 4
+    start = position + 4
     if start > len(data):
-        return None, at
-    end: int = start + _U32.unpack_from(data, at)[0]
+        return None, position
+    end: int = start + _U32.unpack_from(data, position)[0]
     if end > len(data):
-        return None, at
+        return None, position
     return data[start:end], end
 
 
@@ -233,22 +238,22 @@ def encode_command(payload: CommandPayload) -> bytes:
     Raises :class:`WireError` ``too_many_arguments``, ``invalid_positional``, ``invalid_field_name``
     or ``invalid_field_value`` (text that cannot be encoded).
     """
-    parts = [_HEAD.pack(MAGIC, SCHEMA_VERSION, _checked(len(payload.positionals), 0))]
+    parts = [_HEAD.pack(MAGIC, SCHEMA_VERSION, _check_count(len(payload.positionals), 0))]
     for positional in payload.positionals:
-        value = _encoded(positional)
+        value = _encode_text(positional)
         if _POSITIONAL.fullmatch(value) is None:
             raise WireError("invalid_positional", f"positional argument {positional!r}")
-        parts.append(text(value))
-    parts.append(_U16.pack(_checked(len(payload.fields), 0)))
+        parts.append(encode_string(value))
+    parts.append(_U16.pack(_check_count(len(payload.fields), 0)))
     for name, value_text in payload.fields.items():
-        key = _encoded(name)
+        key = _encode_text(name)
         if _FIELD_NAME.fullmatch(key) is None:
             raise WireError("invalid_field_name", f"field name {name!r}")
-        parts += (text(key), text(_encoded(value_text)))
+        parts += (encode_string(key), encode_string(_encode_text(value_text)))
     return b"".join(parts)
 
 
-def _encoded(value: str) -> bytes:
+def _encode_text(value: str) -> bytes:
     try:
         return value.encode("utf-8", "surrogateescape")
     except UnicodeEncodeError as error:

@@ -39,12 +39,12 @@ class Compression(IntEnum):
 #: Maximum number of bytes that one compressed byte can produce. Snappy needs 3 bytes to repeat 64
 #: bytes. In lz4, each byte of a length field adds at most 255 bytes to the output. Gzip needs no
 #: limit, because its output buffer grows as needed.
-_MOST_BYTES: Final = {Compression.SNAPPY: 22, Compression.LZ4: 255}
+_MAX_EXPANSION: Final = {Compression.SNAPPY: 22, Compression.LZ4: 255}
 #: Maximum number of gzip members or xerial blocks in one payload. Without a limit, a payload with
 #: many empty members or blocks would waste time.
 _MAX_PARTS: Final = 65_536
 _GZIP: Final = 31  # zlib's ``wbits`` for a gzip header and trailer
-_GZIP_STEP: Final = 1 << 14
+_GZIP_CHUNK_BYTES: Final = 1 << 14
 _XERIAL_MAGIC: Final = bytes.fromhex("82534e4150505900")
 _XERIAL_HEADER: Final = 16
 #: Version 1, independent blocks of at most 4 MiB, and no checksums, because the Wire v2 frame has a
@@ -74,26 +74,26 @@ def decompress(compression: Compression, data: bytes, size: int) -> bytes:
     longer or shorter. The caller must check that ``size`` is within the limit for a frame.
     """
     if compression == Compression.NONE:
-        found = data
+        payload = data
     elif compression == Compression.GZIP:
-        found = _decompress_gzip(data, size)
+        payload = _decompress_gzip(data, size)
     elif compression == Compression.SNAPPY:
-        found = _decompress_snappy(data, size)
+        payload = _decompress_snappy(data, size)
     else:
-        found = _decompress_lz4(data, size)
-    if len(found) != size:
-        raise _length_mismatch(size, len(found))
-    return found
+        payload = _decompress_lz4(data, size)
+    if len(payload) != size:
+        raise _length_mismatch(size, len(payload))
+    return payload
 
 
-def _length_mismatch(size: int, found: int) -> WireError:
-    shown = f"more than {size}" if found > size else str(found)
+def _length_mismatch(size: int, actual: int) -> WireError:
+    actual_text = f"more than {size}" if actual > size else str(actual)
     return WireError(
-        "decoded_length_mismatch", f"the payload has {shown} bytes, the header says {size}"
+        "decoded_length_mismatch", f"the payload has {actual_text} bytes, the header says {size}"
     )
 
 
-def _failed(reason: object, position: int = 0) -> WireError:
+def _decompression_error(reason: object, position: int = 0) -> WireError:
     return WireError("decompress_failed", f"the payload cannot be decompressed: {reason}", position)
 
 
@@ -103,87 +103,91 @@ def _decompress_gzip(data: bytes, size: int) -> bytes:
     The data is passed to zlib in small steps, because zlib copies all bytes that follow a member.
     """
     parts: list[bytes] = []
-    room, position, members = size + 1, 0, 0
+    capacity, position, members = size + 1, 0, 0
     while position < len(data) or not members:
         member = zlib.decompressobj(_GZIP)
         while not member.eof:
-            step = data[position : position + _GZIP_STEP]
-            if not step:
-                raise _failed("a gzip member is cut short", position)
+            chunk = data[position : position + _GZIP_CHUNK_BYTES]
+            if not chunk:
+                raise _decompression_error("a gzip member is cut short", position)
             try:
-                part = member.decompress(step, room)
+                part = member.decompress(chunk, capacity)
             except zlib.error as error:
-                raise _failed(error, position) from None
+                raise _decompression_error(error, position) from None
             parts.append(part)
-            room -= len(part)
-            if not room:
+            capacity -= len(part)
+            if not capacity:
                 return b"".join(parts)
-            position += len(step) - len(member.unused_data)
+            position += len(chunk) - len(member.unused_data)
         members += 1
         if members > _MAX_PARTS:
-            raise _failed(f"more than {_MAX_PARTS} gzip members", position)
+            raise _decompression_error(f"more than {_MAX_PARTS} gzip members", position)
     return b"".join(parts)
 
 
 def _decompress_snappy(data: bytes, size: int) -> bytes:
-    blocks = _xerial_blocks(data) if data.startswith(_XERIAL_MAGIC) else [data]
+    blocks = _split_xerial_blocks(data) if data.startswith(_XERIAL_MAGIC) else [data]
     total = 0
     for block in blocks:
         try:
             total += cramjam.snappy.decompress_raw_len(block)
         except cramjam.DecompressionError as error:
-            raise _failed(error) from None
+            raise _decompression_error(error) from None
     if total != size:
         raise _length_mismatch(size, total)
-    return b"".join([_snappy_block(block) for block in blocks])
+    return b"".join([_decompress_snappy_block(block) for block in blocks])
 
 
-def _xerial_blocks(data: bytes) -> list[bytes]:
+def _split_xerial_blocks(data: bytes) -> list[bytes]:
     blocks: list[bytes] = []
     position = _XERIAL_HEADER
     if len(data) < position:
-        raise _failed("the header of the xerial framing is cut short", len(data))
+        raise _decompression_error("the header of the xerial framing is cut short", len(data))
     while position < len(data):
         length = int.from_bytes(data[position : position + 4], "big")
         position += 4
         if position + length > len(data):
-            raise _failed("a block of the xerial framing runs past the end", position - 4)
+            raise _decompression_error(
+                "a block of the xerial framing runs past the end", position - 4
+            )
         blocks.append(data[position : position + length])
         position += length
         if len(blocks) > _MAX_PARTS:
-            raise _failed(f"more than {_MAX_PARTS} blocks", position)
+            raise _decompression_error(f"more than {_MAX_PARTS} blocks", position)
     return blocks
 
 
-def _snappy_block(block: bytes) -> bytes:
+def _decompress_snappy_block(block: bytes) -> bytes:
     size = cramjam.snappy.decompress_raw_len(block)
-    _within_reach(Compression.SNAPPY, block, size)
-    return _into_buffer(cramjam.snappy.decompress_raw_into, block, size)
+    _check_expansion(Compression.SNAPPY, block, size)
+    return _decompress_bounded(cramjam.snappy.decompress_raw_into, block, size)
 
 
 def _decompress_lz4(data: bytes, size: int) -> bytes:
     if not data:
         return b""
-    _within_reach(Compression.LZ4, data, size)
-    return _into_buffer(cramjam.lz4.decompress_into, data, size)
+    _check_expansion(Compression.LZ4, data, size)
+    return _decompress_bounded(cramjam.lz4.decompress_into, data, size)
 
 
-def _within_reach(compression: Compression, data: bytes, size: int) -> None:
+def _check_expansion(compression: Compression, data: bytes, size: int) -> None:
     """Refuse a decompressed length that ``data`` cannot produce."""
-    if size > len(data) * _MOST_BYTES[compression]:
-        raise _failed(f"{len(data)} bytes of {compression.name.lower()} cannot give {size}")
+    if size > len(data) * _MAX_EXPANSION[compression]:
+        raise _decompression_error(
+            f"{len(data)} bytes of {compression.name.lower()} cannot give {size}"
+        )
 
 
-def _into_buffer(function: object, data: bytes, size: int) -> bytes:
+def _decompress_bounded(decompress_into: object, data: bytes, size: int) -> bytes:
     """Decompress ``data`` with a function from cramjam.
 
     The buffer has one byte more than ``size``, so that a longer result can be detected.
     """
     buffer = bytearray(size + 1)
     try:
-        written: int = function(data, buffer)  # type: ignore[operator]
+        written: int = decompress_into(data, buffer)  # type: ignore[operator]
     except cramjam.DecompressionError as error:
-        raise _failed(error) from None
+        raise _decompression_error(error) from None
     return bytes(memoryview(buffer)[:written])
 
 

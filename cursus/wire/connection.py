@@ -46,10 +46,10 @@ from cursus.wire.errors import WireError
 from cursus.wire.frame import (
     HEADER_BYTES,
     Command,
+    EncodedFrame,
     Header,
     Kind,
     Payload,
-    Pieces,
     Status,
     encode_frame,
 )
@@ -61,7 +61,7 @@ from cursus.wire.negotiation import (
     decode_offer,
     encode_choice,
     encode_offer,
-    select,
+    select_compression,
 )
 
 #: Start of the last frame of a stream. Early builds sent this frame with the status *ok*.
@@ -83,9 +83,9 @@ class State(Enum):
 
 
 _ENDED: Final = frozenset({State.CLOSED, State.FAILED})
-_PLAIN: Final = Offer()
+_DEFAULT_OFFER: Final = Offer()
 #: Maximum size of the head of a batch, with the longest topic name that can be stored.
-_HEAD_BYTES: Final = 1 << 17
+_MAX_BATCH_HEAD_BYTES: Final = 1 << 17
 
 
 class Negotiated(msgspec.Struct, frozen=True):
@@ -120,7 +120,7 @@ class Reply(msgspec.Struct, frozen=True):
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """The peer has violated the protocol. Close the connection without an answer."""
+    """The peer has violated the protocol. Close the connection without a response."""
 
     error: WireError
 
@@ -157,19 +157,19 @@ class _Connection(ABC, Generic[_Event]):
             return None
         receiver = self.receiver
         try:
-            event = self._step()
+            event = self._read_event()
             if event is not None or not receiver.at_eof:
                 return event
             receiver.finish()
         except WireError as error:
             self.state = State.FAILED
             receiver.discard()
-            return Violation(error.moved(receiver.frame_position))
+            return Violation(error.shifted(receiver.frame_position))
         self.state = State.CLOSED
         return Ended()
 
     @abstractmethod
-    def _step(self) -> _Event | None:
+    def _read_event(self) -> _Event | None:
         """Return the next event, or ``None`` if more bytes are needed."""
 
 
@@ -187,7 +187,7 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
         """Is the next event a large request that must be decompressed?"""
         return self.compression != Compression.NONE and self.receiver.payload_is_large
 
-    def _step(self) -> Negotiated | Announced | Request | None:
+    def _read_event(self) -> Negotiated | Announced | Request | None:
         if self.state is State.OPEN:
             return self._next_request()
         return self._negotiate() if self.state is State.NEGOTIATING else None
@@ -204,9 +204,9 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
         if payload is None:
             return None
         try:
-            chosen = select(decode_offer(payload), self._supported)
+            chosen = select_compression(decode_offer(payload), self._supported)
         except WireError as error:
-            raise _in_payload(header, error) from None
+            raise _with_frame_position(header, error) from None
         self.compression = chosen
         self.state = State.OPEN
         reply = encode_frame(
@@ -237,15 +237,15 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
             if len(data) > MAX_SEPARATORS and isinstance(payload, CommandPayload):
                 check_separators(payload)
         except WireError as error:
-            raise _in_payload(header, error) from None
+            raise _with_frame_position(header, error) from None
         if header.command == Command.NEGOTIATE:
             raise WireError("invalid_application_command", "NEGOTIATE as a request", 8)
         return Request(header.request_id, header.command, payload)
 
-    def reply(self, request: Request, answer: Payload | ErrorReply) -> Pieces:
-        """Encode the answer to a request.
+    def reply(self, request: Request, answer: Payload | ErrorReply) -> EncodedFrame:
+        """Encode the response to a request.
 
-        An answer to ``STREAM`` that is not an error begins the stream. Encode all data frames and
+        A response to ``STREAM`` that is not an error begins the stream. Encode all data frames and
         keep-alives of the stream with this method too.
         """
         kind, status = Kind.RESPONSE, Status.OK
@@ -269,27 +269,29 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
         self.state = State.STREAMING
         self.receiver.discard()
 
-    def end_stream(self, request: Request, control: bytes) -> Pieces:
+    def end_stream(self, request: Request, control: bytes) -> EncodedFrame:
         """Encode the last frame of a stream.
 
         The caller must close the connection after sending it.
         """
         self.state = State.CLOSED
-        command, number = request.command, request.request_id
+        command, request_id = request.command, request.request_id
         return encode_frame(
-            Kind.STREAM, command, Status.STREAM_END, number, control, self.compression
+            Kind.STREAM, command, Status.STREAM_END, request_id, control, self.compression
         )
 
 
 class ClientConnection(_Connection[Negotiated | Reply]):
     """The client's side of a connection."""
 
-    def __init__(self, offer: Offer = _PLAIN) -> None:
+    def __init__(self, offer: Offer = _DEFAULT_OFFER) -> None:
         super().__init__()
         self._offer = offer
-        self._unanswered: deque[tuple[int, Command]] = deque()
-        self._answered: tuple[int, Command] | None = None
-        self._matched = False
+        #: The ID and command of each request that waits for a reply, oldest first.
+        self._pending: deque[tuple[int, Command]] = deque()
+        self._last_replied: tuple[int, Command] | None = None
+        #: True while the payload of a reply is awaited whose header has been checked.
+        self._header_checked = False
         self._last_id = 0
 
     def open(self) -> bytes:
@@ -303,7 +305,7 @@ class ClientConnection(_Connection[Negotiated | Reply]):
 
     def request(
         self, command: Command, payload: CommandPayload | Payload, request_id: int | None = None
-    ) -> tuple[int, Pieces]:
+    ) -> tuple[int, EncodedFrame]:
         """Encode a request. Returns its ID and its bytes.
 
         ``payload`` is a command or an encoded batch. Without a ``request_id``, the ID is one above
@@ -313,19 +315,19 @@ class ClientConnection(_Connection[Negotiated | Reply]):
         if self.state is not State.OPEN:
             raise RuntimeError(f"a connection cannot send requests when it is {self.state.name}")
         if isinstance(payload, CommandPayload):
-            answered = command != Command.PUBLISH or not expects_no_answer(payload)
+            expects_reply = command != Command.PUBLISH or not expects_no_answer(payload)
             payload = encode_command(payload)
         else:
-            answered = batch_is_answered(bytes(payload[:_HEAD_BYTES]))
+            expects_reply = batch_is_answered(bytes(payload[:_MAX_BATCH_HEAD_BYTES]))
         self._last_id = self._last_id + 1 if request_id is None else request_id
         frame = encode_frame(
             Kind.REQUEST, command, Status.NONE, self._last_id, payload, self.compression
         )
-        if answered:
-            self._unanswered.append((self._last_id, command))
+        if expects_reply:
+            self._pending.append((self._last_id, command))
         return self._last_id, frame
 
-    def _step(self) -> Negotiated | Reply | None:
+    def _read_event(self) -> Negotiated | Reply | None:
         return self._negotiate() if self.state is State.NEGOTIATING else self._next_reply()
 
     def _negotiate(self) -> Negotiated | None:
@@ -343,7 +345,7 @@ class ClientConnection(_Connection[Negotiated | Reply]):
         try:
             self.compression = decode_choice(payload, self._offer)
         except WireError as error:
-            raise _in_payload(header, error) from None
+            raise _with_frame_position(header, error) from None
         self.state = State.OPEN
         return Negotiated(self.compression)
 
@@ -353,50 +355,53 @@ class ClientConnection(_Connection[Negotiated | Reply]):
             return None
         if header.kind not in {Kind.RESPONSE, Kind.STREAM}:
             raise WireError("response_kind_required", f"a broker sent a {header.kind.name}", 6)
-        if not self._matched:
-            self._match(header)
-            self._matched = True
+        if not self._header_checked:
+            self._match_request(header)
+            self._header_checked = True
         data = self.receiver.payload()
         if data is None:
             return None
-        self._matched = False
+        self._header_checked = False
         payload: bytes | ErrorReply = data
         if header.status == Status.ERROR:
             try:
                 payload = decode_error(data)
             except WireError as error:
-                raise _in_payload(header, error) from None
+                raise _with_frame_position(header, error) from None
         elif header.command == Command.STREAM:
             ends = header.status == Status.STREAM_END or data.startswith(STREAM_CONTROL)
             self.state = State.CLOSED if ends else State.STREAMING
         return Reply(header.request_id, header.command, header.kind, header.status, payload)
 
-    def _match(self, header: Header) -> None:
+    def _match_request(self, header: Header) -> None:
         """Check that a reply belongs to the oldest request that is still waiting for one.
 
         Some commands have several replies.
         """
-        found = (header.request_id, header.command)
-        if found == self._answered and header.command in _SEVERAL_REPLIES:
+        request = (header.request_id, header.command)
+        if request == self._last_replied and header.command in _SEVERAL_REPLIES:
             return
-        if not self._unanswered or self._unanswered[0] != found:
+        if not self._pending or self._pending[0] != request:
             message = f"a reply to {header.command.name} with id {header.request_id}"
             raise WireError("unexpected_response", message, 8)
-        self._unanswered.popleft()
-        self._answered = found
+        self._pending.popleft()
+        self._last_replied = request
 
 
-def _in_payload(header: Header, error: WireError) -> WireError:
+def _with_frame_position(header: Header, error: WireError) -> WireError:
     """Convert the position of an error in a payload to a position in the frame.
 
     If the payload was compressed, the result is the start of the payload.
     """
-    inside = error.position if header.compression == Compression.NONE else 0
-    return WireError(error.code, error.message, HEADER_BYTES + inside)
+    position = error.position if header.compression == Compression.NONE else 0
+    return WireError(error.code, error.message, HEADER_BYTES + position)
 
 
 def batch_is_answered(start: bytes) -> bool:
-    """Does the broker answer this batch? It always answers a batch that cannot be decoded."""
+    """Check whether the broker responds to the batch that begins with the bytes ``start``.
+
+    It does unless ``acks`` is 0. It always responds to a batch that cannot be decoded.
+    """
     try:
         return decode_head(start)[0].acks != "0"
     except WireError:

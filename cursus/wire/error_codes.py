@@ -1,7 +1,7 @@
-"""The error codes in the answers of a broker.
+"""The error codes in the responses of a broker.
 
 Each code has a class and a short description. The class determines what a client must do. A client
-can repeat the request only if the class is *routing* or *availability*. The reference page, the
+can retry the request only if the class is *routing* or *availability*. The reference page, the
 exceptions of the client and the metrics are based on this table.
 
 The table contains all codes of Wire v2, including codes that only clusters send.
@@ -313,10 +313,10 @@ _VALIDATION_PREFIXES: Final = (
 
 
 def classify(code: str) -> tuple[ErrorClass, bool]:
-    """Return the class of a code, and whether the request can be repeated.
+    """Return the class of a code, and whether the request can be retried.
 
     An unknown code is classified by its prefix or suffix. A request that fails with an unknown code
-    must not be repeated.
+    must not be retried.
     """
     known = ERROR_CODES.get(code)
     if known is not None:

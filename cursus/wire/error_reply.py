@@ -22,7 +22,7 @@ import msgspec
 
 from cursus.wire.error_codes import ErrorClass, classify
 from cursus.wire.errors import WireError
-from cursus.wire.reader import Reader, text
+from cursus.wire.reader import Reader, encode_string
 
 MAX_FIELDS: Final = 256
 _U16: Final = struct.Struct(">H")
@@ -46,28 +46,31 @@ def refusal(code: str, message: str = "", **fields: object) -> ErrorReply:
     odd number of quotation marks, they are replaced.
     """
     error_class, retryable = classify(code)
-    shown = {name: _paired(_shown(value)) for name, value in fields.items()}
-    return ErrorReply(code, error_class, retryable, _paired(message), shown)
+    texts = {name: _replace_unpaired_quotes(_format_value(value)) for name, value in fields.items()}
+    return ErrorReply(code, error_class, retryable, _replace_unpaired_quotes(message), texts)
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _paired(words: str) -> str:
-    for mark in "\"'":
-        if words.count(mark) % 2:
-            words = words.replace(mark, "`")
-    return words
+def _replace_unpaired_quotes(value: str) -> str:
+    """Replace a kind of quotation mark with backticks if its count in ``value`` is odd."""
+    for quote in "\"'":
+        if value.count(quote) % 2:
+            value = value.replace(quote, "`")
+    return value
 
 
 def encode_error(reply: ErrorReply) -> bytes:
     """Encode an error, with at most 256 fields, sorted by the bytes of their names."""
-    fields = sorted((_bytes(name), _bytes(value)) for name, value in reply.fields.items())
+    fields = sorted(
+        (_encode_text(name), _encode_text(value)) for name, value in reply.fields.items()
+    )
     del fields[MAX_FIELDS:]
-    parts = [text(_bytes(reply.code)), bytes((reply.error_class, reply.retryable))]
-    parts += (text(_bytes(reply.message)), _U16.pack(len(fields)))
-    parts += (text(part) for field in fields for part in field)
+    parts = [encode_string(_encode_text(reply.code)), bytes((reply.error_class, reply.retryable))]
+    parts += (encode_string(_encode_text(reply.message)), _U16.pack(len(fields)))
+    parts += (encode_string(part) for field in fields for part in field)
     return b"".join(parts)
 
 
@@ -78,31 +81,31 @@ def decode_error(data: bytes) -> ErrorReply:
     ``duplicate_field``, ``truncated``, ``trailing_bytes`` or ``invalid_error_class``.
     """
     reader = Reader(data)
-    code = _text(reader)
+    code = _read_text(reader)
     class_position = reader.position
     number, retryable = reader.u8(), reader.u8()
     if retryable > 1:
         raise WireError("invalid_retryable", f"retryable is {retryable}", class_position + 1)
-    message = _text(reader)
+    message = _read_text(reader)
     fields: dict[str, str] = {}
     for _ in range(reader.u16()):
         position = reader.position
-        name = _text(reader)
+        name = _read_text(reader)
         if not name:
             raise WireError("invalid_field_name", "the name of a field is empty", position)
         if name in fields:
             raise WireError("duplicate_field", f"the field {name!r} is repeated", position)
-        fields[name] = _text(reader)
+        fields[name] = _read_text(reader)
     reader.finish()
     if not code or not 1 <= number <= len(ErrorClass):
         raise WireError("invalid_error_class", f"code {code!r}, class {number}", class_position)
     return ErrorReply(code, ErrorClass(number), bool(retryable), message, fields)
 
 
-def _bytes(value: str) -> bytes:
+def _encode_text(value: str) -> bytes:
     """Encode text as valid UTF-8, even if it contains surrogates."""
     return value.encode("utf-8", "replace")
 
 
-def _text(reader: Reader) -> str:
+def _read_text(reader: Reader) -> str:
     return reader.text().decode("utf-8", "surrogateescape")

@@ -1,9 +1,9 @@
 """Protocol violations: the exception and its codes.
 
 A :class:`WireError` means that received bytes violate Wire v2, or that a value cannot be sent.
-After a violation, a server closes the connection without an answer. But if only the batch in a
-``PUBLISH`` is invalid, the server answers with an error. If a server refuses a valid request, it
-answers with an :class:`~cursus.wire.error_reply.ErrorReply`.
+After a violation, a server closes the connection without a response. But if only the batch in a
+``PUBLISH`` is invalid, the server responds with an error. If a server refuses a valid request, it
+responds with an :class:`~cursus.wire.error_reply.ErrorReply`.
 
 Source: docs/spec/wire-v2.md, sections 2.1 and 3 to 6; docs/spec/README.md, decision 51.
 """
@@ -41,7 +41,7 @@ class WireError(ValueError):
     def __str__(self) -> str:
         return f"{self.code}: {self.message}"
 
-    def moved(self, distance: int) -> WireError:
+    def shifted(self, distance: int) -> WireError:
         """Return the same error with a position that is ``distance`` bytes higher."""
         return WireError(self.code, self.message, self.position + distance)
 

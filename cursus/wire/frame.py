@@ -51,7 +51,7 @@ assert _HEADER.size == _START_AND_REST.size == HEADER_BYTES
 #: returns an array.
 Payload: TypeAlias = bytes | NDArray[np.uint8]
 #: The header and the payload of a frame to send.
-Pieces: TypeAlias = tuple[bytes, bytes | memoryview]
+EncodedFrame: TypeAlias = tuple[bytes, bytes | memoryview]
 
 
 class Kind(IntEnum):
@@ -162,7 +162,7 @@ class Header(msgspec.Struct, frozen=True):
 
 
 #: Decoded values of the first 12 bytes of valid headers. Only a few thousand values are possible.
-_STARTS: Final[dict[bytes, tuple[Kind, Compression, Command, Status]]] = {}
+_HEADER_START_CACHE: Final[dict[bytes, tuple[Kind, Compression, Command, Status]]] = {}
 
 
 def decode_header(data: bytes | bytearray | memoryview, negotiated: Compression | None) -> Header:
@@ -174,20 +174,28 @@ def decode_header(data: bytes | bytearray | memoryview, negotiated: Compression 
     """
     if len(data) >= HEADER_BYTES:
         start, request_id, encoded, decoded, checksum = _START_AND_REST.unpack_from(data)
-        known = _STARTS.get(start)
+        cached = _HEADER_START_CACHE.get(start)
         if (
-            known is not None
-            and known[1] is negotiated
+            cached is not None
+            and cached[1] is negotiated  # the compression
             and request_id
             and encoded <= MAX_PAYLOAD_BYTES >= decoded
         ):
-            return Header(*known, request_id, encoded, decoded, checksum)
-    header = _checked_header(data, negotiated)
-    _STARTS[bytes(data[:12])] = header.kind, header.compression, header.command, header.status
+            return Header(*cached, request_id, encoded, decoded, checksum)
+    header = _decode_and_check_header(data, negotiated)
+    _HEADER_START_CACHE[bytes(data[:12])] = (
+        header.kind,
+        header.compression,
+        header.command,
+        header.status,
+    )
     return header
 
 
-def _checked_header(data: bytes | bytearray | memoryview, negotiated: Compression | None) -> Header:
+def _decode_and_check_header(
+    data: bytes | bytearray | memoryview, negotiated: Compression | None
+) -> Header:
+    """Decode a header without the cache, with all checks of the specification in their order."""
     if len(data) < HEADER_BYTES:
         raise WireError("frame_truncated_header", f"{len(data)} of 32 header bytes", len(data))
     magic, version, kind_id, flags, command, status, request_id, encoded, decoded, checksum = (
@@ -215,10 +223,10 @@ def _checked_header(data: bytes | bytearray | memoryview, negotiated: Compressio
         raise WireError("missing_request_id", "the request id is 0", 12)
     if not 1 <= command < len(_COMMANDS):
         raise WireError("unknown_command_id", f"command id {command}", 8)
-    name = _COMMANDS[command]
-    assert name is not None
+    known_command = _COMMANDS[command]
+    assert known_command is not None
     return Header(
-        kind, compression, name, _STATUSES[status], request_id, encoded, decoded, checksum
+        kind, compression, known_command, _STATUSES[status], request_id, encoded, decoded, checksum
     )
 
 
@@ -233,13 +241,13 @@ def _check_flags(kind: Kind, flags: int, negotiated: Compression | None) -> Comp
         return Compression.NONE
     if not flags & 1:
         raise WireError("compression_not_explicit", f"flags {flags:#04x}", 7)
-    stated = flags >> 1
-    known = stated < len(_COMPRESSIONS)
-    if not known or (negotiated is not None and negotiated != stated):
-        wanted = "any known one" if negotiated is None else negotiated.name.lower()
-        message = f"compression {stated} in a frame, negotiated: {wanted}"
+    compression_id = flags >> 1
+    is_known = compression_id < len(_COMPRESSIONS)
+    if not is_known or (negotiated is not None and negotiated != compression_id):
+        expected = "any known one" if negotiated is None else negotiated.name.lower()
+        message = f"compression {compression_id} in a frame, negotiated: {expected}"
         raise WireError("compression_mismatch", message, 7)
-    return _COMPRESSIONS[stated]
+    return _COMPRESSIONS[compression_id]
 
 
 def decode_payload(header: Header, data: bytes | bytearray | memoryview) -> bytes:
@@ -249,9 +257,9 @@ def decode_payload(header: Header, data: bytes | bytearray | memoryview) -> byte
     ``decoded_length_mismatch``.
     """
     payload = bytes(data)
-    found = google_crc32c.value(payload)
-    if found != header.checksum:
-        message = f"the payload has CRC32C {found:08x}, the header says {header.checksum:08x}"
+    checksum = google_crc32c.value(payload)
+    if checksum != header.checksum:
+        message = f"the payload has CRC32C {checksum:08x}, the header says {header.checksum:08x}"
         raise WireError("checksum_mismatch", message, 0)
     if header.compression is Compression.NONE and len(payload) == header.decoded_length:
         return payload
@@ -264,13 +272,13 @@ def decode_frame(data: bytes, negotiated: Compression | None) -> tuple[Header, b
     Raises :class:`WireError`. Its position is relative to the start of the frame.
     """
     header = decode_header(data, negotiated)
-    follow = len(data) - HEADER_BYTES
-    if follow < header.encoded_length:
-        message = f"{follow} of {header.encoded_length} payload bytes"
+    received = len(data) - HEADER_BYTES
+    if received < header.encoded_length:
+        message = f"{received} of {header.encoded_length} payload bytes"
         raise WireError("frame_truncated_payload", message, len(data))
     end = HEADER_BYTES + header.encoded_length
-    if follow > header.encoded_length:
-        message = f"{follow - header.encoded_length} bytes after the frame"
+    if received > header.encoded_length:
+        message = f"{received - header.encoded_length} bytes after the frame"
         raise WireError("frame_length_mismatch", message, end)
     try:
         return header, decode_payload(header, memoryview(data)[HEADER_BYTES:])
@@ -285,7 +293,7 @@ def encode_frame(
     request_id: int,
     payload: Payload,
     compression: Compression = Compression.NONE,
-) -> Pieces:
+) -> EncodedFrame:
     """Encode a frame. The header and the payload are returned separately, to avoid a copy.
 
     Raises :class:`WireError` ``frame_too_large``.

@@ -1,5 +1,7 @@
 """Split received bytes into frames, and check each header before reading the payload.
 
+Each connection of :mod:`cursus.wire.connection`, on a client or a server, has one receiver.
+
 Received bytes are first written to a small buffer. If a payload does not fit into this buffer, a
 second buffer with the size of the payload is allocated after the header has been checked. The
 transport writes directly to the second buffer, so large payloads are not copied.
@@ -29,8 +31,10 @@ class FrameReceiver:
     """
 
     def __init__(self) -> None:
-        self._ahead = memoryview(bytearray(AHEAD_BYTES))
+        self._small_buffer = memoryview(bytearray(AHEAD_BYTES))
+        #: The unread bytes are ``_small_buffer[_start:_end]``.
         self._start = self._end = 0
+        #: The buffer for a large payload, of which ``_filled`` bytes have arrived.
         self._payload: memoryview | None = None
         self._filled = 0
         self._header: Header | None = None
@@ -48,12 +52,12 @@ class FrameReceiver:
             return self._payload[self._filled :]
         if self._start == self._end:
             self._start = self._end = 0
-            return self._ahead
+            return self._small_buffer
         if self._start:
             left = self._end - self._start
-            self._ahead[:left] = bytes(self._ahead[self._start : self._end])
+            self._small_buffer[:left] = bytes(self._small_buffer[self._start : self._end])
             self._start, self._end = 0, left
-        return self._ahead[self._end :]
+        return self._small_buffer[self._end :]
 
     def buffer_updated(self, count: int) -> None:
         """Process ``count`` bytes that were written to the start of the buffer."""
@@ -80,7 +84,9 @@ class FrameReceiver:
         if self._header is None:
             self.frame_position = self._next_position
             if self._end - self._start >= HEADER_BYTES:
-                self._header = decode_header(self._ahead[self._start : self._end], negotiated)
+                self._header = decode_header(
+                    self._small_buffer[self._start : self._end], negotiated
+                )
                 self._start += HEADER_BYTES
         return self._header
 
@@ -103,33 +109,33 @@ class FrameReceiver:
         if self._payload is None:
             end = self._start + size
             if end <= self._end:
-                data = self._ahead[self._start : end]
+                data = self._small_buffer[self._start : end]
                 self._start = end
-                return self._decoded(header, data)
+                return self._finish_frame(header, data)
             if size <= AHEAD_BYTES:
                 return None
             # A bytearray would be slower, because it would fill the buffer with zeros.
             self._payload = np.empty(size, np.uint8).data
             self._filled = self._end - self._start
-            self._payload[: self._filled] = self._ahead[self._start : self._end]
+            self._payload[: self._filled] = self._small_buffer[self._start : self._end]
             self._start = self._end = 0
         if self._filled < size:
             return None
         data, self._payload = self._payload, None
-        return self._decoded(header, data)
+        return self._finish_frame(header, data)
 
-    def _decoded(self, header: Header, data: memoryview) -> bytes:
+    def _finish_frame(self, header: Header, data: memoryview) -> bytes:
         try:
             payload = decode_payload(header, data)
         except WireError as error:
-            raise error.moved(HEADER_BYTES) from None
+            raise error.shifted(HEADER_BYTES) from None
         self._header = None
         self._next_position += HEADER_BYTES + header.encoded_length
         return payload
 
     @property
     def has_room(self) -> bool:
-        """Does :meth:`get_buffer` have room for more bytes?"""
+        """Does :meth:`get_buffer` have free space for more bytes?"""
         if self._payload is not None:
             return self._filled < len(self._payload)
         return self._end - self._start < AHEAD_BYTES

@@ -12,7 +12,7 @@
 
 The client must offer version 2. The broker chooses the first supported compression method in the
 client's list. If it supports none of these methods, or if version 2 is not offered, the broker
-closes the connection without an answer.
+closes the connection without a response.
 
 Source: docs/spec/wire-v2.md, section 3.
 """
@@ -63,21 +63,23 @@ def decode_offer(data: bytes) -> Offer:
     if not 1 <= count <= len(ALL_COMPRESSIONS):
         raise WireError("invalid_compression_count", f"{count} compressions", 4)
     reader = Reader(data, _REQUEST.size)
-    wanted: list[Compression] = []
+    compressions: list[Compression] = []
     for position in range(_REQUEST.size, _REQUEST.size + count):
         number = reader.u8()
         if number >= len(ALL_COMPRESSIONS):
             raise WireError("unsupported_compression", f"compression {number}", position)
-        if number in wanted:
+        if number in compressions:
             raise WireError("duplicate_compression", f"compression {number} twice", position)
-        wanted.append(ALL_COMPRESSIONS[number])
+        compressions.append(ALL_COMPRESSIONS[number])
     reader.finish()
     if not 1 <= lowest <= highest:
         raise WireError("invalid_version_range", f"versions {lowest} to {highest}", 0)
-    return Offer(tuple(wanted), lowest, highest)
+    return Offer(tuple(compressions), lowest, highest)
 
 
-def select(offer: Offer, supported: Sequence[Compression] = ALL_COMPRESSIONS) -> Compression:
+def select_compression(
+    offer: Offer, supported: Sequence[Compression] = ALL_COMPRESSIONS
+) -> Compression:
     """Choose the compression for a connection.
 
     Raises :class:`WireError` ``version_out_of_range`` or ``no_common_compression``.

@@ -1,4 +1,4 @@
-"""Read the fields of a payload in order."""
+"""Read the big-endian fields of a payload in order. The codecs of this package use it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Reader:
         self.position = position
         self.end = len(data) if end is None else end
 
-    def _short(self, size: int) -> WireError:
+    def _truncated_error(self, size: int) -> WireError:
         left = self.end - self.position
         return WireError("truncated", f"{size} bytes expected, {left} left", self.position)
 
@@ -36,10 +36,10 @@ class Reader:
         start = self.position
         end = start + form.size
         if end > self.end:
-            raise self._short(form.size)
+            raise self._truncated_error(form.size)
         self.position = end
-        found: int = form.unpack_from(self.data, start)[0]
-        return found
+        value: int = form.unpack_from(self.data, start)[0]
+        return value
 
     def u8(self) -> int:
         """Read a 1-byte unsigned integer."""
@@ -65,10 +65,10 @@ class Reader:
         """Read a 4-byte length field, and then a value of that length."""
         start = self.position + 4
         if start > self.end:
-            raise self._short(4)
+            raise self._truncated_error(4)
         end: int = start + _U32.unpack_from(self.data, start - 4)[0]
         if end > self.end:
-            raise self._short(end - start + 4)
+            raise self._truncated_error(end - start + 4)
         self.position = end
         return self.data[start:end]
 
@@ -79,6 +79,6 @@ class Reader:
             raise WireError("trailing_bytes", f"{left} bytes after the last field", self.position)
 
 
-def text(value: bytes) -> bytes:
+def encode_string(value: bytes) -> bytes:
     """Encode a value with a 4-byte length field, for :meth:`Reader.text`."""
     return _U32.pack(len(value)) + value

@@ -22,7 +22,10 @@ FIRST_SEQUENCE: Final = "must have seqNum 1"
 
 
 def wants_new_epoch(message: str) -> bool:
-    """Does the broker have no state for the producer, or another epoch or sequence number?"""
+    """Check whether the message of a refused PUBLISH tells the producer to start a new epoch.
+
+    That is so if the broker has no state for the producer, or another epoch or sequence number.
+    """
     return any(phrase in message for phrase in (STALE_EPOCH, SEQUENCE_GAP, SEQUENCE_ERROR))
 
 
@@ -31,11 +34,11 @@ def wants_new_epoch(message: str) -> bool:
 PRODUCER_FENCED: Final = "producer fenced"
 STILL_COMMITTING: Final = "is committing, and the commit is not finished"
 TRANSACTION_LIMIT: Final = "a transaction can have at most"
-#: Unlike the limit of one transaction, this one passes when other transactions end.
+#: Unlike the limit of one transaction, this one stops applying when other transactions end.
 OPEN_LIMIT: Final = "the open transactions of this broker can have at most"
 NOT_UTF8: Final = "is not valid UTF-8"
 TOO_LONG: Final = "has more than"
-#: Answers about a transaction have this field if the broker has aborted it after its time-out.
+#: Responses about a transaction have this field if the broker has aborted it after its time-out.
 TIMEOUT_FIELD: Final = "exceeded_timeout_ms"
 _INVALID: Final = re.compile(rf"{TRANSACTION_LIMIT}|the [\w ]+ ({NOT_UTF8}|{TOO_LONG} \d+ bytes)")
 
@@ -56,5 +59,8 @@ def timed_out(timeout_ms: int | str) -> str:
 
 
 def is_invalid(reason: str) -> bool:
-    """Is the request wrong, although the error code blames the broker?"""
+    """Check whether ``reason`` says that the request itself is invalid, so a retry cannot help.
+
+    The error code of such a refusal suggests a failure of the broker.
+    """
     return _INVALID.match(reason) is not None

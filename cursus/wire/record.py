@@ -27,8 +27,8 @@
 If a field is absent, its value is zero or empty. The control key and the control value are
 exceptions: for these two fields, absent and empty are different.
 
-Later releases mark every record as version 3, which only adds the bits 15 (event ID) and 16
-(payload digest). A stored record has no place for these two fields, so they are refused.
+Later upstream releases mark every record as version 3, which only adds the bits 15 (event ID) and
+16 (payload digest). A stored record cannot hold these two fields, so they are refused.
 
 A stored record (``CDM2``) has the same fields except the timestamp. Its text fields other than the
 payload can have at most 65,535 bytes.
@@ -46,7 +46,7 @@ import msgspec
 
 from cursus.formats.record import Record
 from cursus.wire.errors import WireError
-from cursus.wire.reader import Reader, text
+from cursus.wire.reader import Reader, encode_string
 
 RECORD_VERSION: Final = 2
 READ_VERSIONS: Final = (RECORD_VERSION, 3)
@@ -154,11 +154,12 @@ def decode_record(data: bytes, start: int = 0, end: int | None = None) -> WireRe
         control_value=reader.text() if bits & CONTROL_VALUE else None,
     )
     reader.finish()
-    _check_domains(record, start)
+    _check_allowed_values(record, start)
     return record
 
 
-def _check_domains(record: WireRecord, position: int) -> None:
+def _check_allowed_values(record: WireRecord, position: int) -> None:
+    """Raise :class:`WireError` if a field with a fixed set of values has another value."""
     if record.transaction_state not in STATES:
         message = f"transaction state {record.transaction_state!r}"
         raise WireError("invalid_transaction_state", message, position)
@@ -176,7 +177,7 @@ def encode_record(record: WireRecord) -> bytes:
     Raises :class:`WireError` ``invalid_transaction_state``, ``invalid_transaction_marker``,
     ``invalid_control_batch_type`` or ``value_out_of_range``.
     """
-    _check_domains(record, 0)
+    _check_allowed_values(record, 0)
     try:
         return _encode(record)
     except struct.error as error:
@@ -187,28 +188,28 @@ def _encode(record: WireRecord) -> bytes:
     bits = 0
     parts = [
         b"",
-        text(record.topic),
+        encode_string(record.topic),
         _PARTITION_OFFSET.pack(record.partition, record.offset),
-        text(record.payload),
+        encode_string(record.payload),
     ]
     if record.timestamp:
         bits |= TIMESTAMP
         parts.append(_I64.pack(record.timestamp))
     if record.producer_id or record.sequence or record.epoch:
         bits |= PRODUCER
-        parts.append(text(record.producer_id))
+        parts.append(encode_string(record.producer_id))
         parts.append(_SEQUENCE_EPOCH.pack(record.sequence, record.epoch))
-    for bit, value, packed in _optional_fields(record):
+    for bit, value, encode_value in _optional_fields(record):
         if value:
             bits |= bit
-            parts.append(packed(value))
+            parts.append(encode_value(value))
     for bit, control in (
         (CONTROL_KEY, record.control_key),
         (CONTROL_VALUE, record.control_value),
     ):
         if control is not None:
             bits |= bit
-            parts.append(text(control))
+            parts.append(encode_string(control))
     parts[0] = _HEAD.pack(RECORD_VERSION, bits)
     return b"".join(parts)
 
@@ -216,15 +217,15 @@ def _encode(record: WireRecord) -> bytes:
 def _optional_fields(record: WireRecord) -> tuple[tuple[int, Any, Callable[[Any], bytes]], ...]:
     """Return the presence bit, the value and the encoding of each optional field."""
     return (
-        (KEY, record.key, text),
-        (EVENT_TYPE, record.event_type, text),
+        (KEY, record.key, encode_string),
+        (EVENT_TYPE, record.event_type, encode_string),
         (SCHEMA_VERSION, record.schema_version, _U32.pack),
         (AGGREGATE_VERSION, record.aggregate_version, _U64.pack),
-        (METADATA, record.metadata, text),
-        (TRANSACTIONAL_ID, record.transactional_id, text),
-        (TRANSACTION_STATE, record.transaction_state, text),
-        (TRANSACTION_MARKER, record.transaction_marker, text),
-        (CONTROL_TYPE, record.control_type, text),
+        (METADATA, record.metadata, encode_string),
+        (TRANSACTIONAL_ID, record.transactional_id, encode_string),
+        (TRANSACTION_STATE, record.transaction_state, encode_string),
+        (TRANSACTION_MARKER, record.transaction_marker, encode_string),
+        (CONTROL_TYPE, record.control_type, encode_string),
         (CONTROL_VERSION, record.control_version, _I16.pack),
         (CONTROL_EPOCH, record.control_coordinator_epoch, _I64.pack),
     )

@@ -9,8 +9,8 @@ transport of asyncio (``ssl=``) does not offer what broker and client rely on:
 
 * It does not count the bytes that wait in the TCP transport below it. A producer with ``acks=0``
   would disconnect before its records were sent. The broker would not notice a client that does not
-  read, nor count the memory of that client's answer.
-* It closes the connection as soon as the peer closes its side, even if an answer is outstanding.
+  read, nor count the memory of that client's response.
+* It closes the connection as soon as the peer closes its side, even if a response is outstanding.
 
 Source: docs/spec/wire-v2.md, section 1.
 """
@@ -129,18 +129,18 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         except Exception as error:
             self._fail(error)
             raise
-        self._send()
+        self._flush_outgoing()
         # TCP resumes only now, so that input cannot pile up here and its end cannot overtake it.
         if self.is_reading():
             self._tcp.resume_reading()
 
     def _decrypt(self) -> None:
-        room = memoryview(self._protocol.get_buffer(-1))
-        if not room:
+        buffer = memoryview(self._protocol.get_buffer(-1))
+        if not buffer:
             raise RuntimeError("get_buffer() returned an empty buffer")
-        data = self._ssl.read(min(len(room), _CHUNK_BYTES))
+        data = self._ssl.read(min(len(buffer), _CHUNK_BYTES))
         if data:
-            room[: len(data)] = data
+            buffer[: len(data)] = data
             self._protocol.buffer_updated(len(data))
         else:
             self._end_input()
@@ -151,13 +151,13 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             if not self._protocol.eof_received():
                 self.close()
 
-    def _send(self) -> None:
+    def _flush_outgoing(self) -> None:
         if self._outgoing.pending and not self.is_closing():
             self._tcp.write(self._outgoing.read())
 
     def _fail(self, error: Exception) -> None:
         self._error = error
-        self._send()  # the alert that tells the peer why
+        self._flush_outgoing()  # the alert that tells the peer why
         self.abort()
 
     # -- calls from the protocol -----------------------------------------------------------
@@ -168,7 +168,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         try:
             while rest and not self.is_closing():
                 rest = rest[self._ssl.write(rest[:_CHUNK_BYTES]) :]
-                self._send()
+                self._flush_outgoing()
         except ssl.SSLError as error:
             self._fail(error)
 
@@ -208,7 +208,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         if not self.is_closing():
             with suppress(ssl.SSLError):
                 self._ssl.unwrap()
-            self._send()
+            self._flush_outgoing()
             self._tcp.close()
 
     def abort(self) -> None:

@@ -29,10 +29,10 @@ def receive(connection: Connection, data: bytes) -> list[Any]:
     events = []
     view = memoryview(data)
     while view:
-        room = connection.get_buffer()
-        count = min(len(room), len(view))
+        buffer = connection.get_buffer()
+        count = min(len(buffer), len(view))
         assert count, "the connection has no room although all events were taken"
-        room[:count] = view[:count]
+        buffer[:count] = view[:count]
         view = view[count:]
         connection.buffer_updated(count)
         while event := connection.next_event():

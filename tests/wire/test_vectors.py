@@ -12,7 +12,14 @@ from cursus.wire.compression import Compression
 from cursus.wire.error_codes import ERROR_CODES, ErrorClass
 from cursus.wire.error_reply import decode_error, encode_error, refusal
 from cursus.wire.errors import VIOLATIONS, WireError
-from wire.vectors import CONFORMANCE, VECTORS, named, record_of, shown, without_presence
+from wire.vectors import (
+    CONFORMANCE,
+    VECTORS,
+    record_from_vector,
+    to_vector_form,
+    vector_params,
+    without_presence,
+)
 
 DECODERS = {
     "command": command.decode_command,
@@ -67,7 +74,7 @@ def test_error_codes_are_those_of_the_vectors_and_four_of_later_decisions() -> N
     assert found == wanted | added
 
 
-@pytest.mark.parametrize("vector", named("frame"))
+@pytest.mark.parametrize("vector", vector_params("frame"))
 def test_frame(vector: dict[str, Any]) -> None:
     data = bytes.fromhex(vector["hex"])
     negotiated = Compression[vector["negotiated"].upper()]
@@ -91,7 +98,7 @@ def test_frame(vector: dict[str, Any]) -> None:
         assert payload.decode() == vector["decoded"]["text"]
     elif kind in DECODERS:
         decoded = DECODERS[kind](payload)
-        assert shown(kind, decoded) == without_presence(vector["decoded"])
+        assert to_vector_form(kind, decoded) == without_presence(vector["decoded"])
         assert ENCODERS[kind](decoded) == payload
     else:
         assert kind in {"empty", "hex"}
@@ -103,7 +110,9 @@ def test_frame(vector: dict[str, Any]) -> None:
     assert frame.decode_frame(b"".join(again), negotiated)[1] == payload
 
 
-@pytest.mark.parametrize("vector", [v for v in named("frame") if "effective_args" in v.values[0]])
+@pytest.mark.parametrize(
+    "vector", [v for v in vector_params("frame") if "effective_args" in v.values[0]]
+)
 def test_arguments(vector: dict[str, Any]) -> None:
     header, payload = frame.decode_frame(bytes.fromhex(vector["hex"]), Compression.NONE)
     decoded = command.decode_command(payload)
@@ -111,7 +120,7 @@ def test_arguments(vector: dict[str, Any]) -> None:
     assert arguments.arguments(header.command, decoded) == vector["effective_args"]
 
 
-@pytest.mark.parametrize("vector", named("frame_reject"))
+@pytest.mark.parametrize("vector", vector_params("frame_reject"))
 def test_frame_is_refused(vector: dict[str, Any]) -> None:
     negotiated = Compression[vector["negotiated"].upper()]
     with pytest.raises(WireError) as caught:
@@ -120,15 +129,15 @@ def test_frame_is_refused(vector: dict[str, Any]) -> None:
     assert 0 <= caught.value.position <= len(vector["hex"]) // 2
 
 
-@pytest.mark.parametrize("vector", named("payload"))
+@pytest.mark.parametrize("vector", vector_params("payload"))
 def test_payload(vector: dict[str, Any]) -> None:
     kind, data = vector["payload_type"], bytes.fromhex(vector["hex"])
     decoded = DECODERS[kind](data)
-    assert shown(kind, decoded) == without_presence(vector["decoded"])
+    assert to_vector_form(kind, decoded) == without_presence(vector["decoded"])
     assert ENCODERS[kind](decoded) == data
 
 
-@pytest.mark.parametrize("vector", named("payload_reject"))
+@pytest.mark.parametrize("vector", vector_params("payload_reject"))
 def test_payload_is_refused(vector: dict[str, Any]) -> None:
     data = bytes.fromhex(vector["hex"])
     with pytest.raises(WireError) as caught:
@@ -138,7 +147,7 @@ def test_payload_is_refused(vector: dict[str, Any]) -> None:
     assert 0 <= caught.value.position <= len(data)
 
 
-@pytest.mark.parametrize("vector", named("select_compression"))
+@pytest.mark.parametrize("vector", vector_params("select_compression"))
 def test_compression_is_selected(vector: dict[str, Any]) -> None:
     offer = negotiation.Offer(
         tuple(Compression[name.upper()] for name in vector["requested"]),
@@ -148,13 +157,13 @@ def test_compression_is_selected(vector: dict[str, Any]) -> None:
     supported = [Compression[name.upper()] for name in vector["supported"]]
     if "error" in vector:
         with pytest.raises(WireError) as caught:
-            negotiation.select(offer, supported)
+            negotiation.select_compression(offer, supported)
         assert caught.value.code == vector["error"]
     else:
-        assert negotiation.select(offer, supported).name.lower() == vector["selected"]
+        assert negotiation.select_compression(offer, supported).name.lower() == vector["selected"]
 
 
-@pytest.mark.parametrize("vector", named("offset_pairs"))
+@pytest.mark.parametrize("vector", vector_params("offset_pairs"))
 def test_offset_list(vector: dict[str, Any]) -> None:
     if "error" in vector:
         with pytest.raises(WireError) as caught:
@@ -167,7 +176,9 @@ def test_offset_list(vector: dict[str, Any]) -> None:
         assert arguments.format_offsets(found) == vector["canonical"]
 
 
-@pytest.mark.parametrize("vector", [v for v in named("error_text") if v.values[0]["is_error"]])
+@pytest.mark.parametrize(
+    "vector", [v for v in vector_params("error_text") if v.values[0]["is_error"]]
+)
 def test_class_of_an_error(vector: dict[str, Any]) -> None:
     """The line of a handler is the reference's own form; what counts is its outcome."""
     wanted = vector["decoded"]
@@ -239,7 +250,11 @@ def test_conformance_with_clients_in_other_languages(vector: dict[str, Any]) -> 
 
 def test_records_of_a_batch_get_its_topic_and_partition() -> None:
     """Vector ``batch.routing_overwritten``: the records came from elsewhere."""
-    (vector,) = (v.values[0] for v in named("payload") if v.id == "batch.routing_overwritten")
+    (vector,) = (
+        v.values[0] for v in vector_params("payload") if v.id == "batch.routing_overwritten"
+    )
     wanted = batch.decode_batch(bytes.fromhex(vector["hex"]))
-    stray = record_of({**vector["decoded"]["records"][0], "topic": "other", "partition": 9})
+    stray = record_from_vector(
+        {**vector["decoded"]["records"][0], "topic": "other", "partition": 9}
+    )
     assert batch.encode_batch(batch.Batch(wanted.head, [stray])).hex() == vector["hex"]

@@ -31,32 +31,32 @@ RENAMED = {
 }
 
 
-def named(kind: str) -> list[Any]:
+def vector_params(kind: str) -> list[Any]:
     """Test parameters for every vector of a kind."""
     return [pytest.param(v, id=v["name"]) for v in VECTORS["vectors"] if v["vector"] == kind]
 
 
 def without_presence(decoded: dict[str, Any]) -> dict[str, Any]:
     """A decoded value without the presence bits of records, which follow from the fields."""
-    found = {name: value for name, value in decoded.items() if name != "presence_hex"}
-    if "records" in found:
-        found["records"] = [without_presence(record) for record in found["records"]]
-    return found
+    fields = {name: value for name, value in decoded.items() if name != "presence_hex"}
+    if "records" in fields:
+        fields["records"] = [without_presence(record) for record in fields["records"]]
+    return fields
 
 
-def record_of(values: dict[str, Any]) -> WireRecord:
+def record_from_vector(values: dict[str, Any]) -> WireRecord:
     """A record from its decoded form in a vector."""
-    found: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     for name in WireRecord.__struct_fields__:
         value = values[RENAMED.get(name, name)]
         if name in {"control_key", "control_value"}:
-            found[name] = None if value is None else bytes.fromhex(value)
+            fields[name] = None if value is None else bytes.fromhex(value)
         else:
-            found[name] = value.encode() if isinstance(value, str) else value
-    return WireRecord(**found)
+            fields[name] = value.encode() if isinstance(value, str) else value
+    return WireRecord(**fields)
 
 
-def shown(kind: str, value: Any) -> Any:
+def to_vector_form(kind: str, value: Any) -> Any:
     """A decoded value as the vectors write it."""
     return {
         "command": _command,
@@ -78,13 +78,15 @@ def _command(value: CommandPayload) -> dict[str, Any]:
 
 
 def _record(value: WireRecord) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     for name in WireRecord.__struct_fields__:
-        held = getattr(value, name)
+        field_value = getattr(value, name)
         if name in {"control_key", "control_value"}:
-            held = None if held is None else held.hex()
-        found[RENAMED.get(name, name)] = held.decode() if isinstance(held, bytes) else held
-    return found
+            field_value = None if field_value is None else field_value.hex()
+        fields[RENAMED.get(name, name)] = (
+            field_value.decode() if isinstance(field_value, bytes) else field_value
+        )
+    return fields
 
 
 def _batch(value: Batch) -> dict[str, Any]:

@@ -1,7 +1,8 @@
-"""Read the same field of all records of a batch in one step.
+"""Read the same field of all records of a batch in one NumPy operation.
 
-If all records have the same length, the positions of a field are evenly spaced. Then the field is
-read without copying.
+The columnar decoders in this package use :class:`Cursor` to step through the fields. If all records
+have the same length, the positions of a field are evenly spaced. Then the field is read without
+copying.
 """
 
 from __future__ import annotations
@@ -16,15 +17,15 @@ from cursus.formats.segment.text_column import Bytes, Int64s, Mask, TextColumn
 from cursus.wire.columnar.writer import Numbers, repeated, simplest
 
 
-class NotGoodError(Exception):
+class UnsupportedRecordError(Exception):
     """A record is invalid, or this module cannot read it. Use the codec for single records."""
 
 
 class Cursor:
     """The position of the next field in every record.
 
-    ``start`` contains the start of each record and the end of the last record. ``past`` is the
-    number of bytes already read in each record. It is a single number if it is the same for all
+    ``start`` contains the start of each record and the end of the last record. ``bytes_read`` is
+    the number of bytes already read in each record. It is a single number if it is the same for all
     records. Positions are limited to the data, so a wrong length cannot cause a read outside the
     data. :meth:`finish` detects records with a wrong length.
     """
@@ -33,50 +34,52 @@ class Cursor:
         self.data = data
         self.position = start[:-1]
         self.length = start[1:] - start[:-1]
-        step = simplest(self.length)
-        self.step = step if isinstance(step, int) else None
-        self.past: Numbers = 0
+        stride = simplest(self.length)
+        #: The length of every record, or ``None`` if the lengths differ.
+        self.stride = stride if isinstance(stride, int) else None
+        self.bytes_read: Numbers = 0
 
     def finish(self) -> None:
-        """Raise :class:`NotGoodError` unless each record was read exactly to its end."""
-        if not (self.length == self.past).all():
-            raise NotGoodError
+        """Raise :class:`UnsupportedRecordError` unless each record was read exactly to its end."""
+        if not (self.length == self.bytes_read).all():
+            raise UnsupportedRecordError
 
-    def take(self, kind: np.dtype[Any]) -> NDArray[Any]:
+    def read_fixed(self, dtype: np.dtype[Any]) -> NDArray[Any]:
         """Read a number or a structure from each record."""
-        found = self._look(kind)
-        self.past = self.past + kind.itemsize
-        return found
+        values = self._peek(dtype)
+        self.bytes_read = self.bytes_read + dtype.itemsize
+        return values
 
-    def some(self, kind: np.dtype[Any], present: Mask | None) -> NDArray[Any]:
+    def read_optional(self, dtype: np.dtype[Any], present: Mask | None) -> NDArray[Any]:
         """Read a number or a structure that only some records have.
 
         For the other records, the result is zero.
         """
         if present is None:
-            return self.take(kind)
-        found = self._look(kind).copy()
-        found[~present] = np.zeros((), kind)
-        self.past = self.past + present * kind.itemsize
-        return found
+            return self.read_fixed(dtype)
+        values = self._peek(dtype).copy()
+        values[~present] = np.zeros((), dtype)
+        self.bytes_read = self.bytes_read + present * dtype.itemsize
+        return values
 
-    def _look(self, kind: np.dtype[Any]) -> NDArray[Any]:
-        last = len(self.data) - kind.itemsize
+    def _peek(self, dtype: np.dtype[Any]) -> NDArray[Any]:
+        """Return the next value of each record, without advancing."""
+        last = len(self.data) - dtype.itemsize
         if last < 0:
-            raise NotGoodError
-        if isinstance(self.past, int) and self.step is not None:
-            if int(self.position[-1]) + self.past > last:
-                raise NotGoodError
-            first = int(self.position[0]) + self.past
-            return np.ndarray((len(self.position),), kind, self.data, first, (self.step,))
-        at = np.minimum(self.position + self.past, last)
-        found: NDArray[Any] = window(self.data, kind.itemsize)[at].view(kind)
-        return found
+            raise UnsupportedRecordError
+        if isinstance(self.bytes_read, int) and self.stride is not None:
+            if int(self.position[-1]) + self.bytes_read > last:
+                raise UnsupportedRecordError
+            first = int(self.position[0]) + self.bytes_read
+            return np.ndarray((len(self.position),), dtype, self.data, first, (self.stride,))
+        positions = np.minimum(self.position + self.bytes_read, last)
+        values: NDArray[Any] = window(self.data, dtype.itemsize)[positions].view(dtype)
+        return values
 
-    def value(self, sizes: NDArray[Any]) -> TextColumn:
+    def read_variable(self, sizes: NDArray[Any]) -> TextColumn:
         """Read a value of the given size from each record."""
         size = simplest(sizes.astype(np.int64))
-        start = self.position + self.past
-        self.past = self.past + size
+        start = self.position + self.bytes_read
+        self.bytes_read = self.bytes_read + size
         length = repeated(size, len(start)) if isinstance(size, int) else size
         return TextColumn(self.data, start, length)

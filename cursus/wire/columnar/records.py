@@ -4,6 +4,7 @@ The columns have the type :class:`cursus.formats.segment.columns.RecordColumns`,
 for the records of a segment. So thousands of records can be copied between the network and a
 segment without creating an object for each record.
 
+A record has 64 *presence bits*, one for each optional field that it contains.
 :func:`read_records` returns the same values as the codec in :mod:`cursus.wire.record`, which reads
 one record at a time. If it returns ``None``, that codec must read the batch and report any error.
 
@@ -21,36 +22,44 @@ from numpy.typing import NDArray
 from cursus.formats.segment.columns import RecordColumns
 from cursus.formats.segment.frames import item_starts
 from cursus.formats.segment.text_column import Bytes, Mask, TextColumn, UInt64s
-from cursus.wire import record as scalar
+from cursus.wire import record as wire_record
 from cursus.wire.batch import BatchHead
-from cursus.wire.columnar.reader import Cursor, NotGoodError
-from cursus.wire.columnar.writer import Numbers, Part, join_rows, packed, repeated, simplest
+from cursus.wire.columnar.reader import Cursor, UnsupportedRecordError
+from cursus.wire.columnar.writer import (
+    FieldValues,
+    Numbers,
+    join_rows,
+    pack_numbers,
+    repeated,
+    simplest,
+)
 
 _U32: Final = np.dtype(">u4")
 _I64: Final = np.dtype(">i8")
 _SEQUENCE_EPOCH: Final = np.dtype([("sequence", ">u8"), ("epoch", ">i8")])
-_VERSION: Final = scalar.RECORD_VERSION.to_bytes(2, "big")
+_VERSION: Final = wire_record.RECORD_VERSION.to_bytes(2, "big")
 
 #: The optional fields after the producer: presence bit, name, and type (``None`` for text).
-OPTIONAL: Final[tuple[tuple[int, str, str | None], ...]] = (
-    (scalar.KEY, "key", None),
-    (scalar.EVENT_TYPE, "event_type", None),
-    (scalar.SCHEMA_VERSION, "schema_version", ">u4"),
-    (scalar.AGGREGATE_VERSION, "aggregate_version", ">u8"),
-    (scalar.METADATA, "metadata", None),
-    (scalar.TRANSACTIONAL_ID, "transactional_id", None),
-    (scalar.TRANSACTION_STATE, "transaction_state", None),
-    (scalar.TRANSACTION_MARKER, "transaction_marker", None),
-    (scalar.CONTROL_TYPE, "control_type", None),
-    (scalar.CONTROL_VERSION, "control_version", ">i2"),
-    (scalar.CONTROL_EPOCH, "control_coordinator_epoch", ">i8"),
-    (scalar.CONTROL_KEY, "control_key", None),
-    (scalar.CONTROL_VALUE, "control_value", None),
+OPTIONAL_FIELDS: Final[tuple[tuple[int, str, str | None], ...]] = (
+    (wire_record.KEY, "key", None),
+    (wire_record.EVENT_TYPE, "event_type", None),
+    (wire_record.SCHEMA_VERSION, "schema_version", ">u4"),
+    (wire_record.AGGREGATE_VERSION, "aggregate_version", ">u8"),
+    (wire_record.METADATA, "metadata", None),
+    (wire_record.TRANSACTIONAL_ID, "transactional_id", None),
+    (wire_record.TRANSACTION_STATE, "transaction_state", None),
+    (wire_record.TRANSACTION_MARKER, "transaction_marker", None),
+    (wire_record.CONTROL_TYPE, "control_type", None),
+    (wire_record.CONTROL_VERSION, "control_version", ">i2"),
+    (wire_record.CONTROL_EPOCH, "control_coordinator_epoch", ">i8"),
+    (wire_record.CONTROL_KEY, "control_key", None),
+    (wire_record.CONTROL_VALUE, "control_value", None),
 )
-_DOMAINS: Final = {
-    scalar.TRANSACTION_STATE: ("transaction_state", scalar.STATES),
-    scalar.TRANSACTION_MARKER: ("transaction_marker", scalar.MARKERS),
-    scalar.CONTROL_TYPE: ("control_type", scalar.CONTROL_TYPES),
+#: The fields with a fixed set of values, by presence bit.
+_ALLOWED_VALUES: Final = {
+    wire_record.TRANSACTION_STATE: ("transaction_state", wire_record.STATES),
+    wire_record.TRANSACTION_MARKER: ("transaction_marker", wire_record.MARKERS),
+    wire_record.CONTROL_TYPE: ("control_type", wire_record.CONTROL_TYPES),
 }
 
 
@@ -69,19 +78,19 @@ def read_records(
     if not count or len(start) != count + 1 or start[-1] != len(data):
         return None
     try:
-        return _Reader(np.frombuffer(data, np.uint8), start).read(_routing(head))
-    except NotGoodError:
+        return _Reader(np.frombuffer(data, np.uint8), start).read(_encode_routing(head))
+    except UnsupportedRecordError:
         return None
 
 
-def _routing(head: BatchHead) -> bytes:
+def _encode_routing(head: BatchHead) -> bytes:
     """Encode the topic and partition, which every record of a batch repeats."""
     partition = head.partition.to_bytes(4, "big", signed=True)
     return len(head.topic).to_bytes(4, "big") + head.topic + partition
 
 
 @lru_cache(64)
-def _head(routing_size: int) -> np.dtype[Any]:
+def _head_dtype(routing_size: int) -> np.dtype[Any]:
     """Return the type of the first fields of a record.
 
     The last of these fields is the length of the payload.
@@ -96,101 +105,105 @@ class _Reader(Cursor):
 
     def read(self, routing: bytes) -> tuple[RecordColumns, int]:
         count = len(self.position)
-        found = self.take(_head(len(routing)))
-        bits = _presence(found["head"].tobytes(), routing, count)
+        first_fields = self.read_fixed(_head_dtype(len(routing)))
+        bits = _read_presence_bits(first_fields["head"].tobytes(), routing, count)
         columns: dict[str, Any] = {
-            "offset": found["offset"].astype(np.uint64),
-            "payload": self.value(found["payload"]),
+            "offset": first_fields["offset"].astype(np.uint64),
+            "payload": self.read_variable(first_fields["payload"]),
             "topic": TextColumn(self.data, self.position + 18, repeated(len(routing) - 8, count)),
             "partition": repeated(int.from_bytes(routing[-4:], "big", signed=True), count),
         }
-        union = self._optional(columns, bits)
+        bits_in_use = self._read_optional_fields(columns, bits)
         self.finish()
-        for bit, (name, allowed) in _DOMAINS.items():
-            if union & bit and not allowed.issuperset(columns[name].distinct()[0]):
-                raise NotGoodError
-        return RecordColumns(self.data, self.position, self.length, **columns), union
+        for bit, (name, allowed) in _ALLOWED_VALUES.items():
+            if bits_in_use & bit and not allowed.issuperset(columns[name].distinct()[0]):
+                raise UnsupportedRecordError
+        return RecordColumns(self.data, self.position, self.length, **columns), bits_in_use
 
-    def _optional(self, columns: dict[str, Any], bits: UInt64s) -> int:
+    def _read_optional_fields(self, columns: dict[str, Any], bits: UInt64s) -> int:
         """Read the optional fields.
 
         Returns the presence bits that are set in at least one record.
         """
         common = simplest(bits)
-        union = common if isinstance(common, int) else int(np.bitwise_or.reduce(bits))
+        bits_in_use = common if isinstance(common, int) else int(np.bitwise_or.reduce(bits))
 
         def present(bit: int) -> Mask | None:
             return None if isinstance(common, int) else (bits & np.uint64(bit)) != 0
 
         count = len(bits)
         empty = TextColumn(self.data, repeated(0, count), repeated(0, count))
-        if union & scalar.TIMESTAMP:
-            self.some(_I64, present(scalar.TIMESTAMP))
-        if union & scalar.PRODUCER:
-            mask = present(scalar.PRODUCER)
-            columns["producer_id"] = self.value(self.some(_U32, mask))
-            found = self.some(_SEQUENCE_EPOCH, mask)
-            columns["sequence"] = found["sequence"].astype(np.uint64)
-            columns["epoch"] = found["epoch"].astype(np.int64)
+        if bits_in_use & wire_record.TIMESTAMP:
+            self.read_optional(_I64, present(wire_record.TIMESTAMP))
+        if bits_in_use & wire_record.PRODUCER:
+            mask = present(wire_record.PRODUCER)
+            columns["producer_id"] = self.read_variable(self.read_optional(_U32, mask))
+            numbers = self.read_optional(_SEQUENCE_EPOCH, mask)
+            columns["sequence"] = numbers["sequence"].astype(np.uint64)
+            columns["epoch"] = numbers["epoch"].astype(np.int64)
         else:
             columns["producer_id"] = empty
             columns["sequence"], columns["epoch"] = repeated(0, count, "u8"), repeated(0, count)
-        for bit, name, form in OPTIONAL:
-            if not union & bit:
-                columns[name] = empty if form is None else repeated(0, count, form[1:])
-            elif form is None:
-                columns[name] = self.value(self.some(_U32, present(bit)))
+        for bit, name, type_code in OPTIONAL_FIELDS:
+            if not bits_in_use & bit:
+                columns[name] = empty if type_code is None else repeated(0, count, type_code[1:])
+            elif type_code is None:
+                columns[name] = self.read_variable(self.read_optional(_U32, present(bit)))
             else:
-                columns[name] = self.some(np.dtype(form), present(bit)).astype(form[1:])
-        return union
+                columns[name] = self.read_optional(np.dtype(type_code), present(bit)).astype(
+                    type_code[1:]
+                )
+        return bits_in_use
 
 
-def _presence(heads: bytes, routing: bytes, count: int) -> UInt64s:
+def _read_presence_bits(heads: bytes, routing: bytes, count: int) -> UInt64s:
     """Check the first fields of all records, and return the presence bits."""
     size = 10 + len(routing)
     first = heads[:size]
     if heads == first * count:
         bits = repeated(int.from_bytes(first[2:10], "big"), count, "u8")
-        good = int.from_bytes(first[:2], "big") in scalar.READ_VERSIONS and first[10:] == routing
+        is_valid = (
+            int.from_bytes(first[:2], "big") in wire_record.READ_VERSIONS and first[10:] == routing
+        )
     else:
-        kind = np.dtype([("version", ">u2"), ("bits", ">u8"), ("routing", f"V{len(routing)}")])
-        fields = np.frombuffer(heads, kind)
+        dtype = np.dtype([("version", ">u2"), ("bits", ">u8"), ("routing", f"V{len(routing)}")])
+        fields = np.frombuffer(heads, dtype)
         bits = fields["bits"].astype(np.uint64)
-        good = (
-            bool(np.isin(fields["version"], scalar.READ_VERSIONS).all())
+        is_valid = (
+            bool(np.isin(fields["version"], wire_record.READ_VERSIONS).all())
             and fields["routing"].tobytes() == routing * count
         )
-    if not good or int(bits.max()) > scalar.ALL_BITS:
-        raise NotGoodError
+    if not is_valid or int(bits.max()) > wire_record.ALL_BITS:
+        raise UnsupportedRecordError
     return bits
 
 
-def write_records(columns: RecordColumns, head: BatchHead, before: bytes = b"") -> Bytes:
+def write_records(columns: RecordColumns, head: BatchHead, prefix: bytes = b"") -> Bytes:
     """Encode records with the topic and partition of ``head``.
 
-    There must be at least one record. The result is ``before``, followed by the encoded records.
+    There must be at least one record. The result is ``prefix``, followed by the encoded records.
     """
     count = len(columns)
-    routing = _routing(head)
-    payload = simplest(columns.payload.length)
+    routing = _encode_routing(head)
+    payload_length = simplest(columns.payload.length)
     optional = _OptionalFields(count)
     optional.add_producer(columns)
-    for bit, name, form in OPTIONAL:
-        if form is None:
+    for bit, name, type_code in OPTIONAL_FIELDS:
+        if type_code is None:
             optional.add_text(bit, getattr(columns, name))
         else:
-            optional.add_number(bit, getattr(columns, name), form)
-    parts: list[Part] = [
-        packed(optional.size + payload + (22 + len(routing)), ">u4"),
+            optional.add_number(bit, getattr(columns, name), type_code)
+    parts: list[FieldValues] = [
+        pack_numbers(optional.size + payload_length + (22 + len(routing)), ">u4"),
         _VERSION,
-        packed(optional.bits, ">u8"),
+        pack_numbers(optional.bits, ">u8"),
         routing,
-        packed(columns.offset, ">u8"),
-        packed(payload, ">u4"),
+        pack_numbers(columns.offset, ">u8"),
+        pack_numbers(payload_length, ">u4"),
         columns.payload,
         *optional.parts,
     ]
-    return join_rows(parts, count, before)
+    return join_rows(parts, count, prefix)
 
 
 class _OptionalFields:
@@ -204,39 +217,39 @@ class _OptionalFields:
         self.count = count
         self.bits: Numbers = 0
         self.size: Numbers = 0
-        self.parts: list[Part] = []
+        self.parts: list[FieldValues] = []
 
     def add_producer(self, columns: RecordColumns) -> None:
         """Add producer ID, sequence and epoch. A record has either all three fields or none."""
         producer = columns.producer_id
         size = simplest(producer.length)
-        present = _present(size)
+        present = _nonzero_mask(size)
         if present is not True:
-            present = _present((columns.sequence != 0) | (columns.epoch != 0) | (size != 0))
+            present = _nonzero_mask((columns.sequence != 0) | (columns.epoch != 0) | (size != 0))
         if present is False:
             return
         numbers = np.empty(self.count, _SEQUENCE_EPOCH)
         numbers["sequence"], numbers["epoch"] = columns.sequence, columns.epoch
-        self._add(scalar.PRODUCER, present, packed(size, ">u4"))
+        self._add(wire_record.PRODUCER, present, pack_numbers(size, ">u4"))
         self.parts.append(producer)
-        self._add(scalar.PRODUCER, present, numbers)
+        self._add(wire_record.PRODUCER, present, numbers)
         self.size = self.size + size
 
     def add_text(self, bit: int, column: TextColumn) -> None:
         """Add a value with its length field."""
         size = simplest(column.length)
-        present = _present(size)
+        present = _nonzero_mask(size)
         if present is not False:
-            self._add(bit, present, packed(size, ">u4"))
+            self._add(bit, present, pack_numbers(size, ">u4"))
             self.parts.append(column)
             self.size = self.size + size
 
-    def add_number(self, bit: int, column: NDArray[Any], form: str) -> None:
+    def add_number(self, bit: int, column: NDArray[Any], type_code: str) -> None:
         """Add a number."""
         numbers = simplest(column)
-        present = _present(numbers)
+        present = _nonzero_mask(numbers)
         if present is not False:
-            self._add(bit, present, packed(numbers, form))
+            self._add(bit, present, pack_numbers(numbers, type_code))
 
     def _add(self, bit: int, present: bool | Mask, values: bytes | NDArray[Any]) -> None:
         """Add values of equal width to the records that have this field."""
@@ -253,7 +266,7 @@ class _OptionalFields:
         self.parts.append(TextColumn(rows, start, present * width))
 
 
-def _present(numbers: Numbers) -> bool | Mask:
+def _nonzero_mask(numbers: Numbers) -> bool | Mask:
     """Return a mask of the numbers that are not zero.
 
     If the mask has the same value for all records, return that value as a single bool.

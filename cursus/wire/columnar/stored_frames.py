@@ -42,15 +42,15 @@ from cursus.formats.segment.columns import SLACK, RecordColumns, decode_frames, 
 from cursus.formats.segment.frames import RecordFrames, item_starts
 from cursus.formats.segment.text_column import TextColumn
 from cursus.wire.batch import BatchHead, decode_batch, decode_head, encode_head
-from cursus.wire.columnar.reader import Cursor, NotGoodError
-from cursus.wire.columnar.records import OPTIONAL, read_records, write_records
-from cursus.wire.columnar.uniform_batch import Sent, consecutive, even_frames
+from cursus.wire.columnar.reader import Cursor, UnsupportedRecordError
+from cursus.wire.columnar.records import OPTIONAL_FIELDS, read_records, write_records
+from cursus.wire.columnar.uniform_batch import Sent, are_consecutive, even_frames
 from cursus.wire.columnar.writer import (
+    FieldValues,
     Numbers,
-    Part,
     join_rows,
-    largest,
-    packed,
+    max_value,
+    pack_numbers,
     repeated,
     simplest,
 )
@@ -75,7 +75,7 @@ _TRANSACTION_FIELDS: Final = (
 class PublishedBatch:
     """A batch to publish, after decoding. The broker checks it and appends it to the log.
 
-    ``sent`` contains the properties that the broker checks.
+    :attr:`sent` contains the properties that the broker checks.
     """
 
     head: BatchHead
@@ -87,16 +87,16 @@ class PublishedBatch:
 
     @cached_property
     def events(self) -> list[tuple[bytes, int, int]]:
-        """The key, the aggregate version and the place in the batch of each event."""
+        """The key, the aggregate version and the index in the batch of each event."""
         columns = columns_of_frames(self.frames)
-        places = np.flatnonzero(columns.key.present & (columns.aggregate_version != 0))
-        keys, versions = columns.key.rows(places).values(), columns.aggregate_version[places]
-        return list(zip(keys, versions.tolist(), places.tolist(), strict=True))
+        rows = np.flatnonzero(columns.key.present & (columns.aggregate_version != 0))
+        keys, versions = columns.key.rows(rows).values(), columns.aggregate_version[rows]
+        return list(zip(keys, versions.tolist(), rows.tolist(), strict=True))
 
     def records(self) -> list[Record]:
         """Decode every record."""
         data, start = self.frames.data.tobytes(), self.frames.start.tolist()
-        return [decode(data, at + 4, end) for at, end in pairwise(start)]
+        return [decode(data, begin + 4, end) for begin, end in pairwise(start)]
 
 
 def frames_of_batch(data: bytes, start: tuple[BatchHead, int, int] | None = None) -> PublishedBatch:
@@ -108,15 +108,17 @@ def frames_of_batch(data: bytes, start: tuple[BatchHead, int, int] | None = None
     stored in a segment, it raises the same errors as :func:`cursus.formats.record.encode`.
     """
     head, count, position = start or decode_head(data)
-    even = even_frames(data, head, count, position) if count else None
-    if even is not None:
-        place = np.arange(0, len(even[0]) + 1, len(even[0]) // count)
-        return PublishedBatch(head, RecordFrames(even[0], place), even[1])
-    found = read_records(data, position, count, head)
-    if found is not None:
-        frames = _write_frames(*found, head.topic, head.partition)
+    uniform = even_frames(data, head, count, position) if count else None
+    if uniform is not None:
+        frame_bytes, producer_info = uniform
+        starts = np.arange(0, len(frame_bytes) + 1, len(frame_bytes) // count)
+        return PublishedBatch(head, RecordFrames(frame_bytes, starts), producer_info)
+    decoded = read_records(data, position, count, head)
+    if decoded is not None:
+        columns, presence_bits = decoded
+        frames = _write_frames(columns, presence_bits, head.topic, head.partition)
         if frames is not None:
-            return PublishedBatch(head, frames, _sent(found[0]))
+            return PublishedBatch(head, frames, _summarize_producers(columns))
     return frames_record_by_record(data)
 
 
@@ -126,105 +128,115 @@ def few_records(data: bytes, start: tuple[BatchHead, int, int]) -> Sequence[Reco
     ``start`` is the result of :func:`cursus.wire.batch.decode_head`. Raises the same errors as
     :func:`cursus.wire.batch.decode_batch`.
     """
-    found = plain_records(data, *start)
-    if found is None:
+    records = plain_records(data, *start)
+    if records is None:
         return [to_stored(record, 0) for record in decode_batch(data).records]
-    return found
+    return records
 
 
 def frames_record_by_record(data: bytes) -> PublishedBatch:
     """Do the same as :func:`frames_of_batch`, but convert one record at a time."""
     batch = decode_batch(data)
     _, count, position = decode_head(data)
-    place = item_starts(data, position, count)
+    record_starts = item_starts(data, position, count)
     records = [to_stored(record, 0) for record in batch.records]
-    columns = from_records(records, place[:-1], np.diff(place))
+    columns = from_records(records, record_starts[:-1], np.diff(record_starts))
     frames = b"".join(map(encode_frame, records))
     start = item_starts(frames)
     stored = RecordFrames(np.frombuffer(bytearray(frames), np.uint8), start)
-    return PublishedBatch(batch.head, stored, _sent(columns))
+    return PublishedBatch(batch.head, stored, _summarize_producers(columns))
 
 
-def _sent(columns: RecordColumns) -> Sent:
+def _summarize_producers(columns: RecordColumns) -> Sent:
+    """Summarize the producer and transaction fields of a batch, for the broker's checks."""
     if not len(columns):
-        return Sent(frozenset(), b"", 0, 0, 0, False, False, False)
+        return Sent(
+            producers=frozenset(),
+            producer=b"",
+            epoch=0,
+            first=0,
+            last=0,
+            one_producer=False,
+            runs_on=False,
+            transactional=False,
+        )
     sequence, epoch, producers = columns.sequence, columns.epoch, columns.producer_id.distinct()[0]
     return Sent(
-        frozenset(producers),
-        columns.producer_id.at(-1),
-        int(epoch[-1]),
-        int(sequence[0]),
-        int(sequence[-1]),
-        len(producers) == 1 and bool((epoch == epoch[0]).all()),
-        consecutive(sequence),
-        not all(columns.text(name).all_empty for name in _TRANSACTION_FIELDS),
+        producers=frozenset(producers),
+        producer=columns.producer_id.at(-1),
+        epoch=int(epoch[-1]),
+        first=int(sequence[0]),
+        last=int(sequence[-1]),
+        one_producer=len(producers) == 1 and bool((epoch == epoch[0]).all()),
+        runs_on=are_consecutive(sequence),
+        transactional=not all(columns.text(name).all_empty for name in _TRANSACTION_FIELDS),
     )
 
 
 def _write_frames(
-    columns: RecordColumns, present: int, topic: bytes, partition: int
+    columns: RecordColumns, presence_bits: int, topic: bytes, partition: int
 ) -> RecordFrames | None:
     """Encode columns as frames. Returns ``None`` if a value may be too large for its field.
 
-    ``present`` contains the presence bit of each field that at least one record has.
+    ``presence_bits`` contains the presence bit of each field that at least one record has.
     """
     count = len(columns)
     size: Numbers = MIN_RECORD_BYTES + len(topic)
-    parts: list[Part] = []
-    for field in _layout(present):
-        if isinstance(field, bytes):
-            parts.append(field)
+    parts: list[FieldValues] = []
+    for item in _frame_layout(presence_bits):
+        if isinstance(item, bytes):
+            parts.append(item)
             continue
-        name, form = field
+        name, type_code = item
         column = getattr(columns, name)
         if not isinstance(column, TextColumn):
-            parts.append(packed(simplest(column), form))
+            parts.append(pack_numbers(simplest(column), type_code))
             continue
         length = simplest(column.length)
-        if form == ">u2" and largest(length) > MAX_TEXT:
+        if type_code == ">u2" and max_value(length) > MAX_TEXT:
             return None
-        parts += (packed(length, form), column)
+        parts += (pack_numbers(length, type_code), column)
         size = size + length
-    if largest(size) > MAX_RECORD_BYTES or len(topic) > MAX_TEXT:
+    if max_value(size) > MAX_RECORD_BYTES or len(topic) > MAX_TEXT:
         return None
     if partition < 0 or columns.epoch.min() < 0:
         return None
-    begins = MAGIC + len(topic).to_bytes(2, "big") + topic + partition.to_bytes(4, "big")
+    prefix = MAGIC + len(topic).to_bytes(2, "big") + topic + partition.to_bytes(4, "big")
     start = np.empty(count + 1, np.int64)
     start[0], start[1:] = 0, size + 4
-    data = join_rows([packed(size, ">u4"), begins + bytes(8), *parts], count)
+    data = join_rows([pack_numbers(size, ">u4"), prefix + bytes(8), *parts], count)
     return RecordFrames(data, start.cumsum())
 
 
 #: The fields of a stored record after the offset, with their types. For a text field, this is the
 #: type of its length field. ``epoch`` is unsigned on disk, but signed in batches and columns.
-_STORED: Final = tuple(
+_STORED_FIELDS: Final = tuple(
     (name, f">{'i' if form.signed or name == 'epoch' else 'u'}{form.size}")
     for name, form in FIELDS.items()
     if name not in {"topic", "partition", "offset"}
 )
 #: The presence bits of the optional fields.
-_BITS: Final = {
+_PRESENCE_BITS: Final = {
     **dict.fromkeys(("producer_id", "sequence", "epoch"), PRODUCER),
-    **{name: bit for bit, name, _ in OPTIONAL},
+    **{name: bit for bit, name, _ in OPTIONAL_FIELDS},
 }
 
 
 @lru_cache(256)
-def _layout(present: int) -> Sequence[tuple[str, str] | bytes]:
+def _frame_layout(presence_bits: int) -> Sequence[tuple[str, str] | bytes]:
     """Return the name and type of each field after the offset.
 
     For a field that no record has, the result contains bytes with the value 0 instead.
     """
-    found: list[tuple[str, str] | bytes] = []
-    for name, form in _STORED:
-        if name not in _BITS or present & _BITS[name]:
-            found.append((name, form))
+    layout: list[tuple[str, str] | bytes] = []
+    for name, type_code in _STORED_FIELDS:
+        if name not in _PRESENCE_BITS or presence_bits & _PRESENCE_BITS[name]:
+            layout.append((name, type_code))
             continue
-        before = found.pop() if found and isinstance(found[-1], bytes) else b""
-        assert isinstance(before, bytes)
-        found.append(before + bytes(int(form[2:])))
-    return found
+        zeros = layout.pop() if layout and isinstance(layout[-1], bytes) else b""
+        assert isinstance(zeros, bytes)
+        layout.append(zeros + bytes(int(type_code[2:])))
+    return layout
 
 
 def batch_of_columns(head: BatchHead, runs: Sequence[RecordColumns]) -> Payload:
@@ -242,11 +254,11 @@ def batch_of_columns(head: BatchHead, runs: Sequence[RecordColumns]) -> Payload:
             first_sequence=head.first_sequence or int(runs[0].sequence[0]),
             last_sequence=head.last_sequence or int(runs[-1].sequence[-1]),
         )
-    before = encode_head(head, count)
+    encoded_head = encode_head(head, count)
     if len(runs) == 1:
-        data: Payload = write_records(runs[0], head, before)
+        data: Payload = write_records(runs[0], head, encoded_head)
     else:
-        data = b"".join([before, *(bytes(write_records(run, head)) for run in runs)])
+        data = b"".join([encoded_head, *(bytes(write_records(run, head)) for run in runs)])
     if len(data) > MAX_PAYLOAD_BYTES:
         raise WireError("frame_too_large", f"a batch of {len(data)} bytes")
     return data
@@ -260,63 +272,64 @@ def columns_of_frames(frames: RecordFrames) -> RecordColumns:
     if not len(frames):
         return from_records([], [], [])
     start, length = frames.start[:-1], np.diff(frames.start)
-    begins = _begins(frames)
-    if begins is not None:
+    prefix = _first_record_prefix(frames)
+    if prefix is not None:
         try:
-            return _read_plain(frames, begins)
-        except NotGoodError:
+            return _read_simple_frames(frames, prefix)
+        except UnsupportedRecordError:
             pass
         data = np.empty(len(frames.data) + SLACK, np.uint8)
         data[: len(frames.data)] = frames.data
-        columns, _ = decode_frames(data, start, length, start, begins)
+        columns, _ = decode_frames(data, start, length, start, prefix)
         if len(columns) == len(frames):
             return columns
     raw = frames.data.tobytes()
     ends = (start + length).tolist()
-    records = [decode(raw, a + 4, b) for a, b in zip(start.tolist(), ends, strict=True)]
+    records = [decode(raw, begin + 4, end) for begin, end in zip(start.tolist(), ends, strict=True)]
     return from_records(records, start, length)
 
 
-def _begins(frames: RecordFrames) -> bytes | None:
+def _first_record_prefix(frames: RecordFrames) -> bytes | None:
     """Return magic, topic and partition of the first record, or ``None`` if they are invalid."""
     first = int(frames.start[0]) + 4
     head = frames.data[first : int(frames.start[1])].tobytes()
     size = 10 + int.from_bytes(head[4:6], "big")
-    good = head.startswith(MAGIC) and len(head) >= size and head[size - 4] < 128
-    return head[:size] if good else None
+    is_valid = head.startswith(MAGIC) and len(head) >= size and head[size - 4] < 128
+    return head[:size] if is_valid else None
 
 
-def _read_plain(frames: RecordFrames, begins: bytes) -> RecordColumns:
+def _read_simple_frames(frames: RecordFrames, prefix: bytes) -> RecordColumns:
     """Decode records that have no event fields and no transaction fields.
 
-    Most records have neither. Raises :class:`NotGoodError` if any record has such fields.
+    Most records have neither. Raises :class:`UnsupportedRecordError` if any record has such fields.
     """
     count = len(frames)
     cursor = Cursor(frames.data, frames.start)
-    head = cursor.take(_plain_head(len(begins)))
-    producer = cursor.value(head["producer"])
-    middle = cursor.take(_PLAIN_MIDDLE)
-    payload = cursor.value(middle["payload"])
-    event = cursor.take(_PLAIN_EVENT)
-    key = cursor.value(event["key"])
-    rest = cursor.take(_PLAIN_REST)
+    head = cursor.read_fixed(_simple_head_dtype(len(prefix)))
+    producer = cursor.read_variable(head["producer"])
+    middle = cursor.read_fixed(_SIMPLE_MIDDLE)
+    payload = cursor.read_variable(middle["payload"])
+    event = cursor.read_fixed(_SIMPLE_EVENT)
+    key = cursor.read_variable(event["key"])
+    rest = cursor.read_fixed(_SIMPLE_TAIL)
     cursor.finish()
     epoch = middle["epoch"].astype(np.int64)
     if (
-        head["begins"].tobytes() != begins * count
-        or event["nothing"].tobytes() != bytes(16 * count)
+        head["prefix"].tobytes() != prefix * count
+        or event["zeros"].tobytes() != bytes(16 * count)
         or rest.tobytes() != bytes(22 * count)
         or epoch.min() < 0
     ):
-        raise NotGoodError
-    nothing = repeated(0, count)
-    empty = TextColumn(frames.data, nothing, nothing)
+        raise UnsupportedRecordError
+    zeros = repeated(0, count)
+    empty = TextColumn(frames.data, zeros, zeros)
     absent = {
-        name: empty if form == ">u2" else repeated(0, count, form[1:]) for name, form in _STORED[4:]
+        name: empty if type_code == ">u2" else repeated(0, count, type_code[1:])
+        for name, type_code in _STORED_FIELDS[4:]
     }
     values: dict[str, Any] = {
-        "topic": TextColumn(frames.data, cursor.position + 10, repeated(len(begins) - 10, count)),
-        "partition": repeated(int.from_bytes(begins[-4:], "big"), count),
+        "topic": TextColumn(frames.data, cursor.position + 10, repeated(len(prefix) - 10, count)),
+        "partition": repeated(int.from_bytes(prefix[-4:], "big"), count),
         "offset": head["offset"].astype(np.uint64),
         "producer_id": producer,
         "sequence": middle["sequence"].astype(np.uint64),
@@ -328,12 +341,18 @@ def _read_plain(frames: RecordFrames, begins: bytes) -> RecordColumns:
 
 
 @lru_cache(64)
-def _plain_head(size: int) -> np.dtype[Any]:
+def _simple_head_dtype(size: int) -> np.dtype[Any]:
+    """Return the type of the fields up to the length of the producer ID.
+
+    ``size`` is the size of the magic, the topic and the partition.
+    """
     return np.dtype(
-        [("size", ">u4"), ("begins", f"V{size}"), ("offset", ">u8"), ("producer", ">u2")]
+        [("size", ">u4"), ("prefix", f"V{size}"), ("offset", ">u8"), ("producer", ">u2")]
     )
 
 
-_PLAIN_MIDDLE: Final = np.dtype([("sequence", ">u8"), ("epoch", ">i8"), ("payload", ">u4")])
-_PLAIN_EVENT: Final = np.dtype([("nothing", "V16"), ("key", ">u2")])
-_PLAIN_REST: Final = np.dtype("V22")
+#: The other fixed-size parts of a simple record: after the producer ID, after the payload (empty
+#: event fields), and after the key (empty transaction fields).
+_SIMPLE_MIDDLE: Final = np.dtype([("sequence", ">u8"), ("epoch", ">i8"), ("payload", ">u4")])
+_SIMPLE_EVENT: Final = np.dtype([("zeros", "V16"), ("key", ">u2")])
+_SIMPLE_TAIL: Final = np.dtype("V22")

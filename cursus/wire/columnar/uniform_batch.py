@@ -1,4 +1,7 @@
-"""Encode the frames of a batch whose records all have the same size and the same fields.
+"""Convert a *uniform* batch, whose records all have the same size and fields, to stored frames.
+
+This is the fastest path of :func:`cursus.wire.columnar.stored_frames.frames_of_batch`. A frame is a
+record with its length field, as a segment file stores it.
 
 Producers often send records of the same size, with the same producer ID and epoch. Such records
 differ only in payload, sequence and key, and the distance from each record to the next is always
@@ -27,9 +30,9 @@ from cursus.wire.simple_records import plain_records
 #: The size and the presence bits of a record in a batch.
 _SIZE_BITS: Final = struct.Struct(">I2xQ")
 #: Number of bytes before the payload of a record in a batch, not counting the topic.
-_TO_PAYLOAD: Final = 4 + 2 + 8 + 4 + 4 + 8 + 4
+_BYTES_BEFORE_PAYLOAD: Final = 4 + 2 + 8 + 4 + 4 + 8 + 4
 #: Number of bytes before the producer ID in a frame, not counting the topic.
-_TO_PRODUCER: Final = 4 + 4 + 2 + 4 + 8 + 2
+_BYTES_BEFORE_PRODUCER: Final = 4 + 4 + 2 + 4 + 8 + 2
 #: Number of bytes between the payload and the key in a frame.
 _PAYLOAD_TO_KEY: Final = 2 + 4 + 8 + 2 + 2
 
@@ -39,8 +42,8 @@ class Sent(msgspec.Struct, frozen=True):
 
     ``producers`` contains all producer IDs. ``producer`` and ``epoch`` are from the last record.
     ``first`` and ``last`` are the sequences of the first and last record. ``one_producer`` is True
-    if all records have the same producer and epoch. ``runs_on`` is True if the sequences are
-    consecutive. ``transactional`` is True if any record has a transaction field.
+    if all records have the same producer and epoch. :attr:`runs_on` is True if the sequences
+    are consecutive. ``transactional`` is True if any record has a transaction field.
     """
 
     producers: frozenset[bytes]
@@ -53,7 +56,7 @@ class Sent(msgspec.Struct, frozen=True):
     transactional: bool
 
 
-def consecutive(sequences: NDArray[Any]) -> bool:
+def are_consecutive(sequences: NDArray[Any]) -> bool:
     """Check whether each sequence is the previous sequence plus 1.
 
     ``sequences`` must not be empty.
@@ -62,54 +65,80 @@ def consecutive(sequences: NDArray[Any]) -> bool:
     return span == len(sequences) - 1 and bool((sequences[1:] > sequences[:-1]).all())
 
 
-def even_frames(data: bytes, head: BatchHead, count: int, at: int) -> tuple[Bytes, Sent] | None:
-    """Encode ``count`` records, which start at position ``at``, as frames with offset 0.
+def even_frames(data: bytes, head: BatchHead, count: int, start: int) -> tuple[Bytes, Sent] | None:
+    """Encode ``count`` records, which begin at position ``start``, as frames with offset 0.
 
     Returns ``None`` if a record is invalid, or if the records differ in any field other than
     payload, sequence and key. Other codecs must then convert the batch.
     """
-    step, rest = divmod(len(data) - at, count)
-    found = None if rest else plain_records(data[: at + step], head, 1, at)
-    if found is None:
+    record_bytes, remainder = divmod(len(data) - start, count)
+    first_records = (
+        None if remainder else plain_records(data[: start + record_bytes], head, 1, start)
+    )
+    if first_records is None:
         return None
-    record = found[0]
+    record = first_records[0]
     try:
         frame = FrameEncoder(head.topic, head.partition).frame(record, 0)
     except FormatError:
         return None
-    payload, key = len(record.payload), len(record.key)
+    payload_bytes, key_bytes = len(record.payload), len(record.key)
     # Names with ``_from`` are positions in a record of the batch. Names with ``_to`` are positions
     # in a frame.
-    payload_from = _TO_PAYLOAD + len(head.topic)
-    sequence_from = payload_from + payload + 4 + len(record.producer_id)
-    sequence_to = _TO_PRODUCER + len(head.topic) + len(record.producer_id)
+    payload_from = _BYTES_BEFORE_PAYLOAD + len(head.topic)
+    sequence_from = payload_from + payload_bytes + 4 + len(record.producer_id)
+    sequence_to = _BYTES_BEFORE_PRODUCER + len(head.topic) + len(record.producer_id)
     payload_to = sequence_to + 8 + 8 + 4
-    with_producer = bool(_SIZE_BITS.unpack_from(data, at)[1] & PRODUCER)
-    fixed = [(0, payload_from), (payload_from + payload, step - key)]
-    copied = [(payload_from, payload_to, payload)]
-    copied.append((step - key, payload_to + payload + _PAYLOAD_TO_KEY, key))
+    with_producer = bool(_SIZE_BITS.unpack_from(data, start)[1] & PRODUCER)
+    # The start and end of each byte range that must be the same in all records.
+    constant_ranges = [(0, payload_from), (payload_from + payload_bytes, record_bytes - key_bytes)]
+    # The position in a record, the position in a frame, and the width of each field that varies.
+    varying_fields = [(payload_from, payload_to, payload_bytes)]
+    varying_fields.append(
+        (record_bytes - key_bytes, payload_to + payload_bytes + _PAYLOAD_TO_KEY, key_bytes)
+    )
     if with_producer:
-        fixed[1:] = [(payload_from + payload, sequence_from), (sequence_from + 8, step - key)]
-        copied.append((sequence_from, sequence_to, 8))
+        constant_ranges[1:] = [
+            (payload_from + payload_bytes, sequence_from),
+            (sequence_from + 8, record_bytes - key_bytes),
+        ]
+        varying_fields.append((sequence_from, sequence_to, 8))
 
-    def column(source: Any, position: int, width: int, distance: int) -> NDArray[Any]:
-        return np.ndarray((count,), f"V{width}", source, position, (distance,))
+    def field_view(source: Any, position: int, width: int, stride: int) -> NDArray[Any]:
+        """Return a view of one field of every record in ``source``."""
+        return np.ndarray((count,), f"V{width}", source, position, (stride,))
 
-    for begin, end in fixed:
+    for begin, end in constant_ranges:
         if begin < end:
-            values = column(data, at + begin, end - begin, step)
-            if values.tobytes() != data[at + begin : at + end] * count:
+            values = field_view(data, start + begin, end - begin, record_bytes)
+            if values.tobytes() != data[start + begin : start + end] * count:
                 return None
     frames: Bytes = np.empty(count * len(frame), np.uint8)
-    column(frames, 0, len(frame), len(frame))[:] = np.void(frame)
-    for source, target, width in copied:
+    field_view(frames, 0, len(frame), len(frame))[:] = np.void(frame)
+    for source, target, width in varying_fields:
         if width:
-            column(frames, target, width, len(frame))[:] = column(data, at + source, width, step)
+            field_view(frames, target, width, len(frame))[:] = field_view(
+                data, start + source, width, record_bytes
+            )
     producer, epoch = record.producer_id, record.epoch
     first = last = 0
-    runs_on = count == 1
+    is_consecutive = count == 1
     if with_producer:
-        sequences: NDArray[Any] = np.ndarray((count,), ">u8", data, at + sequence_from, (step,))
-        first, last, runs_on = int(sequences[0]), int(sequences[-1]), consecutive(sequences)
-    sent = Sent(frozenset({producer}), producer, epoch, first, last, True, runs_on, False)
-    return frames, sent
+        sequences: NDArray[Any] = np.ndarray(
+            (count,), ">u8", data, start + sequence_from, (record_bytes,)
+        )
+        first, last, is_consecutive = (
+            int(sequences[0]),
+            int(sequences[-1]),
+            are_consecutive(sequences),
+        )
+    return frames, Sent(
+        producers=frozenset({producer}),
+        producer=producer,
+        epoch=epoch,
+        first=first,
+        last=last,
+        one_producer=True,
+        runs_on=is_consecutive,
+        transactional=False,
+    )

@@ -298,7 +298,9 @@ def test_every_page_answers_or_says_what_it_lacks(tmp_path, part):
             answer = site.get(address)
             seen[shape] = answer.text
             assert answer.status_code == 200 or re.search(LACKS, answer.text), address
-            assert not re.search("JSON path|would refuse|inspect-db-private", answer.text), address
+            assert not re.search("JSON path|will not start|inspect-db-private", answer.text), (
+                address
+            )
             if address.startswith("/-/cursus/"):
                 waiting += re.findall(r'href="(/(?:-/cursus/)?part[^"#&]*)', answer.text)
         assert "UNDETERMINED" in seen["/-/cursus/part"]

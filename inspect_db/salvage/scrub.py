@@ -30,6 +30,10 @@ from inspect_db.salvage.shared_records import ENOUGH_ANCHORS, Change, Run
 
 _TEXT_FIELDS: Final = ("payload", "key", "event_type", "metadata", "producer_id")
 _INTERNAL: Final = layout.INTERNAL_TOPIC
+_UNLESS_DOUBTFUL: Final = (
+    " (but if the transaction journal contradicts this record, consumers do not get it, and only "
+    "the salvage's folder doubtful has it)"
+)
 _OTHER_HISTORY: Final = "the directory may have been restored or recovered since the backup"
 
 
@@ -94,6 +98,8 @@ def _judge_differences(key: PartitionKey, copies: Sequence[Comparison]) -> Itera
         doubts = [_find_doubt(it, key, offset, ours.get(offset)) for it in differing]
         best = doubts.index(None) if None in doubts else 0
         reason = "the backups disagree" if len(versions) > 1 else doubts[best]
+        if reason and offset in ours and ours[offset].transactional_id:
+            reason += _UNLESS_DOUBTFUL
         change, name = differing[best].changes[offset][0], differing[best].comparison.copy.name
         yield Difference(*key, offset, change.path, change.position, name, reason is None, reason)
 

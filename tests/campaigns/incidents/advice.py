@@ -85,6 +85,7 @@ def _check(mishap, operator, counts, story):
     yield from copy_laws.a_salvage_knows_what_it_lacks(mishap, operator)
     if witnessed := isinstance(mishap, WitnessedMishap):
         witnesses = witness_laws.Witnesses(mishap)
+        operator.has_rotten_backup = mishap.has_rotten_backup
         yield from witness_laws.each_difference_is_reported(witnesses, verdict, operator, counts)
         yield from witness_laws.each_lost_key_is_reported(mishap, verdict)
         yield from witness_laws.no_healthy_directory_is_called_damaged(mishap, verdict)

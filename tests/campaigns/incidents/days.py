@@ -4,7 +4,7 @@ import os
 import random
 import tempfile
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -17,6 +17,7 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.broker.settings import Settings
 from cursus.storage.disk.durable import Durable
+from cursus.storage.log.compaction import compact_copies
 from cursus.storage.log_settings import LogSettings
 
 OFFSETS, JOURNAL = "__consumer_offsets", "__transaction_state.journal"
@@ -98,7 +99,7 @@ def live(seed: int, root: Path, earlier=(), ledger=None) -> Days:
     rng = random.Random(f"days {seed}" + " again" * bool(earlier))
     witnessed = seed * PER_HISTORY >= WITNESSED_FROM
     days, recorder = Days(earlier=list(earlier), aged=witnessed and seed % 2 == 1), Recorder(root)
-    machine = this_machine(Durable(recorder.observe))
+    machine = replace(this_machine(Durable(recorder.observe)), compact=compact_copies)
     app = Application(None, rng, ledger or Ledger(), serial=1_000 * bool(earlier))
     for day in range(3):
         if day == 2:

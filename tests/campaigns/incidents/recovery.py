@@ -42,6 +42,9 @@ def changes_the_broker(command):
 class Operator:
     """The log directory, the backups and the configuration of one broker, below ``work``."""
 
+    #: Has a backup changed after its checksums were written?
+    has_rotten_backup = False
+
     def __init__(self, work: Path, mishap):
         self.work, self.logs = work, work / "logs"
         #: The command that is still to be killed, and how the operator reacts.
@@ -176,7 +179,9 @@ class Operator:
                 offline = "cursus replace" in command or command.startswith("inspect-db recover")
                 if changes_the_broker(command):
                     self.run(f"systemctl {'stop' if offline else 'start'} cursus")
-                printed = self.run(command)
+                # The salvage of a backup that differs from its checksums is never complete.
+                doubtful = self.has_rotten_backup and command.startswith("inspect-db salvage")
+                printed = self.run(command, (0, 3) if doubtful else (0,))
                 if command.startswith("inspect-db recover"):
                     self.take_all(self.recovery(command, printed).report["steps"])
                 elif offline and not command.endswith(" --execute"):

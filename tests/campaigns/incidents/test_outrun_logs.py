@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 from support.rides import ACTIVE, SECOND, assessed, bill, copy, history, logs, swap  # noqa: F401
 
+from campaigns.incidents.days import Days
 from campaigns.incidents.recovery import Operator
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -43,6 +44,7 @@ def operator_of(directory):
         files={},
         interruption=(None, False, 0),
         older=SimpleNamespace(records=()),
+        days=Days(),
         named=(),
         full=False,
         forbidden=None,

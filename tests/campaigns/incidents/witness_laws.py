@@ -59,8 +59,7 @@ class Witnesses:
         place, others = _place(change), self.others(change)
         versions = {records[place] for records, _ in others}
         sealed = [layout.CHECKSUM_LIST in files for _, files in others]
-        stories = " ".join(accident.story for accident in self.mishap.accidents)
-        rotten = " in backup " in stories
+        rotten = self.mishap.has_rotten_backup
         if versions != {change.good, change.bad} - {self.own[place]} or not any(sealed):
             return False
         if change.bad in versions:
@@ -182,12 +181,18 @@ def lost_compaction_is_announced(mishap, verdict, operator):
 
 
 def restore_orphans(mishap, verdict, operator):
-    """Do what the step that saves an orphan tells the operator to do after the start."""
+    """Do what the step that saves an orphan tells the operator to do, and then what that prints."""
     for step in verdict["way_out"] if mishap.wanted_back else ():
         if "run `cursus restore` on the saved folder" in step["text"]:
             words = shlex.split(step["command"])
             restore = f"cursus restore {shlex.quote(words[words.index('-o') + 1])} --execute"
-            operator.take_all([{"command": it} for it in ("systemctl start cursus", restore)])
+            try:
+                operator.run("systemctl start cursus")
+                printed = operator.run(f"{restore} 2>&1")
+                for command in re.findall(r"cursus offset reset [^`\n]*", printed):
+                    operator.run(f"{command} --execute")  # without it, the command shows a plan
+            finally:
+                operator.run("systemctl stop cursus")
 
 
 def wanted_orphans_come_back(mishap, outcome):

@@ -95,6 +95,7 @@ class WitnessedMishap(Mishap):
         self.planned = chosen or PLAN[seed % PER_HISTORY]
         super().__init__(seed, days)
         self.interruption, self.expects = (None, False, 0), None
+        self.has_rotten_backup = any(after for _, after in self.in_backups.values())
         other = random.Random(f"backups {seed}")
         stops = days.stops
         if len(self.copies) == 1 and self.wants_two and self.copies[0] in stops[1:]:

@@ -1,6 +1,7 @@
-"""A group of commands that imports the module of a command when the command runs.
+"""The top-level command group of ``cursus`` and ``inspect-db``.
 
-Help and usage errors need no module, so they appear immediately.
+It imports the module of a command only when that command runs. The top-level help and usage errors
+need no such module, so they appear immediately.
 """
 
 from __future__ import annotations
@@ -11,8 +12,10 @@ from typing import Any
 
 import click
 
+from cursus.cli.help_layout import Group, hint_for_unknown_command
 
-class _Modules(UserDict[str, Any]):
+
+class _LazyCommands(UserDict[str, Any]):
     """Commands by name. ``load`` imports the module of a command."""
 
     def __init__(self, names: Mapping[str, str], load: Callable[[str], click.Command]) -> None:
@@ -25,18 +28,18 @@ class _Modules(UserDict[str, Any]):
         return self._load(name)
 
 
-class Commands(click.Group):
-    """A group of commands. ``tasks`` has the headings of the help, with a line for each command."""
+class Commands(Group):
+    """The commands of a program. ``tasks`` maps each heading of the help to command summaries."""
 
     def __init__(
         self,
         *,
         tasks: Mapping[str, Mapping[str, str]],
         load: Callable[[str], click.Command],
-        **more: Any,
+        **settings: Any,
     ) -> None:
-        lines = {name: line for task in tasks.values() for name, line in task.items()}
-        super().__init__(commands=_Modules(lines, load), **more)
+        summaries = {name: summary for task in tasks.values() for name, summary in task.items()}
+        super().__init__(commands=_LazyCommands(summaries, load), **settings)
         self._tasks = tasks
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -45,3 +48,13 @@ class Commands(click.Group):
         for heading, lines in self._tasks.items():
             with formatter.section(heading):
                 formatter.write_dl([(name.ljust(width), line) for name, line in lines.items()])
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the command. If another program has it, the usage error says which one."""
+        name = args[0]
+        is_unknown = name not in self.commands and not ctx.resilient_parsing
+        if is_unknown and (hint := hint_for_unknown_command(name)):
+            ctx.fail(f"No such command {name!r}. {hint}")
+        return super().resolve_command(ctx, args)

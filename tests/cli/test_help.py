@@ -32,21 +32,34 @@ def test_the_storage_tool_takes_it_too(capfd: pytest.CaptureFixture[str]) -> Non
         assert "-log-dir" in "".join(capfd.readouterr())
 
 
+@pytest.mark.parametrize("program", [cursus, inspect_db], ids=["cursus", "inspect-db"])
+def test_the_overview_lists_all_commands_before_the_options(program: click.Group) -> None:
+    commands, _, _ = CliRunner().invoke(program, ["--help"]).stdout.partition("\nOptions:\n")
+    listed = re.findall(r"^  ([a-z][a-z-]+)  +[A-Z]", commands, re.M)
+    assert sorted(listed) == sorted(program.commands)
+
+
 @pytest.mark.parametrize(
-    ("program", "heading", "first", "others"),
+    ("program", "other_name", "other_commands"),
     [
-        (cursus, "Back up and recover", "backup", ["`inspect-db", "`cursus-storage`"]),
-        (inspect_db, "Recover", "recover", ["`cursus`", "`cursus-storage`"]),
+        (cursus, "inspect-db", list(inspect_db.commands)),
+        (inspect_db, "cursus", list(cursus.commands)),
+        (cursus, "cursus-storage", [name for name, _ in storage.COMMANDS]),
     ],
 )
-def test_the_overview_groups_all_commands_and_names_the_other_programs(
-    program: click.Group, heading: str, first: str, others: list[str]
+def test_a_command_of_another_program_gets_a_pointer_to_it(
+    program: click.Group, other_name: str, other_commands: list[str]
 ) -> None:
-    text = CliRunner().invoke(program, ["--help"]).stdout
-    assert f"\n{heading}:\n  {first} " in text
-    assert all(name in text for name in others)
-    listed = re.findall(r"^  ([a-z][a-z-]+)  +[A-Z]", text, re.M)
-    assert sorted(listed) == sorted(program.commands)
+    for name in set(other_commands) - set(program.commands):
+        result = CliRunner().invoke(program, [name, "some-directory"])
+        assert result.exit_code == 2
+        assert f"`{other_name} {name}`" in result.stderr
+
+
+@pytest.mark.parametrize("program", [cursus, inspect_db], ids=["cursus", "inspect-db"])
+@pytest.mark.parametrize(("guess", "command"), [("check", "verdict"), ("repair", "recover")])
+def test_a_guessed_command_gets_a_pointer(program: click.Group, guess: str, command: str) -> None:
+    assert f"`inspect-db {command}`" in CliRunner().invoke(program, [guess]).stderr
 
 
 def test_a_new_case_goes_to_the_folder_of_the_short_option(tmp_path: Path) -> None:

@@ -1,10 +1,11 @@
 """Back up a log directory at one point in time, and replace a log directory with a backup.
 
-Start with ``staging`` for ``cursus backup``. It gets a consistent cut from ``sources`` (through
-``channel`` if a broker is running), copies the files with ``copy_files``, and renames the result.
+Start with ``staging`` for ``cursus backup``. It gets a consistent cut (the files as they were at
+one instant) from ``sources``, through ``channel`` if a broker is running. It copies the files with
+``copy_files``, and renames the result.
 
-Start with ``replace`` for ``cursus replace``. It keeps the old files with ``archive``, and keeps
-brokers out with ``guard``. ``replace_plan`` prints what it is going to do.
+Start with ``replace`` for ``cursus replace``. It saves the old files with ``archive``, and stops
+brokers from starting meanwhile with ``guard``. ``replace_plan`` formats what the command prints.
 """
 
 from cursus.system import require_unix

@@ -1,7 +1,12 @@
-"""Move files into an archive, so that each of them is durable in one place at every moment.
+"""Move the files of a log directory into an archive directory, safely against crashes.
 
-The archive has a guard until it is whole. A file appears in it by a rename, either of the original
-or of a copy that is synced and compared. An original is deleted only after that.
+``cursus replace`` archives the old log directory with :class:`Archive`, and ``cursus-storage``
+archives an orphan (a topic directory that the manifest does not list) with :func:`move_by_copy`.
+
+Each file is durable in at least one place at all times. It appears in the archive by a rename,
+either of the original or of a copy that has been synced and compared. The original is deleted only
+after that. Until the archive is complete, it contains a guard: an in-progress marker that stops a
+broker from starting on it (see ``guard``).
 """
 
 from __future__ import annotations
@@ -29,14 +34,16 @@ _SEALED_FILE: Final = 0o400
 
 
 class ArchiveTakenError(ReplaceError):
-    """The archive exists, and is not one of these files."""
+    """The archive path exists, but holds something other than a copy of these files."""
 
 
 class Archive:
-    """The way of the entries ``unit`` from ``origin`` to ``path``.
+    """Moves ``entries`` from the directory ``origin`` to the archive directory ``path``.
 
-    ``known`` says which paths belong to the unit, including those that have left ``origin``.
-    ``resumed`` means that some may have left it. The lock file is copied, and never leaves.
+    Call :meth:`examine`, :meth:`begin`, :meth:`fill` and :meth:`remove_originals`, in this order.
+    ``is_known`` says whether a relative path is to be archived, even if it has already left
+    ``origin``. ``resumed`` means that an interrupted run may have moved some entries. The lock file
+    is copied, and stays in ``origin``.
     """
 
     def __init__(
@@ -44,74 +51,84 @@ class Archive:
         disk: Durable,
         origin: str,
         path: str,
-        unit: Listing,
-        known: Callable[[str], bool],
+        entries: Listing,
+        is_known: Callable[[str], bool],
         *,
         resumed: bool,
     ) -> None:
-        self.path, self.unit = path, unit
-        self._disk, self._origin, self._known, self._resumed = disk, origin, known, resumed
+        self.path, self.entries = path, entries
+        self._disk, self._origin, self._is_known, self._resumed = disk, origin, is_known, resumed
         self._guard = Guard(disk, path)
-        self._leaving = {name: it for name, it in unit.items() if name != layout.LOG_DIR_LOCK}
+        self._to_remove = {
+            name: status for name, status in entries.items() if name != layout.LOG_DIR_LOCK
+        }
         #: Has an earlier run finished the archive?
-        self.whole = False
+        self.is_complete = False
         #: The entries that are not in the archive yet.
-        self.missing = unit
+        self.missing = entries
         #: An unfinished copy of an earlier run. A broker may have changed the originals since.
         self.outdated: Listing = {}
 
     def examine(self, *, exact: bool) -> None:
-        """Compare what exists with the unit, and change nothing.
+        """Find out what an earlier run has already archived. This changes no file.
 
-        With ``exact``, a finished archive must have nothing else. Raises
+        With ``exact``, the archive must contain nothing but ``entries``. Raises
         :class:`ArchiveTakenError`.
         """
         if not os.path.lexists(self.path):
             return
         if not trees.is_folder(os.lstat(self.path)):
             raise ArchiveTakenError(f"{self.path} exists, and is not a directory")
-        there, unfinished = trees.listing(self.path, self._known), self._guard.armed
-        if unfinished and there and not self._resumed:
+        archived, unfinished = trees.list_tree(self.path, self._is_known), self._guard.armed
+        if unfinished and archived and not self._resumed:
             record = self._guard.record()
             if record is None or (record.role, record.log_dir) != ("copy", self._origin):
                 raise ArchiveTakenError(f"{self.path} is the unfinished archive of another run")
-            self.outdated = there
+            self.outdated = archived
             return
         sealed = stat.S_IMODE(os.lstat(self.path).st_mode) == _SEALED_FOLDER
-        self.whole = not unfinished and bool(there or sealed)
+        self.is_complete = not unfinished and bool(archived or sealed)
         self.missing = (
-            {} if self.whole else {n: it for n, it in self.unit.items() if n not in there}
+            {}
+            if self.is_complete
+            else {name: status for name, status in self.entries.items() if name not in archived}
         )
-        for name in there.keys() - {layout.LOG_DIR_LOCK}:
-            if not (name in self.unit if exact else self._known(name)):
-                raise self._taken(f"{name} is only in the archive")
-        for name, status in self._leaving.items():
-            if name in there:
-                self._compare(name, status, there[name])
-            elif self.whole:
-                raise self._taken(f"{name} is not in the archive")
+        for name in archived.keys() - {layout.LOG_DIR_LOCK}:
+            if not (name in self.entries if exact else self._is_known(name)):
+                raise self._conflict_error(f"{name} is only in the archive")
+        for name, status in self._to_remove.items():
+            if name in archived:
+                self._require_same(name, status, archived[name])
+            elif self.is_complete:
+                raise self._conflict_error(f"{name} is not in the archive")
 
-    def _compare(self, name: str, status: os.stat_result, other: os.stat_result) -> None:
-        if os.path.samestat(status, other):
-            raise self._taken(f"{name} is the same file in both, and not a copy")
+    def _require_same(self, name: str, status: os.stat_result, archived: os.stat_result) -> None:
+        if os.path.samestat(status, archived):
+            raise self._conflict_error(f"{name} is the same file in both, and not a copy")
         paths = os.path.join(self._origin, name), os.path.join(self.path, name)
         if trees.is_folder(status):
-            same = trees.is_folder(other)
+            same = trees.is_folder(archived)
         else:
             same = trees.same_bytes(paths[0], status, paths[1])
         if not same:
-            raise self._taken(f"{name} differs")
+            raise self._conflict_error(f"{name} differs")
 
-    def _taken(self, why: str) -> ArchiveTakenError:
-        return ArchiveTakenError(f"{self.path} exists, and is no copy of {self._origin}: {why}")
+    def _conflict_error(self, difference: str) -> ArchiveTakenError:
+        return ArchiveTakenError(
+            f"{self.path} exists, and is no copy of {self._origin}: {difference}"
+        )
 
-    def copied(self, *, rename: bool) -> Listing:
-        """The missing entries that need space in the archive."""
-        return {n: it for n, it in self.missing.items() if not (rename and _may_rename(n, it))}
+    def entries_to_copy(self, *, rename: bool) -> Listing:
+        """Return the missing entries that must be copied, and so need space in the archive."""
+        return {
+            name: status
+            for name, status in self.missing.items()
+            if not (rename and _may_rename(name, status))
+        }
 
     def begin(self, attributes: Attributes[str], *, rename: bool) -> None:
-        """Create the archive and its guard, unless it is whole. ``origin`` does not change."""
-        if self.whole:
+        """Create the archive and its guard, unless it is complete. ``origin`` does not change."""
+        if self.is_complete:
             return
         if not os.path.lexists(self.path):
             self._disk.make_directory(self.path)
@@ -130,33 +147,38 @@ class Archive:
     def fill(
         self, attributes: Attributes[str], advance: Advance, *, rename: bool, seal: bool
     ) -> None:
-        """Make the archive whole and durable. With ``seal``, it becomes private and read-only."""
-        if not self.whole:
+        """Add the missing entries, sync the archive, and remove its guard.
+
+        With ``rename``, files are moved where possible. With ``seal``, the archive becomes private
+        and read-only.
+        """
+        if not self.is_complete:
             attributes.give(self.path)
-            trees.make_folders(self._disk, self.path, trees.folders_of(self.unit), attributes)
+            trees.make_folders(self._disk, self.path, trees.folders_of(self.entries), attributes)
         for name in trees.files_of(self.missing):
-            if not (rename and self._rename(name)):
+            if not (rename and self._try_rename(name)):
                 self._copy(name, attributes, advance)
-        there = trees.listing(self.path, self._known)
+        archived = trees.list_tree(self.path, self._is_known)
         # An earlier run, or whoever made the archive, may have synced nothing.
-        for name, status in reversed(there.items()):
+        for name, status in reversed(archived.items()):
             path = os.path.join(self.path, name)
             if trees.is_folder(status) or stat.S_ISREG(status.st_mode):
                 mode = _SEALED_FOLDER if trees.is_folder(status) else _SEALED_FILE
-                attributes.set_mode(path, mode if seal else self._mode_of(name, status))
-        files = [name for name, status in there.items() if stat.S_ISREG(status.st_mode)]
+                attributes.set_mode(path, mode if seal else self._original_mode(name, status))
+        files = [name for name, status in archived.items() if stat.S_ISREG(status.st_mode)]
         for_each_file(self._disk.sync_file, [os.path.join(self.path, name) for name in files])
-        trees.sync_folders(self._disk, self.path, trees.folders_of(there))
+        trees.sync_folders(self._disk, self.path, trees.folders_of(archived))
         self._guard.remove()
         if seal:
             attributes.set_mode(self.path, _SEALED_FOLDER)
         trees.sync_folders(self._disk, os.path.dirname(self.path), [os.path.basename(self.path)])
 
-    def _mode_of(self, name: str, archived: os.stat_result) -> int:
-        return self.unit.get(name, archived).st_mode & 0o777
+    def _original_mode(self, name: str, archived: os.stat_result) -> int:
+        return self.entries.get(name, archived).st_mode & 0o777
 
-    def _rename(self, name: str) -> bool:
-        if not _may_rename(name, self.unit[name]):
+    def _try_rename(self, name: str) -> bool:
+        """Move a file into the archive. Return False if it must be copied instead."""
+        if not _may_rename(name, self.entries[name]):
             return False
         try:
             self._disk.rename(os.path.join(self._origin, name), os.path.join(self.path, name))
@@ -164,57 +186,64 @@ class Archive:
             if error.errno != errno.EXDEV:  # quotas can divide one mount
                 raise
             return False
-        del self._leaving[name]
+        del self._to_remove[name]
         return True
 
     def _copy(self, name: str, attributes: Attributes[str], advance: Advance) -> None:
         original, temporary = os.path.join(self._origin, name), self._guard.copying
         trees.discard(self._disk, temporary)
-        trees.copy_file(self._disk, original, self.unit[name], temporary, attributes, advance)
+        trees.copy_file(self._disk, original, self.entries[name], temporary, attributes, advance)
         self._disk.rename(temporary, os.path.join(self.path, name))
 
     def remove_originals(self) -> None:
-        """Delete durably what :meth:`fill` has copied. Logs go last, so a topic stays visible."""
-        files, folders = trees.files_of(self._leaving), trees.folders_of(self._leaving)
+        """Durably delete the files that :meth:`fill` has copied.
+
+        Segment logs are deleted last, so that a partly deleted topic can still be recognised.
+        """
+        files, folders = trees.files_of(self._to_remove), trees.folders_of(self._to_remove)
         for name in sorted(files, key=layout.is_log_name):
             path = os.path.join(self._origin, name)
-            trees.require_unchanged(path, self.unit[name], os.lstat(path))
+            trees.require_unchanged(path, self.entries[name], os.lstat(path))
             self._disk.unlink(path)
         trees.sync_folders(self._disk, self._origin, folders)
         for name in reversed(folders):
             trees.remove_folder(self._disk, os.path.join(self._origin, name))
-        left = [name for name in folders if os.path.lexists(os.path.join(self._origin, name))]
-        trees.sync_folders(self._disk, self._origin, left)
+        remaining = [name for name in folders if os.path.lexists(os.path.join(self._origin, name))]
+        trees.sync_folders(self._disk, self._origin, remaining)
 
 
 def _may_rename(name: str, status: os.stat_result) -> bool:
-    """Archived files get another mode. Only an owner can set it, and other links would get it."""
-    own = os.geteuid() in {0, status.st_uid} and status.st_nlink == 1
-    return own and name != layout.LOG_DIR_LOCK and not trees.is_folder(status)
+    """Check whether a file may be moved into the archive instead of being copied.
+
+    Archived files get another mode. Only the owner can set it, and other hard links would get it
+    too.
+    """
+    is_sole_owner = os.geteuid() in {0, status.st_uid} and status.st_nlink == 1
+    return is_sole_owner and name != layout.LOG_DIR_LOCK and not trees.is_folder(status)
 
 
 def move_by_copy(
     origin: str, target: str, *, dry_run: bool, disk: Durable | None = None
 ) -> list[str]:
-    """Move the folder of an orphan to another file system. A repeated call finishes the job.
+    """Move the directory of an orphan to another file system. A rerun finishes the job.
 
     Returns warnings. Raises :class:`ReplaceError` and ``OSError``.
     """
     disk = disk or Durable()
     if is_inside(target, log_dir := os.path.dirname(origin)):
         raise ReplaceError(f"{target} is inside {log_dir}, under a second name")
-    unit, top = trees.listing(origin), os.lstat(origin)
-    for name, status in unit.items():
+    entries, origin_status = trees.list_tree(origin), os.lstat(origin)
+    for name, status in entries.items():
         if not (trees.is_folder(status) or stat.S_ISREG(status.st_mode)):
             raise ReplaceError(f"{origin}/{name} is a link or a special file, and cannot be copied")
-    archive = Archive(disk, origin, target, unit, lambda _: True, resumed=False)
+    archive = Archive(disk, origin, target, entries, lambda _: True, resumed=False)
     archive.examine(exact=False)
     needed = trees.space_for_copies(origin, archive.missing)
-    gain = trees.space_of(archive.outdated.values())
-    trees.require_space(os.path.dirname(target), needed, "the archive", gain)
+    freed = trees.space_of(archive.outdated.values())
+    trees.require_space(os.path.dirname(target), needed, "the archive", freed)
     if dry_run:
         return []
-    attributes = Attributes(disk, Account.of(top))
+    attributes = Attributes(disk, Account.of(origin_status))
     archive.begin(attributes, rename=False)
     archive.fill(attributes, lambda _: None, rename=False, seal=False)
     archive.remove_originals()

@@ -1,16 +1,19 @@
-"""The local channel on which a broker hands the files of a cut to ``cursus backup``.
+"""The local protocol by which a running broker passes its files to ``cursus backup``.
 
-It is a Unix socket in the abstract namespace of Linux, named after the device and inode of the lock
-file. So it has no file, no path that could be too long, and ends with the broker. Such a socket has
-no permissions, so each side checks the account of the other.
+The files form a *cut*: the state of the log directory at one instant. The broker's end is
+``cursus.server.backup_endpoint``, and the command's end is ``cursus.backup.sources``.
 
-Each message is one packet of JSON. After :class:`Begun` and one :class:`Listed` for each entry that
-is not a file, the broker only answers::
+The channel is a Unix socket in the abstract namespace of Linux, named after the device and inode of
+the lock file. So it has no path that could be too long, and disappears with the broker. Such a
+socket has no permissions, so each side checks the account of the other.
 
-    Ask(take=True)    Listed, with an open descriptor of the file; or Intact after the last file
-    Ask(take=False)   Intact
+Each message is one packet of JSON. The broker first sends :class:`CutStarted`, and one
+:class:`CutEntry` for each entry that is not a file. After that, it only responds to requests::
 
-The broker can send :class:`Refused` instead of any message, and then closes the connection.
+    CutRequest(take=True)    CutEntry with an open descriptor, or CutIntact after the last file
+    CutRequest(take=False)   CutIntact
+
+The broker can send :class:`CutFailed` instead of any message, and then closes the connection.
 """
 
 from __future__ import annotations
@@ -29,16 +32,17 @@ from cursus.storage.disk.durable import FileStatus
 
 #: Only Linux has the abstract namespace.
 AVAILABLE: Final = sys.platform == "linux"
-#: Each side gives up after this many seconds of silence. A command that copies asks every second.
-PATIENCE_SECONDS: Final = 120.0
+#: Each side gives up after this many seconds of silence. The command sends a request every second.
+TIMEOUT_SECONDS: Final = 120.0
 _PACKET_BYTES: Final = 1 << 16
 _CREDENTIALS: Final = struct.Struct("iII")
 
 
-class Begun(msgspec.Struct, tag=True):
-    """The cut is taken. It has files of ``size`` bytes, and ``others`` other entries.
+class CutStarted(msgspec.Struct, tag="Begun"):
+    """The broker has made the cut. Its files have ``size`` bytes in total.
 
-    The broker refuses writes if less than ``reserve`` bytes are free. Release 0.3.0 does not say.
+    ``others`` is the number of entries that are not files. The broker rejects writes if less than
+    ``reserve`` bytes are free. Release 0.3.0 does not send this field.
     """
 
     size: int
@@ -46,7 +50,7 @@ class Begun(msgspec.Struct, tag=True):
     reserve: int | None = None
 
 
-class Listed(msgspec.Struct, tag=True):
+class CutEntry(msgspec.Struct, tag="Listed"):
     """An entry of the cut. ``log_bytes`` is the size of the log, if this is an offset index."""
 
     path: bytes
@@ -54,25 +58,25 @@ class Listed(msgspec.Struct, tag=True):
     log_bytes: int | None = None
 
 
-class Ask(msgspec.Struct, tag=True):
+class CutRequest(msgspec.Struct, tag="Ask"):
     """The command has read the files ``copied``. With ``take``, it wants the next one."""
 
     take: bool
     copied: list[bytes]
 
 
-class Intact(msgspec.Struct, tag=True):
-    """Nothing has happened to the files that were handed out."""
+class CutIntact(msgspec.Struct, tag="Intact"):
+    """The files that the broker has passed so far are unchanged since the cut."""
 
 
-class Refused(msgspec.Struct, tag=True):
-    """There is no cut any more. ``again`` is true if a new cut may succeed."""
+class CutFailed(msgspec.Struct, tag="Refused"):
+    """The cut has failed or is no longer valid. ``again`` is true if a new cut may succeed."""
 
     why: bytes
     again: bool = False
 
 
-Message = Begun | Listed | Ask | Intact | Refused
+Message = CutStarted | CutEntry | CutRequest | CutIntact | CutFailed
 _DECODER: Final = msgspec.json.Decoder(Message)
 
 
@@ -127,8 +131,8 @@ def new_socket() -> socket.socket:
 
 def peer_account(connection: socket.socket) -> int:
     """Return the user ID of the other side, as the kernel knows it."""
-    found = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    return int(_CREDENTIALS.unpack(found)[1])
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return int(_CREDENTIALS.unpack(credentials)[1])
 
 
 def send(connection: socket.socket, message: Message, file: OpenFile | None = None) -> None:
@@ -150,5 +154,5 @@ def receive(connection: socket.socket) -> tuple[Message, OpenFile | None]:
     except msgspec.DecodeError:
         if file is not None:
             file.close()
-        number = errno.EPROTO if data else errno.ECONNRESET
-        raise OSError(number, os.strerror(number)) from None
+        error_number = errno.EPROTO if data else errno.ECONNRESET
+        raise OSError(error_number, os.strerror(error_number)) from None

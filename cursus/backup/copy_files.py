@@ -1,4 +1,9 @@
-"""Copy the files of a cut, with their holes, modes and times, and compute their checksums."""
+"""Copy the files of a backup in several threads, and compute their checksums.
+
+``staging`` runs a :class:`Copier` on a :class:`Source`, which supplies a *cut*: the files of a log
+directory as they were at one instant. Copies keep their modes and times, and sparse files stay
+sparse.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +22,14 @@ from cursus.backup.channel import OpenFile
 from cursus.evidence.fs.hashing import digest_of_hole, zeros
 from cursus.findings import Finding
 from cursus.formats.segment.offset_index import without_entries_from
-from cursus.host.attributes import Attributes, no_wider
+from cursus.host.attributes import Attributes, restrict_mode
 from cursus.host.threads import FileThreads
 from cursus.layout import FileKind
 from cursus.storage.disk.durable import FILE_MODE, FileStatus, ReadableFile
 from cursus.storage.errors import reason
 from cursus.system import sync_to_disk
 
-_PIECE: Final = 1 << 20
+_CHUNK_BYTES: Final = 1 << 20
 #: Some threads compute checksums while others wait for an fsync.
 _THREADS: Final = 4
 _REPORT_SECONDS: Final = 0.1
@@ -38,8 +43,8 @@ class BackupError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
-    """An open file of a cut. For ``log_bytes``, see :func:`log_bytes`."""
+class SourceFile:
+    """An open file of a cut. If it is an offset index, ``log_bytes`` is the size of its log."""
 
     path: str
     status: FileStatus
@@ -48,13 +53,14 @@ class Taken:
 
 
 class Source(Protocol):
-    """A cut whose files have ``size`` bytes. ``others`` are its entries that are not files.
+    """Supplies the files of a cut, which have ``size`` bytes in total.
 
-    Any thread may call the methods. They raise ``CutLostError`` unless the files ``copied`` were
-    intact until now.
+    Any thread may call the methods. Their argument ``copied`` lists the files that the caller has
+    just finished reading. They raise ``CutLostError`` if these files have changed since the cut.
 
-    ``reserve`` is the free space in bytes that the broker needs, if it has said so. ``mismatch`` is
-    the first difference from the checksum list of a directory on which no broker has run.
+    ``others`` are the entries that are not files. ``running`` says whether a broker is running, and
+    ``reserve`` is its minimum free space in bytes, if known. If the directory is itself an unused
+    backup, ``mismatch`` is the first difference from its checksum list.
     """
 
     running: bool
@@ -63,11 +69,11 @@ class Source(Protocol):
     size: int
     others: Mapping[str, FileStatus]
 
-    def take(self, copied: Sequence[str]) -> Taken | None:
+    def take(self, copied: Sequence[str]) -> SourceFile | None:
         """Return the next file, or ``None`` after the last one."""
 
     def confirm(self, copied: Sequence[str]) -> None:
-        """Check the cut. This also tells a broker that the command is alive."""
+        """Check that the cut is still valid. This is also the keep-alive for a broker."""
 
 
 def log_bytes(path: str, listing: Mapping[str, FileStatus]) -> int | None:
@@ -89,7 +95,7 @@ def pieces(
     Raises ``OSError``.
     """
     while start < end:
-        length = min(_PIECE, end - start)
+        length = min(_CHUNK_BYTES, end - start)
         data = file.pread(length, start)
         if len(data) < length:
             raise OSError(errno.EIO, "the file has become shorter")
@@ -107,19 +113,19 @@ def _data_ranges(descriptor: int, size: int) -> Iterator[tuple[int, int]]:
         except OSError as error:
             if error.errno == errno.ENXIO and os.fstat(descriptor).st_size >= size:
                 return
-            start, end = end, size  # the file system knows no holes, or reading will fail
+            start, end = end, size  # no sparse file support, or reading will fail
         if start >= size:
             return
         yield start, end
 
 
-def finish(
+def set_copy_attributes(
     descriptor: int, original: int | str, mode: int, mtime_ns: int, attributes: Attributes[int]
 ) -> None:
     """Give the copy of a file or directory its time, owner and mode. Raises ``OSError``."""
     attributes.set_time(descriptor, mtime_ns)
     attributes.give(descriptor)
-    attributes.set_mode(descriptor, no_wider(mode, original, os.fstat(descriptor).st_gid))
+    attributes.set_mode(descriptor, restrict_mode(mode, original, os.fstat(descriptor).st_gid))
 
 
 class _StoppedError(Exception):
@@ -127,98 +133,105 @@ class _StoppedError(Exception):
 
 
 class Copier:
-    """Copies all files of ``source``. ``place`` returns where a file of the cut is written.
+    """Copies all files of ``source``. ``target_path`` maps a relative path to that of its copy.
 
-    ``before_write`` can stop the copy with an exception.
+    ``before_write`` is called before each write, and can stop the copy with an exception.
     """
 
     def __init__(
         self,
         source: Source,
-        place: Callable[[str], str],
+        target_path: Callable[[str], str],
         attributes: Attributes[int],
         before_write: Callable[[], None],
     ) -> None:
         self._before_write = before_write
         self._source = source
-        self._place = place
+        self._target_path = target_path
         self._attributes = attributes
         self._stop = Event()
-        self._done = [0] * _THREADS
+        self._bytes_by_worker = [0] * _THREADS
         self._digests: dict[str, bytes] = {}
 
     def run(self, progress: Progress) -> dict[str, bytes]:
         """Copy and sync the files. Return the SHA-256 of each."""
-        caller = get_ident()
-        reported = confirmed = time.monotonic()
+        caller_thread = get_ident()
+        reported_at = confirmed_at = time.monotonic()
 
         def report() -> None:
-            nonlocal reported, confirmed
-            progress(sum(self._done), self._source.size)
-            reported = time.monotonic()
-            if reported - confirmed > 1:
+            nonlocal reported_at, confirmed_at
+            progress(sum(self._bytes_by_worker), self._source.size)
+            reported_at = time.monotonic()
+            if reported_at - confirmed_at > 1:
                 self._source.confirm(())
-                confirmed = time.monotonic()
+                confirmed_at = time.monotonic()
 
-        def advanced() -> None:
+        def on_advance() -> None:
             if self._stop.is_set():
                 raise _StoppedError
-            if get_ident() == caller and time.monotonic() - reported > _REPORT_SECONDS:
+            if get_ident() == caller_thread and time.monotonic() - reported_at > _REPORT_SECONDS:
                 report()  # no thread could start, so the caller copies
 
         with FileThreads(_THREADS) as threads:
             try:
-                working = {threads.submit(self._work, at, advanced) for at in range(_THREADS)}
-                while working:
-                    ended, working = wait(working, _REPORT_SECONDS, FIRST_EXCEPTION)
-                    for thread in ended:
-                        thread.result()
+                pending = {
+                    threads.submit(self._copy_files, worker, on_advance)
+                    for worker in range(_THREADS)
+                }
+                while pending:
+                    finished, pending = wait(pending, _REPORT_SECONDS, FIRST_EXCEPTION)
+                    for future in finished:
+                        future.result()
                     report()
             finally:
                 self._stop.set()
         return self._digests
 
-    def _work(self, number: int, advanced: Callable[[], None]) -> None:
+    def _copy_files(self, worker: int, on_advance: Callable[[], None]) -> None:
+        """Copy files until none is left. Each thread runs this method."""
         copied: list[str] = []
-        while (taken := self._source.take(copied)) is not None:
+        while (entry := self._source.take(copied)) is not None:
             try:
-                with taken.file:
-                    self._digests[taken.path] = self._copy(taken, number, advanced)
+                with entry.file:
+                    self._digests[entry.path] = self._copy_file(entry, worker, on_advance)
             except OSError as error:
                 self._source.confirm(())  # a lost cut explains a file that has become shorter
-                raise BackupError(f"cannot copy {taken.path}: {reason(error)}") from error
-            copied = [taken.path]
+                raise BackupError(f"cannot copy {entry.path}: {reason(error)}") from error
+            copied = [entry.path]
 
-    def _copy(self, taken: Taken, number: int, advanced: Callable[[], None]) -> bytes:
-        size, digest, position = taken.status.size, hashlib.sha256(), 0
+    def _copy_file(self, entry: SourceFile, worker: int, on_advance: Callable[[], None]) -> bytes:
+        """Copy and sync one file, and return its SHA-256."""
+        size, digest, position = entry.status.size, hashlib.sha256(), 0
 
         def count(data: bytes | memoryview) -> None:
-            advanced()
+            on_advance()
             digest.update(data)
-            self._done[number] += len(data)
+            self._bytes_by_worker[worker] += len(data)
 
-        with open(self._place(taken.path), "xb", opener=_private) as copy:
-            sparse = layout.may_skip_holes(taken.path)
-            for start, end in _data_ranges(taken.file.descriptor, size) if sparse else [(0, size)]:
-                for piece in zeros(start - position):
-                    count(piece)
-                for at, data in pieces(taken.file, start, end, taken.log_bytes):
+        with open(self._target_path(entry.path), "xb", opener=_open_private) as copy:
+            sparse = layout.may_skip_holes(entry.path)
+            for start, end in _data_ranges(entry.file.descriptor, size) if sparse else [(0, size)]:
+                for zero_bytes in zeros(start - position):
+                    count(zero_bytes)
+                for piece_start, data in pieces(entry.file, start, end, entry.log_bytes):
                     count(data)
                     self._before_write()
-                    copy.seek(at)
-                    copy.write(data.rstrip(b"\0"))  # a hole that was filled becomes one again
+                    copy.seek(piece_start)
+                    copy.write(data.rstrip(b"\0"))  # trailing zeros become a hole again
                 position = end
             copy.truncate(size)
-            status, original = taken.status, taken.file.descriptor
-            finish(copy.fileno(), original, status.mode, status.mtime_ns, self._attributes)
+            status, original = entry.status, entry.file.descriptor
+            set_copy_attributes(
+                copy.fileno(), original, status.mode, status.mtime_ns, self._attributes
+            )
             sync_to_disk(copy.fileno())
         if not position:
-            self._done[number] += size
+            self._bytes_by_worker[worker] += size
             return digest_of_hole(size)
-        for piece in zeros(size - position):
-            count(piece)
+        for zero_bytes in zeros(size - position):
+            count(zero_bytes)
         return digest.digest()
 
 
-def _private(path: str, flags: int) -> int:
+def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, FILE_MODE)

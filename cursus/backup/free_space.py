@@ -1,46 +1,52 @@
-"""Keep a backup out of the free space without which the broker refuses writes."""
+"""Stop a backup before it fills the broker's disk.
+
+A broker rejects writes when the free space falls below a minimum, its *reserve*. If the backup goes
+to the same disk, ``staging`` checks the reserve before it copies, and before each write.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
 from cursus.backup.copy_files import BackupError
-from cursus.host.room import Room, mib, takes_room_from
+from cursus.host.room import Room, mib, shares_free_space
 
-#: Room for the writes of the broker and of the copying threads between two checks.
+#: Space for the writes of the broker and of the copying threads between two checks.
 _MARGIN: Final = 8 << 20
 
 
 class Reserve:
-    """The reserve of the broker of ``log_dir``, during a backup into the folder ``parent``.
+    """Protects the minimum free space of ``log_dir`` during a backup into ``parent``.
 
-    ``told`` is its size in bytes. It is ``None`` if the broker is stopped or too old to tell.
+    ``reported_bytes`` is the minimum that the broker has reported. If the broker is stopped or too
+    old to report it, it is ``None``, and the default settings are assumed.
     """
 
-    def __init__(self, log_dir: str, parent: str, told: int | None) -> None:
+    def __init__(self, log_dir: str, parent: str, reported_bytes: int | None) -> None:
         self._log_dir, self._parent = log_dir, parent
-        room = Room.at(log_dir)
-        self._assumed = told is None
-        self._size = room.reserve() if told is None else told
-        self._limit = self._size + min(_MARGIN, room.total // 20)
-        # The broker has another setting or cannot write anyway, so the guess must stop no backup.
-        self._gone = self._assumed and not room.holds(self._size)
+        space = Room.at(log_dir)
+        self._assumed = reported_bytes is None
+        self._minimum = space.reserve() if reported_bytes is None else reported_bytes
+        self._limit = self._minimum + min(_MARGIN, space.total // 20)
+        # If the assumed minimum is not free even now, the broker has another setting or cannot
+        # write anyway. The assumption must then not prevent the backup.
+        self._already_below = self._assumed and not space.holds(self._minimum)
         self.warning: str | None = None
-        if self._gone and takes_room_from(parent, log_dir):
+        if self._already_below and shares_free_space(parent, log_dir):
             self.warning = (
-                f"the copy is on the disk of {log_dir}, where less than {mib(self._size)} is "
+                f"the copy is on the disk of {log_dir}, where less than {mib(self._minimum)} is "
                 "free. With the default settings, a broker refuses writes there"
             )
 
     def require(self, needed: int = 0) -> None:
         """Raise :class:`BackupError` unless the copy may grow by ``needed`` bytes."""
-        if self._gone:
+        if self._already_below:
             return
-        room = Room.at(self._log_dir)
-        if not room.holds(needed + self._limit) and takes_room_from(self._parent, self._log_dir):
+        space = Room.at(self._log_dir)
+        if not space.holds(needed + self._limit) and shares_free_space(self._parent, self._log_dir):
             needs = f"the copy needs {mib(needed)}, " if needed else ""
             raise BackupError(
-                f"{self._parent} is on the broker's disk: {needs}{mib(room.free)} is free, and "
+                f"{self._parent} is on the broker's disk: {needs}{mib(space.free)} is free, and "
                 f"{mib(self._limit)} must stay free, or the broker refuses writes"
                 f"{' with the default settings' * self._assumed}. Choose another disk, or make room"
             )

@@ -1,16 +1,17 @@
-"""The folder that keeps every broker out of a directory while the directory is incomplete.
+"""Create and remove the *guard*: a marker that stops brokers from using an incomplete directory.
 
-::
+``cursus replace`` puts a guard into the log directory and into the archive while it changes them.
+The guard is a subdirectory, which also holds what a rerun needs to finish an interrupted run::
 
     __replace_in_progress/partition_0_segment_0….log   empty; the guard is *armed* while it exists
                           arguments.json               ``cursus.formats.recovery.replace_record``
                           old-files                    the paths that belong to the old directory
-                          copying                      a copy that is not whole yet
-                          new/                         the whole new directory, being moved up
+                          copying                      a copy that is still incomplete
+                          new/                         all new files, being moved into place
 
-No manifest declares the folder, so a broker refuses the directory as long as the segment exists,
-with or without a manifest. The segment is created last and removed first. Without it, the folder
-means nothing, and holds nothing of value.
+To a broker, the guard looks like a topic that the manifest does not list. So it refuses to start as
+long as the empty segment exists, with or without a manifest. The segment is created last and
+removed first. A guard without the segment has no effect, and can be deleted.
 """
 
 from __future__ import annotations
@@ -43,22 +44,25 @@ class Guard:
 
     @property
     def armed(self) -> bool:
-        """Does the guard stop a broker? Raises :class:`ReplaceError` if the folder is no guard."""
+        """Whether the guard stops a broker.
+
+        Raises :class:`ReplaceError` if something other than a guard has its name.
+        """
         if not os.path.lexists(self.path):
             return False
         if trees.is_folder(os.lstat(self.path)) and set(names_in(self.path)) <= layout.IN_GUARD:
             if not os.path.lexists(self._segment):
                 return False
-            if stat.S_ISREG((found := os.lstat(self._segment)).st_mode) and not found.st_size:
+            if stat.S_ISREG((status := os.lstat(self._segment)).st_mode) and not status.st_size:
                 return True
         raise ReplaceError(f"{self.path} holds other data, but the command needs this name")
 
     def record(self) -> ReplaceRecord | None:
-        """The arguments of the run that has armed the guard, or ``None`` if they are damaged."""
+        """Return the arguments of the run that armed the guard, or ``None`` if damaged."""
         return replace_record.decode(self._read(layout.GUARD_RECORD, replace_record.MAX_BYTES))
 
     def old_files(self) -> set[str]:
-        """The paths that were given to :meth:`arm`."""
+        """Return the paths of the old directory, as they were passed to :meth:`arm`."""
         return set(os.fsdecode(self._read(layout.GUARD_OLD_FILES, DOCUMENT_BYTES)).split("\0")[:-1])
 
     def _read(self, name: str, limit: int) -> bytes:
@@ -82,11 +86,13 @@ class Guard:
         self.sync()
 
     def rewrite(self, record: ReplaceRecord, attributes: Attributes[str]) -> None:
-        """Store other arguments in an armed guard."""
+        """Atomically replace the arguments that an armed guard stores."""
         temporary = layout.temporary(layout.GUARD_RECORD)
         trees.discard(self._disk, os.path.join(self.path, temporary))
         self._write(temporary, replace_record.encode(record), attributes)
-        self._disk.rename(*(os.path.join(self.path, it) for it in (temporary, layout.GUARD_RECORD)))
+        self._disk.rename(
+            *(os.path.join(self.path, name) for name in (temporary, layout.GUARD_RECORD))
+        )
         self.sync()
 
     def _write(self, name: str, data: bytes, attributes: Attributes[str]) -> None:

@@ -1,7 +1,12 @@
-"""Archive a log directory, and put the files of another one in its place.
+"""Implement ``cursus replace``: archive a log directory, and install the files of another one.
 
-The directory and its lock file stay, and the lock is held throughout. Each step is durable before
-the next begins::
+The *source* of the new files is a backup or a recovered directory. The *guard* is an in-progress
+marker in a directory; while it is *armed*, no broker starts there (see ``guard``). To *seal* the
+archive is to make it read-only.
+
+The log directory and its lock file stay in place, and the lock is held throughout. The old files
+are renamed into the archive if it is on the same mount, and copied otherwise. Each step is durable
+before the next begins::
 
     by copy                             by rename                     a broker
     1  create the archive, guarded      the same                      serves the old directory
@@ -13,8 +18,8 @@ the next begins::
     7  move the files of ``new`` up into the directory                refuses
     8  remove the guard                                               serves the new directory
 
-A later run continues at 5 if it finds ``copying``, and at 7 if it finds ``new``. Outside the guard,
-only step 4 deletes anything.
+After an interruption, a rerun continues at 5 if it finds ``copying``, and at 7 if it finds ``new``.
+Outside the guard, only step 4 deletes anything.
 """
 
 from __future__ import annotations
@@ -52,7 +57,7 @@ from cursus.storage.disk.locks import StorageLockedError, lock_log_directory
 from cursus.storage.errors import reason
 from cursus.storage.metadata.orphan_archive import ArchiveError, broker_lock
 
-#: The first thing that is left to do. Only ``beginning`` and ``done`` have no armed guard.
+#: The step at which a run starts or continues. Only ``beginning`` and ``done`` have no armed guard.
 Stage = Literal["beginning", "archiving", "copying", "placing", "done"]
 
 
@@ -68,19 +73,21 @@ def replacement(
     config_file: str | None = None,
     disk: Durable | None = None,
 ) -> Iterator[Replacement]:
-    """Check everything, and change nothing. No broker can start until the block ends.
+    """Lock and check the directories, and yield a replacement that is ready to execute.
+
+    The checks change nothing. No broker can start until the block ends.
 
     Raises :class:`ReplaceError`, also for errors inside the block.
     """
     disk = disk or Durable()
     try:
         with ExitStack() as locks:
-            paths = _resolved(log_dir, source, archive)
+            paths = _resolve_paths(log_dir, source, archive)
             with progress.stage("checking"):
-                found = Replacement(
+                checked = Replacement(
                     disk, locks, paths, archive_only, delete_later_release, config, config_file
                 )
-            yield found
+            yield checked
     except OSError as error:
         advice = "Make room on that disk" if error.errno in room.FULL else access.advice_for(error)
         text = f"{error.filename or log_dir}: {reason(error)}"
@@ -90,13 +97,11 @@ def replacement(
 
 
 class Replacement:
-    """A replacement that has passed its checks.
+    """A replacement that has passed its checks. :meth:`execute` carries it out.
 
-    ``old`` and ``new`` are the startup checks of the log directory and the source, as far as they
-    are still needed. ``litter`` stays in the directory, and ``left_out`` stays in the source.
-    ``owner`` has the broker's files so far, unless that is root. ``placed`` and ``archived`` set
-    the attributes of the new and the old files, and know what the file systems have refused.
-    ``config`` is the broker's configuration, if the user has named its ``config_file``.
+    ``old`` and ``new`` are the results of the broker's startup check for the log directory and the
+    source. Each is ``None`` if the remaining steps do not need it. ``config`` is the broker's
+    configuration, if the user has passed its ``config_file``.
     """
 
     def __init__(
@@ -104,49 +109,61 @@ class Replacement:
         disk: Durable,
         locks: ExitStack,
         paths: ReplaceRecord,
-        only: bool,
-        later: bool,
+        archive_only: bool,
+        delete_later_release: bool,
         config: Config | None,
         config_file: str | None = None,
     ) -> None:
-        self.paths, self.archive_only, self.config = paths, only, config
+        self.paths, self.archive_only, self.config = paths, archive_only, config
         self.config_file = config_file
         self._disk, self._locks, self._guard = disk, locks, Guard(disk, paths.log_dir)
         self.old: Plan | None = None
         self.new: Plan | None = None
-        self.litter: list[str] = []
+        #: Unrelated files, such as ``lost+found``, which stay in the log directory.
+        self.ignored_files: list[str] = []
+        #: Files of the source that no broker reads, and that are not copied.
         self.left_out: list[str] = []
+        #: The entries of the source that are copied.
         self.incoming: Listing = {}
         self.archive: Archive | None = None
         self._had_lock = os.path.lexists(os.path.join(paths.log_dir, layout.LOG_DIR_LOCK))
-        self._hold(paths.log_dir)
-        self.stage = self._stage()
-        if not only:
+        self._lock_directory(paths.log_dir)
+        self.stage = self._detect_stage()
+        if not archive_only:
             self._check_access()
         if paths.source is not None and self.stage != "placing":
             self._read_source(paths.source)
         if self.stage == "beginning":
-            self._read_old(later)
+            self._read_log_dir(delete_later_release)
         elif self.stage != "placing":
-            self._read_rest()
-        self.owner = self._owner()
+            self._read_remaining_files()
+        #: The account that owns the broker's files, unless it is root.
+        self.owner = self._find_owner()
+        #: These set owner, mode and time of the new and the old files, and collect warnings.
         self.placed, self.archived = Attributes(disk, self.owner), Attributes(disk, self.owner)
-        above = paths.archive if os.path.isdir(paths.archive) else os.path.dirname(paths.archive)
-        self.rename = bool(self.archive) and not only and trees.can_rename(paths.log_dir, above)
+        archive_parent = (
+            paths.archive if os.path.isdir(paths.archive) else os.path.dirname(paths.archive)
+        )
+        self.rename = (
+            bool(self.archive)
+            and not archive_only
+            and trees.can_rename(paths.log_dir, archive_parent)
+        )
         if self.stage != "done":
-            self._check_room(above)
+            self._check_free_space(archive_parent)
 
     # -- checks ----------------------------------------------------------------------
 
-    def _hold(self, directory: str, *, shared: bool = False) -> None:
+    def _lock_directory(self, directory: str, *, shared: bool = False) -> None:
         try:
             self._locks.enter_context(broker_lock(directory, shared=shared))
         except ArchiveError as error:
             if isinstance(error.__context__, BlockingIOError):
-                raise _in_use(directory) from None
+                raise _in_use_error(directory) from None
             raise ReplaceError(str(error)) from None
 
-    def _stage(self) -> Stage:
+    def _detect_stage(self) -> Stage:
+        """Find the step at which to continue. Check that the arguments match the earlier run."""
         if not self._guard.armed:
             return "beginning"
         paths, stored = self.paths, self._guard.record()
@@ -155,17 +172,20 @@ class Replacement:
         if stored is not None and stored.role != "log_dir":
             raise ReplaceError(f"{paths.log_dir} is an unfinished archive of {stored.log_dir}")
         # If the source is lost, another one can take its place until it has been copied.
-        other = stored is not None and stored.source != paths.source
-        other = other and (stage == "placing" or paths.source is None)
+        source_differs = stored is not None and stored.source != paths.source
+        source_differs = source_differs and (stage == "placing" or paths.source is None)
         # A volume can be mounted elsewhere by now. The content of the archive is checked later.
-        moved = stored is not None and stored.archive != paths.archive
-        moved = moved and not (os.path.isdir(paths.archive) and os.listdir(paths.archive))
-        if self.archive_only or other or moved:
-            finish = (
+        archive_differs = stored is not None and stored.archive != paths.archive
+        archive_differs = archive_differs and not (
+            os.path.isdir(paths.archive) and os.listdir(paths.archive)
+        )
+        if self.archive_only or source_differs or archive_differs:
+            command = (
                 stored.command(paths.log_dir, self.config_file) if stored else "the same command"
             )
             raise ReplaceError(
-                f"an earlier replacement of {paths.log_dir} is unfinished. Finish it with: {finish}"
+                f"an earlier replacement of {paths.log_dir} is unfinished. "
+                f"Finish it with: {command}"
             )
         if stage == "archiving" and not os.path.lexists(paths.archive):
             raise ReplaceError(
@@ -175,15 +195,16 @@ class Replacement:
         return stage
 
     def _read_source(self, source: str) -> None:
+        """Check that a broker would start on the source, and list the files to copy."""
         if os.path.isfile(source):
             raise ReplaceError(f"{source} is a file. If it is an archive, unpack it first")
         if mistake := recognise(source).mistake:
             raise ReplaceError(mistake)
-        self._hold(source, shared=True)
-        with LogDirectory.at(source, held=True) as evidence:
-            if unfinished := guard.interrupted_replace(evidence):
+        self._lock_directory(source, shared=True)
+        with LogDirectory.at(source, held=True) as directory:
+            if unfinished := guard.interrupted_replace(directory):
                 raise ReplaceError(f"{source}: {guard.refusal(unfinished)}")
-            if changed := first_mismatch(evidence):
+            if changed := first_mismatch(directory):
                 advice = f"If a broker has run on it, delete {layout.CHECKSUM_LIST} there"
                 if changed_backup([changed]):
                     advice = "No broker has run on it, so its data may be wrong. Use another copy"
@@ -192,7 +213,7 @@ class Replacement:
                     f"{advice}"
                 )
             limits = StartupConfig.from_config(self.config) if self.config else None
-            self.new = plan = parallel_scan.plan(evidence, limits)
+            self.new = plan = parallel_scan.plan(directory, limits)
             if plan.verdict in {"refuses", "undetermined"} and (cause := plan.first_cause):
                 raise ReplaceError(
                     f"a broker {'would' if plan.verdict == 'refuses' else 'may'} refuse {source}: "
@@ -201,46 +222,47 @@ class Replacement:
                 )
             if not plan.manifest.present:
                 raise ReplaceError(f"{source} has no {layout.MANIFEST}, so it holds no topics")
-            self._list_source(evidence, plan)
+            self._list_source(directory, plan)
 
-    def _list_source(self, evidence: LogDirectory, plan: Plan) -> None:
-        source, owners = evidence.log_dir, ownership.ownership(evidence, plan)
-        for path, why in ownership.unreadable(evidence, owners):
-            raise ReplaceError(f"{source}/{path} {why}")
-        for entry in evidence.entries:
+    def _list_source(self, directory: LogDirectory, plan: Plan) -> None:
+        source, owners = directory.log_dir, ownership.ownership(directory, plan)
+        for path, problem in ownership.unreadable(directory, owners):
+            raise ReplaceError(f"{source}/{path} {problem}")
+        for entry in directory.entries:
             path = entry.path
             if path in owners.foreign:
-                # A broker might follow a link, so the copy would lack something.
+                # A broker might follow a link, so the copy would be incomplete.
                 if entry.type == "symlink" or path in plan.manifest.by_name:
                     raise ReplaceError(f"{source}/{path} {owners.foreign[path]}")
                 self.left_out.append(path)
-            elif path in owners.ours and _is_copied(path):
-                self.incoming[path] = found = os.lstat(os.path.join(source, path))
-                if entry.type == "file" and found.st_mtime_ns != entry.mtime_ns:
+            elif path in owners.ours and _is_installed(path):
+                self.incoming[path] = status = os.lstat(os.path.join(source, path))
+                if entry.type == "file" and status.st_mtime_ns != entry.mtime_ns:
                     raise ReplaceError(f"{source}/{path} has changed meanwhile")
         if layout.GUARD in self.incoming:
             raise ReplaceError(f"{source} has a topic {layout.GUARD}; the command needs this name")
 
-    def _read_old(self, delete_later_release: bool) -> None:
+    def _read_log_dir(self, delete_later_release: bool) -> None:
+        """Check that the log directory can be replaced safely, and list the files to archive."""
         log_dir = self.paths.log_dir
-        with LogDirectory.at(log_dir, held=True) as evidence:
-            self.old = parallel_scan.plan(evidence)
-            owners = ownership.ownership(evidence, self.old)
-            dangers = [*ownership.dangers(evidence, owners)]
+        with LogDirectory.at(log_dir, held=True) as directory:
+            self.old = parallel_scan.plan(directory)
+            owners = ownership.ownership(directory, self.old)
+            dangers = [*ownership.dangers(directory, owners)]
             source = self.paths.source
             has_data = not self.old.holds_nothing
             outdated = (
-                source is not None and has_data and recovery_report.is_outdated(source, evidence)
+                source is not None and has_data and recovery_report.is_outdated(source, directory)
             )
         if (later := ownership.later_formats(self.old, owners)) and not delete_later_release:
             dangers.append(ownership.later_danger(later))
         if dangers:
             raise ReplaceError(f"{log_dir} cannot be replaced safely: {'; '.join(dangers)}")
-        self.litter = owners.litter
+        self.ignored_files = owners.litter
         try:
             self._examine_archive(owners.ours)
         except ArchiveTakenError as error:
-            if self.archive_only or not self._holds_source(owners.ours):
+            if self.archive_only or not self._equals_source(owners.ours):
                 raise ReplaceError(
                     f"{error}. If an earlier run has finished, nothing is left to do. "
                     "Otherwise, choose a new name for the archive"
@@ -253,43 +275,64 @@ class Replacement:
                 f"first rename {recovery_report.report_path(source)}"
             )
 
-    def _read_rest(self) -> None:
-        """The ownership rules need the whole directory, so the guard has kept their result."""
+    def _read_remaining_files(self) -> None:
+        """List the old files that an interrupted run has not archived yet.
+
+        Only a complete directory shows which files belong to the broker, so the guard stores their
+        paths.
+        """
         if self.stage == "archiving":
             self._examine_archive(self._guard.old_files())
         else:
-            self._unit(set())
+            self._list_old_entries(set())
 
-    def _unit(self, ours: set[str]) -> Listing:
+    def _list_old_entries(self, broker_paths: set[str]) -> Listing:
+        """List those of ``broker_paths`` that still exist. Refuse if other files have appeared."""
         log_dir = self.paths.log_dir
-        unit = trees.listing(log_dir, ours.__contains__)
-        for path, status in unit.items():
-            if trees.is_folder(status) or (path in ours and stat.S_ISREG(status.st_mode)):
+        entries = trees.list_tree(log_dir, broker_paths.__contains__)
+        for path, status in entries.items():
+            if trees.is_folder(status) or (path in broker_paths and stat.S_ISREG(status.st_mode)):
                 continue
             if path != layout.LOG_DIR_LOCK:
                 raise ReplaceError(f"{log_dir}/{path} has appeared meanwhile. Move it away")
-        return {path: status for path, status in unit.items() if path in ours}
+        return {path: status for path, status in entries.items() if path in broker_paths}
 
-    def _examine_archive(self, ours: set[str]) -> None:
+    def _examine_archive(self, broker_paths: set[str]) -> None:
         paths, resumed = self.paths, self.stage != "beginning"
-        unit = self._unit(ours)
+        entries = self._list_old_entries(broker_paths)
         archive = Archive(
-            self._disk, paths.log_dir, paths.archive, unit, ours.__contains__, resumed=resumed
+            self._disk,
+            paths.log_dir,
+            paths.archive,
+            entries,
+            broker_paths.__contains__,
+            resumed=resumed,
         )
         archive.examine(exact=not resumed)
         self.archive = archive
 
-    def _holds_source(self, ours: set[str]) -> bool:
-        """Is the directory exactly what a finished run leaves?"""
+    def _equals_source(self, broker_paths: set[str]) -> bool:
+        """Check whether the log directory equals the source, as after a finished run."""
         paths = self.paths
-        present = trees.files_of({n: it for n, it in self._unit(ours).items() if _is_copied(n)})
+        present = trees.files_of(
+            {
+                name: entry
+                for name, entry in self._list_old_entries(broker_paths).items()
+                if _is_installed(name)
+            }
+        )
         return set(present) == set(trees.files_of(self.incoming)) and all(
-            trees.same_bytes(f"{paths.source}/{it}", self.incoming[it], f"{paths.log_dir}/{it}")
-            for it in present
+            trees.same_bytes(
+                f"{paths.source}/{entry}", self.incoming[entry], f"{paths.log_dir}/{entry}"
+            )
+            for entry in present
         )
 
     def _check_access(self) -> None:
-        """Unless root runs the command, the new files belong to the account that does."""
+        """Refuse if the broker could not write the new files, or this process cannot create them.
+
+        Unless root runs the command, the new files belong to the account that runs it.
+        """
         log_dir, current = self.paths.log_dir, access.Account.current()
         if current.uid and (broker := access.broker_account(log_dir)).uid != current.uid:
             raise ReplaceError(
@@ -297,50 +340,59 @@ class Replacement:
                 "Run the command as that account or as root"
             )
         if not access.can_write_in(log_dir):
-            found = access.directory_warning(log_dir, current)
+            warning = access.directory_warning(log_dir, current)
             advice = f". If a broker is to run as {current.name}, first run as root: "
-            raise ReplaceError(f"{log_dir} is not writable{advice + found[1] if found else ''}")
+            raise ReplaceError(f"{log_dir} is not writable{advice + warning[1] if warning else ''}")
 
-    def _owner(self) -> access.Account | None:
-        more = list(self.archive.unit.values()) if self.archive else []
+    def _find_owner(self) -> access.Account | None:
+        statuses = list(self.archive.entries.values()) if self.archive else []
         if not os.geteuid() and self.old is not None and self.old.holds_nothing:
-            more += self.incoming.values()  # a new volume shows no account
-        return access.owner_of(self.paths.log_dir, more)
+            statuses += (
+                self.incoming.values()
+            )  # an empty volume does not reveal the broker's account
+        return access.owner_of(self.paths.log_dir, statuses)
 
-    def _check_room(self, above: str) -> None:
-        log_dir, archive, gain = self.paths.log_dir, self.archive, 0
+    def _check_free_space(self, archive_parent: str) -> None:
+        """Refuse unless the archive and the new files fit, counting the space that is freed."""
+        log_dir, archive, freed_bytes = self.paths.log_dir, self.archive, 0
         if archive is not None:
-            if not archive.whole and not access.can_write_in(above):
-                raise ReplaceError(f"{above} is not writable. Choose another place for the archive")
-            needed = trees.space_for_copies(log_dir, archive.copied(rename=self.rename))
+            if not archive.is_complete and not access.can_write_in(archive_parent):
+                raise ReplaceError(
+                    f"{archive_parent} is not writable. Choose another place for the archive"
+                )
+            needed = trees.space_for_copies(log_dir, archive.entries_to_copy(rename=self.rename))
             outdated = trees.space_of(archive.outdated.values())
-            trees.require_space(above, needed, "the archive", outdated)
-            renamed = archive.missing.keys() - archive.copied(rename=self.rename).keys()
-            freed = (it for n, it in archive.unit.items() if n not in renamed and it.st_nlink == 1)
-            gain = trees.space_of(freed)
-            gain += (outdated - needed) * room.takes_room_from(above, log_dir)
+            trees.require_space(archive_parent, needed, "the archive", outdated)
+            renamed = archive.missing.keys() - archive.entries_to_copy(rename=self.rename).keys()
+            freed = (
+                status
+                for name, status in archive.entries.items()
+                if name not in renamed and status.st_nlink == 1
+            )
+            freed_bytes = trees.space_of(freed)
+            freed_bytes += (outdated - needed) * room.shares_free_space(archive_parent, log_dir)
         elif self.stage == "copying":
-            gain = trees.space_of(trees.listing(self._guard.copying).values())
+            freed_bytes = trees.space_of(trees.list_tree(self._guard.copying).values())
         if self.paths.source is not None:
             needed = trees.space_for_copies(self.paths.source, self.incoming)
-            trees.require_space(log_dir, needed, "the new directory", gain)
-        for path in self.incoming.keys() & set(self.litter):
+            trees.require_space(log_dir, needed, "the new directory", freed_bytes)
+        for path in self.incoming.keys() & set(self.ignored_files):
             if not os.path.isdir(os.path.join(log_dir, path)):
                 raise ReplaceError(f"{log_dir}/{path} has the name of a new topic. Move it away")
 
-    # -- the switch --------------------------------------------------------------------
+    # -- execution ---------------------------------------------------------------------
 
     @property
     def unfinished(self) -> bool:
-        """Does the guard keep brokers out now?"""
+        """Whether the guard currently stops brokers from starting."""
         with suppress(OSError, ReplaceError):
             return self._guard.armed
         return True
 
     def execute(self) -> None:
-        """Do what is left to do. Raises :class:`ReplaceError` and ``OSError``."""
+        """Run the remaining steps. Raises :class:`ReplaceError` and ``OSError``."""
         archive, done = self.archive, 0
-        copied = archive.copied(rename=self.rename) if archive else {}
+        copied = archive.entries_to_copy(rename=self.rename) if archive else {}
         total = trees.space_of([*copied.values(), *self.incoming.values()])
 
         def advance(count: int) -> None:
@@ -348,9 +400,9 @@ class Replacement:
             done += count
 
         with progress.stage("copying", total, lambda: done):
-            self._switch(archive, advance)
+            self._run_steps(archive, advance)
 
-    def _switch(self, archive: Archive | None, advance: trees.Advance) -> None:
+    def _run_steps(self, archive: Archive | None, advance: trees.Advance) -> None:
         if self.stage == "done":
             self._guard.remove()
             return
@@ -363,15 +415,15 @@ class Replacement:
         if archive is not None:
             archive.begin(self.archived, rename=self.rename)
             if self.rename:
-                self._arm(archive)
+                self._arm_guard(archive)
             archive.fill(self.archived, advance, rename=self.rename, seal=True)
             if self.archive_only:
                 return
-            self._arm(archive)
+            self._arm_guard(archive)
             archive.remove_originals()
         if self.stage != "placing":
             self._copy_source(advance)
-        self._place()
+        self._move_into_place()
         self._guard.remove()
         self.stage = "done"
 
@@ -381,47 +433,53 @@ class Replacement:
         path = os.path.join(log_dir, layout.LOG_DIR_LOCK)
         if not self._had_lock:
             if os.path.lexists(path):
-                raise _in_use(log_dir)
+                raise _in_use_error(log_dir)
             try:
                 self._locks.enter_context(lock_log_directory(log_dir))
             except StorageLockedError:
-                raise _in_use(log_dir) from None
+                raise _in_use_error(log_dir) from None
         if (owner := self.placed.owner) is not None and os.lstat(path).st_uid != owner.uid:
             self.placed.give(path)
             self._disk.sync_file(path)
 
-    def _arm(self, archive: Archive) -> None:
+    def _arm_guard(self, archive: Archive) -> None:
         if self.stage == "beginning":
-            self._guard.arm(self.paths, self.placed, archive.unit)
+            self._guard.arm(self.paths, self.placed, archive.entries)
             self.stage = "archiving"
 
     def _copy_source(self, advance: trees.Advance) -> None:
+        """Copy the source into the guard (steps 5 and 6)."""
         disk, copying, folders = self._disk, self._guard.copying, trees.folders_of(self.incoming)
         trees.make_folders(disk, self._guard.path, [layout.GUARD_COPYING], self.placed)
         for name in os.listdir(copying):
             trees.discard(disk, os.path.join(copying, name))
         trees.make_folders(disk, copying, folders, self.placed)
 
-        over = Event()
+        stop = Event()
 
-        def go_on(count: int) -> None:
-            if over.is_set():
+        def advance_or_stop(count: int) -> None:
+            if stop.is_set():
                 raise InterruptedError
             advance(count)
 
         def copy(path: str) -> None:
             original, target = f"{self.paths.source}/{path}", os.path.join(copying, path)
-            trees.copy_file(disk, original, self.incoming[path], target, self.placed, go_on)
+            trees.copy_file(
+                disk, original, self.incoming[path], target, self.placed, advance_or_stop
+            )
 
         size = trees.space_of(self.incoming.values())
-        for_each_file(copy, trees.files_of(self.incoming), size, over)
+        for_each_file(copy, trees.files_of(self.incoming), size, stop)
         trees.sync_folders(disk, copying, folders)
         disk.rename(copying, self._guard.new)
         self._guard.sync()
 
-    def _place(self) -> None:
-        """Move file by file, because the folder of an old topic stays if it has litter."""
-        log_dir, new = self.paths.log_dir, trees.listing(self._guard.new)
+    def _move_into_place(self) -> None:
+        """Move the new files from the guard into the log directory (step 7).
+
+        They move one by one, because the directory of an old topic stays if it has unrelated files.
+        """
+        log_dir, new = self.paths.log_dir, trees.list_tree(self._guard.new)
         trees.make_folders(self._disk, log_dir, trees.folders_of(new), self.placed)
         for path in trees.files_of(new):
             copy, target = os.path.join(self._guard.new, path), os.path.join(log_dir, path)
@@ -431,29 +489,37 @@ class Replacement:
         trees.sync_folders(self._disk, log_dir, trees.folders_of(new))
 
 
-def _is_copied(path: str) -> bool:
-    """A broker makes its own locks, and would outdate the checksum list."""
+def _is_installed(path: str) -> bool:
+    """Check whether a file of the source is installed.
+
+    Lock files are not, because a broker creates its own. The checksum list would become outdated.
+    """
     kind = layout.classify(tuple(path.split("/")), directory=False).kind
     return path != layout.CHECKSUM_LIST and layout.file_class(kind) is not layout.FileClass.LOCK
 
 
-def _in_use(directory: str) -> ReplaceError:
+def _in_use_error(directory: str) -> ReplaceError:
     return ReplaceError(f"a broker or another command is using {directory}. Stop it first")
 
 
-def _resolved(log_dir: str, source: str | None, archive: str) -> ReplaceRecord:
-    given = {"--log-dir": log_dir, "--with": source, "--archive": archive}
-    if blank := [flag for flag, path in given.items() if path is not None and not path.strip()]:
+def _resolve_paths(log_dir: str, source: str | None, archive: str) -> ReplaceRecord:
+    """Resolve the three paths, and check that they are usable and do not overlap."""
+    arguments = {"--log-dir": log_dir, "--with": source, "--archive": archive}
+    if blank := [flag for flag, path in arguments.items() if path is not None and not path.strip()]:
         raise ReplaceError(f"the path after {blank[0]} is empty; is a variable not set?")
-    real = {flag: os.path.realpath(path) for flag, path in given.items() if path is not None}
-    if why := ownership.forbidden_place(real["--log-dir"]):
-        raise ReplaceError(why)
-    if not os.path.isdir(real["--log-dir"]):
+    resolved = {
+        flag: os.path.realpath(path) for flag, path in arguments.items() if path is not None
+    }
+    if problem := ownership.forbidden_place(resolved["--log-dir"]):
+        raise ReplaceError(problem)
+    if not os.path.isdir(resolved["--log-dir"]):
         raise ReplaceError(f"{log_dir} is not a directory. Create it for the broker's account")
-    for outer, path in real.items():
-        for inner, other in real.items():
-            if inner != outer and is_inside(other, path):
-                raise ReplaceError(f"{outer} {path} and {inner} {other} overlap")
-    if not os.path.isdir(above := os.path.dirname(real["--archive"])):
-        raise ReplaceError(f"{above} is not a directory. Create it first")
-    return ReplaceRecord("log_dir", real["--log-dir"], real["--archive"], real.get("--with"))
+    for flag_outside, path in resolved.items():
+        for flag_inside, other in resolved.items():
+            if flag_inside != flag_outside and is_inside(other, path):
+                raise ReplaceError(f"{flag_outside} {path} and {flag_inside} {other} overlap")
+    if not os.path.isdir(archive_parent := os.path.dirname(resolved["--archive"])):
+        raise ReplaceError(f"{archive_parent} is not a directory. Create it first")
+    return ReplaceRecord(
+        "log_dir", resolved["--log-dir"], resolved["--archive"], resolved.get("--with")
+    )

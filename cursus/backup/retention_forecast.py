@@ -1,4 +1,8 @@
-"""What retention deletes when a broker starts on a directory, unless somebody writes first."""
+"""Predict which records retention deletes soon after a broker starts on a directory.
+
+``cursus replace`` warns with this, because the records of an old backup may all have expired. The
+prediction assumes that no producer writes first.
+"""
 
 from __future__ import annotations
 
@@ -18,18 +22,23 @@ _MS: Final = 1_000_000
 
 
 def first_pass_ms(config: Config) -> int:
-    """The time from the start to the first pass of retention after old segments were closed."""
+    """Return the time from startup to the first retention pass after old segments are rolled."""
     interval = config.log_retention_check_interval_ms
     return (retention_rules.roll_check_ms(_log_settings(config)) // interval + 1) * interval
 
 
-def expiring(plan: Plan, files: Listing, config: Config, now_ns: int) -> Counter[str]:
-    """The records of each topic that are gone after that pass, if the broker starts now."""
-    then_ns, defaults = now_ns + first_pass_ms(config) * _MS, _log_settings(config)
+def count_expiring(plan: Plan, files: Listing, config: Config, now_ns: int) -> Counter[str]:
+    """Count by topic the records that this first pass deletes, if the broker starts now.
+
+    ``plan`` is the result of the startup check, and ``files`` has the status of each file.
+    """
+    pass_ns, defaults = now_ns + first_pass_ms(config) * _MS, _log_settings(config)
     changes = (change for opening in plan.openings for change in opening.changes)
     # The files will be new copies, so only their last write shows their age. A repair or a
     # completed commit makes its segment young again.
-    written = {it.path: Segment(it.size, now_ns) for it in changes if isinstance(it, Write)}
+    written = {
+        change.path: Segment(change.size, now_ns) for change in changes if isinstance(change, Write)
+    }
     counts: Counter[str] = Counter()
     for key, partition in plan.partitions.items():
         topic, scans = key[0], partition.log.segments
@@ -41,13 +50,13 @@ def expiring(plan: Plan, files: Listing, config: Config, now_ns: int) -> Counter
             for ref in (scan.segment for scan in scans)
         ]
         active = segments[-1]
-        if retention_rules.has_to_close(settings, active.size, then_ns - active.began_ns):
-            segments.append(Segment(0, then_ns))
-        gone = retention_rules.count_expired(settings, topic, segments, then_ns)
-        if gone == len(scans):
+        if retention_rules.has_to_close(settings, active.size, pass_ns - active.began_ns):
+            segments.append(Segment(0, pass_ns))
+        expired_segments = retention_rules.count_expired(settings, topic, segments, pass_ns)
+        if expired_segments == len(scans):
             counts[topic] += readable_records(plan, [key])
         else:
-            counts[topic] += in_oldest_segments(partition, gone)
+            counts[topic] += in_oldest_segments(partition, expired_segments)
     return +counts
 
 

@@ -1,4 +1,8 @@
-"""Where a backup gets its cut: from the running broker, or from the directory under its lock."""
+"""Supply a backup with a *cut*: the files of a log directory as they were at one instant.
+
+``staging`` calls :func:`source_of`. If a broker is running, the broker makes the cut, and passes
+open files through ``channel``. Otherwise, the files are read directly under the directory's lock.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +18,8 @@ from typing import Final, TypeVar
 
 from cursus import layout
 from cursus.backup import channel
-from cursus.backup.channel import Ask, Begun, Intact, Listed, OpenFile, Refused
-from cursus.backup.copy_files import BackupError, Source, Taken
+from cursus.backup.channel import CutEntry, CutFailed, CutIntact, CutRequest, CutStarted, OpenFile
+from cursus.backup.copy_files import BackupError, Source, SourceFile
 from cursus.evidence.checksums import changed_backup, first_mismatch
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.findings import Finding
@@ -39,31 +43,33 @@ def source_of(log_dir: str) -> Iterator[Source]:
     """Yield a cut of ``log_dir``. Raises :class:`BackupError`, ``CutLostError`` and ``OSError``.
 
     If no broker is running, none can start until the block ends. If the directory cannot be locked,
-    the start of a broker loses the cut.
+    a broker that starts meanwhile causes a ``CutLostError``.
     """
     with ExitStack() as stack:
-        lock = _lock_file(log_dir)
+        lock = _open_lock_file(log_dir)
         if lock is None:
-            yield _Stopped(log_dir, locked=False)
+            yield _StoppedBrokerSource(log_dir, locked=False)
             return
         stack.enter_context(lock)
         try:
             # A shared lock needs no write permission, and permits other backups.
             fcntl.flock(lock.descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
-            source: Source = _Running(stack.enter_context(_connect(log_dir, lock)), lock)
+            source: Source = _RunningBrokerSource(
+                stack.enter_context(_connect(log_dir, lock)), lock
+            )
         else:
-            source = _Stopped(log_dir, locked=True)
+            source = _StoppedBrokerSource(log_dir, locked=True)
         yield source
 
 
-def _lock_file(log_dir: str) -> OpenFile | None:
+def _open_lock_file(log_dir: str) -> OpenFile | None:
     """Open or create the lock file. Return ``None`` if it is missing and stays so."""
     path = os.path.join(log_dir, layout.LOG_DIR_LOCK)
     with suppress(FileNotFoundError):
         return OpenFile.at(path)
     if is_unused_backup(log_dir):
-        return None  # a lock file would say that a broker has outdated the list
+        return None  # with a lock file, the checksum list would count as outdated
     try:
         lock = OpenFile(os.open(path, os.O_RDONLY | os.O_CREAT | os.O_EXCL, FILE_MODE))
     except FileExistsError:
@@ -79,11 +85,14 @@ def _lock_file(log_dir: str) -> OpenFile | None:
 
 def is_unused_backup(log_dir: str) -> bool:
     """Does the directory have a checksum list, but not the lock file that a broker creates?"""
-    listed, used = (os.path.join(log_dir, it) for it in (layout.CHECKSUM_LIST, layout.LOG_DIR_LOCK))
-    return os.path.lexists(listed) and not os.path.lexists(used)
+    list_path, lock_path = (
+        os.path.join(log_dir, name) for name in (layout.CHECKSUM_LIST, layout.LOG_DIR_LOCK)
+    )
+    return os.path.lexists(list_path) and not os.path.lexists(lock_path)
 
 
 def _connect(log_dir: str, lock: OpenFile) -> socket.socket:
+    """Connect to the broker that holds the lock, and verify its account."""
     if not channel.AVAILABLE:
         raise BackupError(
             f"a process holds {log_dir}, and a backup of a running broker needs Linux. "
@@ -92,7 +101,7 @@ def _connect(log_dir: str, lock: OpenFile) -> socket.socket:
     status = os.fstat(lock.descriptor)
     with ExitStack() as stack, suppress(OSError):
         connection = stack.enter_context(channel.new_socket())
-        connection.settimeout(channel.PATIENCE_SECONDS)
+        connection.settimeout(channel.TIMEOUT_SECONDS)
         connection.connect(channel.address(status))
         # Any account can bind the address.
         if not access.may_be_broker(peer := channel.peer_account(connection), log_dir):
@@ -106,30 +115,36 @@ def _connect(log_dir: str, lock: OpenFile) -> socket.socket:
 
 
 def _open_below(log_dir: str, path: str) -> OpenFile:
-    """Follow no link below ``log_dir``. Root must not copy other files for the broker's account."""
+    """Open a file without following any link below ``log_dir``.
+
+    Otherwise, the broker's account could make root copy files that the account may not read.
+    """
     *folders, name = os.path.relpath(path, log_dir).split("/")
     with ExitStack() as stack:
-        above = None
+        parent = None
         try:
             for folder in (log_dir, *folders):
-                above = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=above)
-                stack.callback(os.close, above)
-            return OpenFile.at(name, above)
+                parent = os.open(
+                    folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent
+                )
+                stack.callback(os.close, parent)
+            return OpenFile.at(name, parent)
         except OSError as error:
             error.filename = path
             raise
 
 
-def _mismatch(log_dir: str) -> Finding | None:
+def _find_mismatch(log_dir: str) -> Finding | None:
+    """Return the first difference between an unused backup and its checksum list."""
     try:
-        with LogDirectory.at(log_dir, held=True) as evidence:
-            found = first_mismatch(evidence)
+        with LogDirectory.at(log_dir, held=True) as directory:
+            mismatch = first_mismatch(directory)
     except LogDirectoryError as error:
         raise BackupError(str(error)) from error
-    return found and changed_backup([found])
+    return mismatch and changed_backup([mismatch])
 
 
-class _Stopped:
+class _StoppedBrokerSource:
     """The files of a directory on which no broker runs."""
 
     running = False
@@ -144,24 +159,27 @@ class _Stopped:
         self.others: Mapping[str, FileStatus] = {
             path: status for path, status in listing.items() if status.type != "file"
         }
-        self.mismatch = _mismatch(log_dir) if is_unused_backup(log_dir) else None
+        self.mismatch = _find_mismatch(log_dir) if is_unused_backup(log_dir) else None
         self._log_dir, self._list_taken = log_dir, Lock()
 
-    def take(self, copied: Sequence[str]) -> Taken | None:
+    def take(self, copied: Sequence[str]) -> SourceFile | None:
         self.confirm(copied)
-        found = self._cut.take()
-        if found is None:
-            wanted = self.mismatch is not None and self._list_taken.acquire(blocking=False)
-            return self._old_list() if wanted else None
-        assert isinstance(found.content, OpenFile)
-        return Taken(found.path, found.status, found.content, None)
+        entry = self._cut.take()
+        if entry is None:
+            needs_old_list = self.mismatch is not None and self._list_taken.acquire(blocking=False)
+            return self._open_old_list() if needs_old_list else None
+        assert isinstance(entry.content, OpenFile)
+        return SourceFile(entry.path, entry.status, entry.content, None)
 
-    def _old_list(self) -> Taken | None:
-        """A new list would vouch for the changed bytes, so the copy gets the old one."""
+    def _open_old_list(self) -> SourceFile | None:
+        """Open the existing checksum list, so that it is copied too.
+
+        A new list would make the changed bytes look valid.
+        """
         path = os.path.join(self._log_dir, layout.CHECKSUM_LIST)
         with suppress(OSError):  # then the warning says that the list cannot be read
             if status := real_file_system().status(path):
-                return Taken(layout.CHECKSUM_LIST, status, OpenFile.at(path), None)
+                return SourceFile(layout.CHECKSUM_LIST, status, OpenFile.at(path), None)
         return None
 
     def confirm(self, copied: Sequence[str]) -> None:
@@ -169,7 +187,7 @@ class _Stopped:
             raise CutLostError("a broker has started on the directory")
 
 
-class _Running:
+class _RunningBrokerSource:
     """The files of a cut that a broker holds."""
 
     running = True
@@ -177,47 +195,54 @@ class _Running:
 
     def __init__(self, connection: socket.socket, lock: OpenFile) -> None:
         self._connection, self._lock = connection, lock
-        self._turn = Lock()
+        self._exchange_lock = Lock()
         self._failure: Exception | None = None
-        begun = _expected(self._exchange(None)[0], Begun)
-        self.size, self.reserve = begun.size, begun.reserve
-        listed = (_expected(self._exchange(None)[0], Listed) for _ in range(begun.others))
-        self.others: Mapping[str, FileStatus] = {_path(item): item.status for item in listed}
+        started = _require_type(self._exchange(None)[0], CutStarted)
+        self.size, self.reserve = started.size, started.reserve
+        entries = (_require_type(self._exchange(None)[0], CutEntry) for _ in range(started.others))
+        self.others: Mapping[str, FileStatus] = {
+            _checked_path(item): item.status for item in entries
+        }
 
-    def take(self, copied: Sequence[str]) -> Taken | None:
-        answer, file = self._exchange(Ask(True, list(map(os.fsencode, copied))))
+    def take(self, copied: Sequence[str]) -> SourceFile | None:
+        response, file = self._exchange(CutRequest(True, list(map(os.fsencode, copied))))
         if file is None:
-            _expected(answer, Intact)
+            _require_type(response, CutIntact)
             return None
-        listed = _expected(answer, Listed)
-        return Taken(_path(listed), listed.status, file, listed.log_bytes)
+        entry = _require_type(response, CutEntry)
+        return SourceFile(_checked_path(entry), entry.status, file, entry.log_bytes)
 
     def confirm(self, copied: Sequence[str]) -> None:
-        _expected(self._exchange(Ask(False, list(map(os.fsencode, copied))))[0], Intact)
+        _require_type(
+            self._exchange(CutRequest(False, list(map(os.fsencode, copied))))[0], CutIntact
+        )
 
-    def _exchange(self, ask: Ask | None) -> tuple[channel.Message, OpenFile | None]:
-        """Ask and wait for the answer. After a failure, every thread gets the same error."""
-        with self._turn:
+    def _exchange(self, request: CutRequest | None) -> tuple[channel.Message, OpenFile | None]:
+        """Send ``request``, if any, and receive one message with its file.
+
+        After a failure, every thread gets the same error.
+        """
+        with self._exchange_lock:
             if self._failure is None:
                 try:
-                    if ask is not None:
+                    if request is not None:
                         with suppress(ConnectionError):  # the reason may be waiting to be read
-                            channel.send(self._connection, ask)
-                    answer, file = channel.receive(self._connection)
-                    if not isinstance(answer, Refused):
-                        return answer, file
-                    why = os.fsdecode(answer.why)
+                            channel.send(self._connection, request)
+                    response, file = channel.receive(self._connection)
+                    if not isinstance(response, CutFailed):
+                        return response, file
+                    why = os.fsdecode(response.why)
                     refusal = BackupError(f"the broker gives no cut: {why}")
-                    self._failure = CutLostError(why) if answer.again else refusal
+                    self._failure = CutLostError(why) if response.again else refusal
                 except TimeoutError:
                     self._failure = BackupError("the broker does not answer")
                 except ConnectionError:
-                    self._failure = BackupError(self._why_closed())
+                    self._failure = BackupError(self._explain_disconnect())
                 except OSError as error:
                     self._failure = BackupError(f"the channel to the broker: {reason(error)}")
             raise self._failure
 
-    def _why_closed(self) -> str:
+    def _explain_disconnect(self) -> str:
         try:
             fcntl.flock(self._lock.descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except OSError:
@@ -226,15 +251,18 @@ class _Running:
         return "the broker has stopped"
 
 
-def _expected(message: object, kind: type[T]) -> T:
+def _require_type(message: object, kind: type[T]) -> T:
     if not isinstance(message, kind):
         raise BackupError("the broker has sent an unexpected answer")
     return message
 
 
-def _path(listed: Listed) -> str:
-    """Root must not write outside the copy, whatever the broker's account sends."""
-    path = os.fsdecode(listed.path)
+def _checked_path(entry: CutEntry) -> str:
+    """Return the path of an entry, and check that it is relative and has no ``..``.
+
+    Root must not write outside the backup, whatever the broker's account sends.
+    """
+    path = os.fsdecode(entry.path)
     if "\0" in path or {"", ".", ".."} & set(path.split("/")):
         raise BackupError("the broker has named a path outside its log directory")
     return path

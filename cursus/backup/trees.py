@@ -1,6 +1,8 @@
-"""List, copy, compare and sync trees of files, for commands that delete the originals afterwards.
+"""List, copy, compare and sync directory trees, for ``cursus replace`` and its archive.
 
-Every change goes through ``cursus.storage.disk.durable``, so that tests can crash between any two.
+The callers delete the originals afterwards, so each copy is synced and compared, and a file that
+changes meanwhile is an error. Every change goes through ``cursus.storage.disk.durable``, so that
+tests can simulate a crash between any two changes.
 """
 
 from __future__ import annotations
@@ -20,11 +22,11 @@ from cursus.layout import FileKind
 from cursus.storage.disk.durable import Durable
 from cursus.user_files import NO_FOLDER_SYNC
 
-_PIECE: Final = 1 << 20
+_CHUNK_BYTES: Final = 1 << 20
 _BLOCK: Final = 4096
-_INDEX_PIECE: Final = 1 << 16
+_INDEX_CHUNK_BYTES: Final = 1 << 16
 
-#: The ``lstat`` results by relative path. A folder comes before its content.
+#: The ``lstat`` results by relative path. A directory comes before its content.
 Listing = dict[str, os.stat_result]
 #: Called with the number of bytes that were just copied or compared.
 Advance = Callable[[int], None]
@@ -34,14 +36,18 @@ class ReplaceError(Exception):
     """The command refuses or has failed. The message says why, and what to do."""
 
 
-def is_folder(found: os.stat_result) -> bool:
+def is_folder(status: os.stat_result) -> bool:
     """Is this a directory, and not a link to one?"""
-    return stat.S_ISDIR(found.st_mode)
+    return stat.S_ISDIR(status.st_mode)
 
 
-def listing(root: str, keep: Callable[[str], bool] = lambda _: True, below: str = "") -> Listing:
-    """List a tree without its guard, and without litter unless ``keep`` is true for its path."""
-    found: Listing = {}
+def list_tree(root: str, keep: Callable[[str], bool] = lambda _: True, below: str = "") -> Listing:
+    """List the tree ``root`` recursively, starting at its subdirectory ``below``.
+
+    The in-progress marker of ``cursus replace`` is skipped. So are unrelated files such as
+    ``.DS_Store``, unless ``keep`` is true for their path.
+    """
+    entries: Listing = {}
     for name in names_in(os.path.join(root, below)):
         path = os.path.join(below, name)
         status = os.lstat(os.path.join(root, path))
@@ -49,76 +55,91 @@ def listing(root: str, keep: Callable[[str], bool] = lambda _: True, below: str 
             continue
         if not keep(path) and layout.is_litter_path(path, directory=is_folder(status)):
             continue
-        inner = listing(root, keep, path) if is_folder(status) else {}
-        if inner or keep(path) or not is_folder(status) or not names_in(os.path.join(root, path)):
-            found[path] = status
-            found.update(inner)
-    return found
+        children = list_tree(root, keep, path) if is_folder(status) else {}
+        if (
+            children
+            or keep(path)
+            or not is_folder(status)
+            or not names_in(os.path.join(root, path))
+        ):
+            entries[path] = status
+            entries.update(children)
+    return entries
 
 
-def folders_of(found: Listing) -> list[str]:
-    """The folders of a listing, the outer ones first."""
-    return [path for path, status in found.items() if is_folder(status)]
+def folders_of(entries: Listing) -> list[str]:
+    """Return the directories of a listing, parents first."""
+    return [path for path, status in entries.items() if is_folder(status)]
 
 
-def files_of(found: Listing) -> list[str]:
-    """The other entries of a listing."""
-    return [path for path, status in found.items() if not is_folder(status)]
+def files_of(entries: Listing) -> list[str]:
+    """Return the entries of a listing that are not directories."""
+    return [path for path, status in entries.items() if not is_folder(status)]
 
 
 def space_of(entries: Iterable[os.stat_result]) -> int:
-    """The bytes that these entries take. Holes take none."""
-    return sum(_whole_blocks(min(it.st_size, it.st_blocks * 512)) for it in entries)
+    """Return the disk space of these entries in bytes, without the holes of sparse files."""
+    return sum(_round_to_blocks(min(entry.st_size, entry.st_blocks * 512)) for entry in entries)
 
 
-def space_for_copies(root: str, found: Listing) -> int:
-    """The bytes that copies of these entries of ``root`` need.
+def space_for_copies(root: str, entries: Listing) -> int:
+    """Return the disk space in bytes that copies of these entries of ``root`` need.
 
-    An object store or plain ``tar`` fills the hole of an index with zeros, which no copy writes.
+    An offset index is a sparse file. An object store or ``tar`` may have filled its hole with
+    zeros, but the copy will be sparse again.
     """
     needed = 0
-    for path, status in found.items():
+    for path, status in entries.items():
         size = space_of([status])
         name = layout.classify(("topic", os.path.basename(path)), directory=is_folder(status))
-        if size > _INDEX_PIECE and name.kind is FileKind.SEGMENT_INDEX:
+        if size > _INDEX_CHUNK_BYTES and name.kind is FileKind.SEGMENT_INDEX:
             with suppress(OSError):  # a running broker may have deleted it
-                size = min(size, _whole_blocks(_end_of_entries(os.path.join(root, path))))
+                size = min(size, _round_to_blocks(_end_of_entries(os.path.join(root, path))))
         needed += size
     return needed
 
 
 def _end_of_entries(index: str) -> int:
-    """The entries are at the start, so the zeros after them need not be read."""
+    """Return the used length of an offset index. Its entries are followed only by zeros."""
     end = 0
     with open_file(index) as file:
-        for at in range(0, file.size, _INDEX_PIECE):
-            if not (used := len(file.pread(_INDEX_PIECE, at).rstrip(b"\0"))):
+        for position in range(0, file.size, _INDEX_CHUNK_BYTES):
+            if not (used := len(file.pread(_INDEX_CHUNK_BYTES, position).rstrip(b"\0"))):
                 break
-            end = at + used
+            end = position + used
     return end
 
 
-def _whole_blocks(size: int) -> int:
+def _round_to_blocks(size: int) -> int:
     return -(-size // _BLOCK) * _BLOCK
 
 
 def require_space(folder: str, needed: int, purpose: str, gain: int = 0) -> None:
-    """Raise :class:`ReplaceError` unless ``needed`` bytes fit, after ``gain`` are set free."""
-    if needed and not (room := Room.at(folder)).holds(needed - gain):
+    """Raise :class:`ReplaceError` unless ``needed`` bytes fit, after ``gain`` bytes are freed."""
+    if needed and not (space := Room.at(folder)).holds(needed - gain):
         raise ReplaceError(
             f"{purpose} needs {needed:,} bytes, but the disk of {folder} has room for "
-            f"{max(room.free + gain, 0):,}. Make room first"
+            f"{max(space.free + gain, 0):,}. Make room first"
         )
 
 
 def require_unchanged(path: str, listed: os.stat_result, now: os.stat_result) -> None:
     """Raise :class:`ReplaceError` if a file is not as it was when it was listed."""
-    if len({(it.st_dev, it.st_ino, it.st_size, it.st_mtime_ns) for it in (listed, now)}) > 1:
+    if (
+        len(
+            {
+                (entry.st_dev, entry.st_ino, entry.st_size, entry.st_mtime_ns)
+                for entry in (listed, now)
+            }
+        )
+        > 1
+    ):
         raise ReplaceError(f"{path} has changed meanwhile. Stop every program that writes there")
 
 
 @contextmanager
-def _reading(path: str, listed: os.stat_result) -> Iterator[EvidenceFile]:
+def _open_unchanged(path: str, listed: os.stat_result) -> Iterator[EvidenceFile]:
+    """Open a file, and check before and after the block that it is as it was listed."""
     with open_file(path) as file:
         require_unchanged(path, listed, file.stat())
         yield file
@@ -126,8 +147,8 @@ def _reading(path: str, listed: os.stat_result) -> Iterator[EvidenceFile]:
 
 
 @contextmanager
-def _naming(path: str) -> Iterator[None]:
-    """Errors of open files have no name."""
+def _errors_with_path(path: str) -> Iterator[None]:
+    """Add ``path`` to an ``OSError`` without a file name, such as one from a read or write."""
     try:
         yield
     except OSError as error:
@@ -140,14 +161,20 @@ def same_bytes(path: str, listed: os.stat_result, other: str) -> bool:
     status = os.lstat(other)
     if not stat.S_ISREG(status.st_mode) or status.st_size != listed.st_size:
         return False
-    with _naming(path), _reading(path, listed) as one, _reading(other, status) as two:
-        at = 0
+    with (
+        _errors_with_path(path),
+        _open_unchanged(path, listed) as original,
+        _open_unchanged(other, status) as copy,
+    ):
+        position = 0
         # The name of the original decides about holes, because a copy has a temporary one.
-        while (at := min(one.copied_from(at), two.reported_from(at))) < one.size:
-            data = one.pread(_PIECE, at)
-            if not data or data != two.pread(_PIECE, at):
+        while (
+            position := min(original.copied_from(position), copy.reported_from(position))
+        ) < original.size:
+            data = original.pread(_CHUNK_BYTES, position)
+            if not data or data != copy.pread(_CHUNK_BYTES, position):
                 return False
-            at += len(data)
+            position += len(data)
     return True
 
 
@@ -159,20 +186,27 @@ def copy_file(
     attributes: Attributes[str],
     advance: Advance,
 ) -> None:
-    """Copy a file with its holes and its time, sync the copy, and compare it with the original."""
-    with _reading(path, listed) as original, _naming(target), disk.create(target) as copy:
-        at = 0
-        while (at := original.copied_from(at)) < original.size:
-            with _naming(path):
-                data = original.pread(_PIECE, at)
+    """Copy a file, sync the copy, and compare it with the original.
+
+    The copy keeps the modification time, and a sparse file stays sparse.
+    """
+    with (
+        _open_unchanged(path, listed) as original,
+        _errors_with_path(target),
+        disk.create(target) as copy,
+    ):
+        position = 0
+        while (position := original.copied_from(position)) < original.size:
+            with _errors_with_path(path):
+                data = original.pread(_CHUNK_BYTES, position)
             if not data:
-                break  # the file has become shorter, which ``_reading`` reports
+                break  # the file has become shorter, which ``_open_unchanged`` reports
             # An index is mostly one hole, which begins inside its first piece.
             if used := len(data.rstrip(b"\0")):
-                if copy.size < at:
-                    copy.truncate(at)
+                if copy.size < position:
+                    copy.truncate(position)
                 copy.append(data[:used])
-            at += len(data)
+            position += len(data)
             advance(used)
         if copy.size < original.size:
             copy.truncate(original.size)
@@ -184,7 +218,10 @@ def copy_file(
 
 
 def make_folders(disk: Durable, root: str, paths: list[str], attributes: Attributes[str]) -> None:
-    """Create the missing folders durably, so that no file is ever renamed into a lost one."""
+    """Create the missing directories below ``root``, and sync them.
+
+    Otherwise, a crash could lose a directory together with the files that were renamed into it.
+    """
     for path in paths:
         folder = os.path.join(root, path)
         if not os.path.lexists(folder):
@@ -197,15 +234,15 @@ def make_folders(disk: Durable, root: str, paths: list[str], attributes: Attribu
 
 
 def sync_folders(disk: Durable, root: str, paths: Iterable[str] = ()) -> None:
-    """Make the names in ``root`` and in these folders below it durable."""
+    """Make the names in ``root`` and in these directories below it durable."""
     for folder in (*(os.path.join(root, path) for path in paths), root):
-        with _naming(folder), _ignoring(*NO_FOLDER_SYNC):
+        with _errors_with_path(folder), _ignore_errnos(*NO_FOLDER_SYNC):
             disk.sync_directory(folder)
 
 
 def remove_folder(disk: Durable, path: str) -> None:
-    """Remove a folder, unless it has litter or is a mount point."""
-    with _ignoring(errno.ENOTEMPTY, errno.EEXIST, errno.EBUSY):
+    """Remove a directory, unless it is not empty or is a mount point."""
+    with _ignore_errnos(errno.ENOTEMPTY, errno.EEXIST, errno.EBUSY):
         disk.remove_directory(path)
 
 
@@ -222,7 +259,10 @@ def discard(disk: Durable, path: str) -> None:
 
 
 def can_rename(folder: str, other: str) -> bool:
-    """Are two folders on the same mount? Two mounts of one file system have the same device."""
+    """Check whether files can be renamed from one directory to the other.
+
+    That needs the same mount. Two mounts of one file system have the same device number.
+    """
     if os.stat(folder).st_dev != os.stat(other).st_dev:
         return False
     # Linux compares the mounts before it looks for the file, so this changes nothing.
@@ -235,7 +275,7 @@ def can_rename(folder: str, other: str) -> bool:
 
 
 @contextmanager
-def _ignoring(*numbers: int) -> Iterator[None]:
+def _ignore_errnos(*numbers: int) -> Iterator[None]:
     try:
         yield
     except OSError as error:

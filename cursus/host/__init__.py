@@ -1,7 +1,7 @@
-"""The rules about the machine that every command shares when it writes or advises on files.
+"""Operating-system helpers for the commands that write files or give advice about them.
 
-``access`` says what the broker's account can do, ``room`` whether something fits, and ``mounts``
-whether a place outlasts a restart. ``attributes`` gives copies their owner, mode and time, and
-``birth`` says when a file was created. ``threads`` and ``processes`` start the workers of all
-commands.
+``access`` checks the permissions of the broker's account, ``room`` the free disk space, and
+``mounts`` whether a path survives a restart. ``attributes`` sets the owner, mode and time of
+copies, and ``birth`` reads when a file was created. ``threads`` and ``processes`` start the workers
+of all commands.
 """

@@ -1,7 +1,8 @@
-"""Which account a broker has, and what this account can do. Nothing is written to find out.
+"""Work out which Unix account a broker runs as, and which files that account can access.
 
-The owner of a file is only a hint. Kubernetes gives a volume to a pod through a group, and a share
-can show one owner for everything.
+Backup, recovery and the verdict use this to choose the owner of new files, and to warn about
+permissions. Nothing is written to find out. The owner of a file is only a hint: Kubernetes gives a
+pod access to a volume through a group, and a network share can show one owner for everything.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from cursus.system import UNIX
 if UNIX:
     import pwd
 
-#: What a broker needs of a file that it appends to, and of a folder, as flags of ``os.access``.
+#: What a broker needs of a file that it appends to, and of a directory, as flags of ``os.access``.
 WRITE: Final = os.R_OK | os.W_OK
 WRITE_IN: Final = WRITE | os.X_OK
-#: What shows the broker's account, the best sign first. The empty name is the directory itself.
-_SIGNS: Final = (layout.LOG_DIR_LOCK, layout.GUARD, layout.MANIFEST, "")
+#: Files whose owner suggests the broker's account, the best hint first. "" is the directory itself.
+_OWNER_HINTS: Final = (layout.LOG_DIR_LOCK, layout.GUARD, layout.MANIFEST, "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,22 +53,23 @@ class Account:
         return str(self.uid)
 
     def may(self, path: str, needed: int) -> bool:
-        """``needed`` has the flags of ``os.access``. A file that has vanished needs none.
+        """Check whether the account has the access ``needed`` (flags of ``os.access``) to a path.
 
-        The kernel answers for the account of this process. For another one, the mode does.
+        The result is true if the file has vanished. For the account of this process, the kernel
+        decides. For another account, the result is derived from the file's mode.
         """
         if self.uid == os.geteuid():
             return os.access(path, needed, effective_ids=True) or not os.path.lexists(path)
         try:
-            found = os.lstat(path)
+            status = os.lstat(path)
         except OSError:
             return True
-        if found.st_uid == self.uid:
-            granted = found.st_mode >> 6
-        elif has_access_list(path):  # it may name the account, up to the bits of the group
-            granted = found.st_mode >> 3 | found.st_mode
+        if status.st_uid == self.uid:
+            granted = status.st_mode >> 6
+        elif has_access_list(path):  # the ACL may grant the account up to the group bits
+            granted = status.st_mode >> 3 | status.st_mode
         else:
-            granted = found.st_mode >> 3 if found.st_gid in self._groups() else found.st_mode
+            granted = status.st_mode >> 3 if status.st_gid in self._groups() else status.st_mode
         return not self.uid or granted & needed == needed
 
     def _groups(self) -> list[int]:
@@ -78,7 +80,7 @@ class Account:
 
 
 def has_access_list(file: int | str) -> bool:
-    """With an access list, the mode of a file does not say what its group may do."""
+    """Check whether a file has a POSIX ACL. Its group bits are then only the ACL's mask."""
     try:
         os.getxattr(file, "system.posix_acl_access")
     except (AttributeError, OSError):  # only Linux has this function
@@ -87,68 +89,69 @@ def has_access_list(file: int | str) -> bool:
 
 
 def can_write_in(folder: str) -> bool:
-    """Is this a folder in which this process can create files?"""
+    """Is this a directory in which this process can create files?"""
     return os.path.isdir(folder) and os.access(folder, os.W_OK | os.X_OK, effective_ids=True)
 
 
-def _signs(log_dir: str) -> Iterator[tuple[str, os.stat_result]]:
-    for name in _SIGNS:
+def _stat_owner_hints(log_dir: str) -> Iterator[tuple[str, os.stat_result]]:
+    for name in _OWNER_HINTS:
         with suppress(OSError):
             yield (path := os.path.join(log_dir, name)), os.lstat(path)
 
 
 def owner_of(log_dir: str, more: Iterable[os.stat_result] = ()) -> Account | None:
-    """The first owner of the broker's files, or else of ``more``, that is not root.
+    """Return the account that owns the broker's files, or ``None`` if only root does.
 
-    A volume, or a file that somebody has put back, can belong to root although the broker does not
-    run as root. An account that cannot write in the directory loses to the directory's owner,
-    because files from another machine keep their user ID.
+    ``more`` has the status of other files, which are the last resort. Root is skipped, because a
+    volume or a restored file can belong to root although the broker does not run as root. If an
+    owner cannot write in the directory, the directory's owner is returned instead, because files
+    from another machine keep their user ID.
     """
     log_dir = os.path.realpath(log_dir)
-    owners = [Account.of(status) for _, status in _signs(log_dir) if status.st_uid]
+    owners = [Account.of(status) for _, status in _stat_owner_hints(log_dir) if status.st_uid]
     with suppress(OSError):
         if os.lstat(log_dir).st_uid:
-            return next((it for it in owners if it.may(log_dir, WRITE_IN)), owners[-1])
+            return next((owner for owner in owners if owner.may(log_dir, WRITE_IN)), owners[-1])
     return next(chain(owners, (Account.of(status) for status in more if status.st_uid)), None)
 
 
 def broker_account(log_dir: str, more: Iterable[os.stat_result] = ()) -> Account:
-    """The account that a broker on ``log_dir`` probably has.
+    """Return the account that a broker on ``log_dir`` probably runs as.
 
-    That is the account of this process if it can take the broker's lock. Root can do that anywhere,
-    so for root and for all others, :func:`owner_of` decides.
+    That is the account of this process, if it is not root and can write the broker's lock file.
+    Otherwise, :func:`owner_of` decides.
     """
     current = Account.current()
-    first = next((path for path, _ in _signs(log_dir)), None)
+    first = next((path for path, _ in _stat_owner_hints(log_dir)), None)
     if current.uid and first is not None and current.may(first, WRITE):
         return current
     return owner_of(log_dir, more) or current
 
 
 def may_be_broker(uid: int, log_dir: str) -> bool:
-    """May a process of this account be believed when it says that it is the broker?
+    """Check whether a process of the account ``uid`` can be trusted to be the broker.
 
     Root, the account of this process and the owners of the broker's files gain nothing by lying.
     """
-    named = (status.st_uid for path, status in _signs(log_dir) if os.path.isfile(path))
-    return uid in {0, os.geteuid(), *named}
+    owners = (status.st_uid for path, status in _stat_owner_hints(log_dir) if os.path.isfile(path))
+    return uid in {0, os.geteuid(), *owners}
 
 
 def directory_warning(log_dir: str, account: Account) -> tuple[str, str] | None:
-    """If ``account`` cannot write in the top directory: a sentence, and the command for root.
+    """Return a warning and the command that fixes it, if ``account`` cannot write in ``log_dir``.
 
-    If its files exist and are writable, a broker starts there, and fails later.
+    The warning is needed because a broker with writable files starts there, and fails only later.
     """
     log_dir = os.path.realpath(log_dir)
     if account.may(log_dir, WRITE_IN) or os.statvfs(log_dir).f_flag & os.ST_RDONLY:
         return None  # no owner can write to a read-only file system
-    found, commands = os.stat(log_dir), []
-    if found.st_uid != account.uid:
+    status, commands = os.stat(log_dir), []
+    if status.st_uid != account.uid:
         commands.append(f"chown {quote(account.name)} {quote(log_dir)}")
-    if found.st_mode & 0o700 != 0o700 or not commands:
+    if status.st_mode & 0o700 != 0o700 or not commands:
         commands.append(f"chmod u+rwx {quote(log_dir)}")
     effect = "cannot create topics, and its transactions fail after a while"
-    first_files = (os.path.join(log_dir, it) for it in (layout.LOG_DIR_LOCK, layout.MANIFEST))
+    first_files = (os.path.join(log_dir, name) for name in (layout.LOG_DIR_LOCK, layout.MANIFEST))
     if not all(map(os.path.lexists, first_files)):
         effect = "does not start"
     text = f"The account {account.name} cannot write in {log_dir}, so a broker under it {effect}."
@@ -156,6 +159,6 @@ def directory_warning(log_dir: str, account: Account) -> tuple[str, str] | None:
 
 
 def advice_for(error: OSError) -> str | None:
-    """What to do if a command was denied access to the broker's files."""
+    """Return advice for a permission error of a user who is not root, or else ``None``."""
     denied = isinstance(error, PermissionError) and os.geteuid() != 0
     return "Run the command as the broker's account or as root" if denied else None

@@ -1,8 +1,8 @@
-"""Give copies their owner, mode and time, as far as the file system allows.
+"""Set the owner, mode and modification time of copied files, as far as the file system allows.
 
-A share or a user namespace can refuse these changes, or ignore them. That is no reason to have no
-copy. So each change is checked, and a difference becomes a warning if it affects access or
-retention.
+Backup, replacement and recovery use this. A network share or a user namespace can reject or ignore
+these changes, which must not make the copy fail. So each change is verified, and a difference
+becomes a warning if it affects access or retention.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from cursus.host.access import Account, has_access_list
 
-#: ``EINVAL`` is the answer for an account that the user namespace does not have.
-_REFUSALS: Final = frozenset(
+#: ``EINVAL`` is the error for an account that the user namespace does not have.
+_UNSUPPORTED: Final = frozenset(
     {errno.EPERM, errno.EACCES, errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EROFS}
 )
 #: Some file systems round times to two seconds.
@@ -27,8 +27,10 @@ _ROUNDING_NS: Final = 2_000_000_000
 File_contra = TypeVar("File_contra", bound=int | str, contravariant=True)
 
 
-class Changes(Protocol[File_contra]):
-    """The system calls. ``cursus.storage.disk.durable.Durable`` has them too."""
+class AttributeChanges(Protocol[File_contra]):
+    """The system calls that change attributes. ``cursus.storage.disk.durable.Durable`` has them
+    too.
+    """
 
     def change_owner(self, path: File_contra, user: int, group: int) -> None: ...
 
@@ -38,7 +40,7 @@ class Changes(Protocol[File_contra]):
 
 
 class Direct:
-    """Makes the changes without an observer."""
+    """Makes the system calls directly, without the test hooks of ``Durable``."""
 
     def change_owner(self, path: int | str, user: int, group: int) -> None:
         """Give a file to another account."""
@@ -54,32 +56,36 @@ class Direct:
 
 
 class Attributes(Generic[File_contra]):
-    """Sets the attributes of the copies in one place. They are meant for ``account``.
+    """Sets the attributes of the copies in one directory tree, which ``account`` is to own.
 
-    The methods raise ``OSError`` for all but a refusal. Several threads may call them.
+    If the file system rejects a change, the methods record that for :meth:`warnings`. They raise
+    any other ``OSError``. Several threads may call them.
     """
 
-    def __init__(self, changes: Changes[File_contra], account: Account | None = None) -> None:
+    def __init__(
+        self, changes: AttributeChanges[File_contra], account: Account | None = None
+    ) -> None:
         self._changes = changes
-        #: Only root gives files away.
+        #: The new owner. It is ``None`` unless this process is root, because only root can chown.
         self.owner = account if os.geteuid() == 0 else None
-        #: Was a copy left closed to the account, open to others, or with a newer time?
-        self.closed = self.opened = self.newer = False
+        #: Whether some copy is inaccessible to the account, is accessible to too many others, or
+        #: has a newer time than its original.
+        self.inaccessible = self.too_permissive = self.time_not_kept = False
 
     def give(self, file: File_contra) -> None:
-        """Give a file or folder to the account."""
+        """Make the account the owner of a file or directory."""
         owner, before = self.owner, _status(file)
         if owner is None or (before.st_uid, before.st_gid) == (owner.uid, owner.gid):
             return
-        with _unless_refused():
+        with _ignore_unsupported():
             self._changes.change_owner(file, owner.uid, owner.gid)
-        found = _status(file)
-        granted = found.st_mode >> 3 if found.st_gid == owner.gid else found.st_mode
-        if owner.uid not in {0, found.st_uid} and granted & 0o6 != 0o6:
-            self.closed = True
+        status = _status(file)
+        granted = status.st_mode >> 3 if status.st_gid == owner.gid else status.st_mode
+        if owner.uid not in {0, status.st_uid} and granted & 0o6 != 0o6:
+            self.inaccessible = True
 
     def give_tree(self: Attributes[str], root: str) -> None:
-        """Give a folder and everything in it to the account."""
+        """Make the account the owner of a directory and of everything in it."""
         for folder, _, names in os.walk(root, topdown=False) if self.owner else ():
             for path in (*(os.path.join(folder, name) for name in names), folder):
                 self.give(path)
@@ -88,36 +94,36 @@ class Attributes(Generic[File_contra]):
         """Set the permission bits."""
         if stat.S_IMODE(_status(file).st_mode) == mode:
             return
-        with _unless_refused():
+        with _ignore_unsupported():
             self._changes.change_mode(file, mode)
         if _status(file).st_mode & 0o066 & ~mode:
-            self.opened = True
+            self.too_permissive = True
 
     def set_time(self, file: File_contra, mtime_ns: int) -> None:
         """Set the time of the last change, from which retention computes the age of a segment."""
-        with _unless_refused():
+        with _ignore_unsupported():
             self._changes.set_modified(file, mtime_ns)
-        found = _status(file)
-        if stat.S_ISREG(found.st_mode) and found.st_mtime_ns - mtime_ns > _ROUNDING_NS:
-            self.newer = True
+        status = _status(file)
+        if stat.S_ISREG(status.st_mode) and status.st_mtime_ns - mtime_ns > _ROUNDING_NS:
+            self.time_not_kept = True
 
-    def warnings(self, place: str) -> Iterator[str]:
-        """What the user must know about the copies in ``place``, without a final full stop."""
-        if self.closed and self.owner:
+    def warnings(self, directory: str) -> Iterator[str]:
+        """Yield the warnings about the copies in ``directory``, without a final full stop."""
+        if self.inaccessible and self.owner:
             yield (
-                f"this file system does not let root give {place} to the broker's account "
+                f"this file system does not let root give {directory} to the broker's account "
                 f"{self.owner.name}, which may be unable to use the files"
             )
-        if self.opened and not _is_private(place):
-            yield f"this file system has fixed modes, so more accounts can read {place}"
-        if self.newer:
+        if self.too_permissive and not _is_private(directory):
+            yield f"this file system has fixed modes, so more accounts can read {directory}"
+        if self.time_not_kept:
             yield (
-                f"this file system does not keep the times of the files in {place}, so retention "
-                "will count their age from now, and keep their records longer"
+                f"this file system does not keep the times of the files in {directory}, "
+                "so retention will count their age from now, and keep their records longer"
             )
 
 
-def no_wider(mode: int, original: int | str, group: int) -> int:
+def restrict_mode(mode: int, original: int | str, group: int) -> int:
     """Reduce ``mode``, so that a copy in ``group`` admits nobody whom ``original`` keeps out."""
     private = mode & 0o700
     if not mode & 0o077 or has_access_list(original):
@@ -131,7 +137,7 @@ def no_wider(mode: int, original: int | str, group: int) -> int:
 
 
 def _is_private(folder: str) -> bool:
-    """Then the modes of the files in it admit nobody."""
+    """Check whether only its owner can enter a directory, whatever modes its files have."""
     try:
         return not os.stat(folder).st_mode & 0o077
     except OSError:
@@ -143,9 +149,9 @@ def _status(file: int | str) -> os.stat_result:
 
 
 @contextmanager
-def _unless_refused() -> Iterator[None]:
+def _ignore_unsupported() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if error.errno not in _REFUSALS:
+        if error.errno not in _UNSUPPORTED:
             raise

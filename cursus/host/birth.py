@@ -1,4 +1,8 @@
-"""When a file was created. A copy is a new file, so no program can preserve or set this time."""
+"""Read the birth time (creation time) of a file.
+
+Unlike the modification time, no program can set or preserve it. So it shows when a file was copied
+or restored.
+"""
 
 from __future__ import annotations
 
@@ -41,5 +45,5 @@ def read_birth_ns(path: str) -> int | None:
 
 @cache
 def _find_statx() -> Callable[..., int] | None:
-    """An old C library lacks the function."""
+    """Return ``statx`` of the C library, or ``None`` if the library is too old to have it."""
     return getattr(ctypes.CDLL(None), "statx", None)

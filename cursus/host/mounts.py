@@ -1,4 +1,8 @@
-"""What the kernel's list of mounts says about one place. Without the list, nothing is known."""
+"""Find out from the kernel's mount table whether a path survives a restart.
+
+Commands use this to warn before they write a backup or an archive to memory or to a container's own
+layer. If the table cannot be read, as outside Linux, every path counts as persistent.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ import re
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 
-#: Where a place is if it does not last. The words complete "The folder is ...".
+#: The kinds of storage that are not persistent. The words complete "The directory is ...".
 Volatile = Literal["in memory", "in the container's own layer"]
 
 _MEMORY: Final = frozenset({"tmpfs", "ramfs", "devtmpfs", "rootfs"})
@@ -23,7 +27,7 @@ class _Mount(NamedTuple):
 
 
 def nearest_existing(path: str) -> str:
-    """``path`` with its links resolved, or else the nearest folder above it that exists."""
+    """Return ``path`` with its links resolved, or its nearest ancestor that exists."""
     path = os.path.realpath(path)
     while not os.path.lexists(path) and path != "/":
         path = os.path.dirname(path)
@@ -31,31 +35,42 @@ def nearest_existing(path: str) -> str:
 
 
 def _mount_of(path: str) -> _Mount | None:
-    """Ask for the number of the mount, because a later mount can hide one with a longer path."""
+    """Return the mount that contains ``path``, or ``None`` if that is unknown.
+
+    The lookup uses the mount ID, because a later mount can hide one with a longer path.
+    """
     with suppress(AttributeError, OSError):  # only Linux has ``O_PATH``
         descriptor = os.open(path, os.O_PATH | os.O_CLOEXEC)
         try:
-            with open(f"/proc/self/fdinfo/{descriptor}", "rb") as facts:
-                number = re.findall(rb"mnt_id:\s*(\d+)", facts.read())
+            with open(f"/proc/self/fdinfo/{descriptor}", "rb") as fdinfo:
+                mount_ids = re.findall(rb"mnt_id:\s*(\d+)", fdinfo.read())
         finally:
             os.close(descriptor)
         with open("/proc/self/mountinfo", "rb") as mounts:
             for fields in (line.split(b" ") for line in mounts):
-                if fields[:1] == number:
-                    point = re.sub(rb"\\([0-7]{3})", lambda it: bytes([int(it[1], 8)]), fields[4])
+                if fields[:1] == mount_ids:
+                    point = re.sub(
+                        rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8)]), fields[4]
+                    )
                     return _Mount(os.fsdecode(point), os.fsdecode(fields[fields.index(b"-") + 1]))
     return None
 
 
 def is_mount_point(path: str) -> bool:
-    """``os.path.ismount`` overlooks a bind mount within one file system, such as a volume."""
+    """Check whether a path is a mount point.
+
+    ``os.path.ismount`` overlooks a bind mount within one file system, such as a volume.
+    """
     path = os.path.realpath(path)
     mount = _mount_of(path)
     return mount.point == path if mount else os.path.ismount(path)
 
 
 def volatile(path: str) -> Volatile | None:
-    """Where ``path`` is, if it ends with the machine or the container. It need not exist yet."""
+    """Return the kind of volatile storage that holds ``path``, or ``None`` if it is persistent.
+
+    The path need not exist yet.
+    """
     mount = _mount_of(nearest_existing(path))
     if mount is None:
         return None
@@ -67,17 +82,19 @@ def volatile(path: str) -> Volatile | None:
 
 
 def ends_before(path: str, log_dir: str) -> Volatile | None:
-    """Like :func:`volatile`, but only if ``log_dir`` lasts longer than ``path``."""
-    found = volatile(path)
-    return None if volatile(log_dir) in {found, "in memory"} else found
+    """Like :func:`volatile`, but return ``None`` unless ``log_dir`` outlasts ``path``."""
+    storage = volatile(path)
+    return None if volatile(log_dir) in {storage, "in memory"} else storage
 
 
 def archive_warning(archive: str, log_dir: str, files: str = "archived files") -> str | None:
-    """The warning if an archive or a backup ends before its log directory, without a full stop."""
-    where = ends_before(archive, log_dir)
-    if where is None:
+    """Return a warning, without a full stop, if an archive is less persistent than ``log_dir``."""
+    storage = ends_before(archive, log_dir)
+    if storage is None:
         return None
-    end = (
-        "the machine or the container stops" if where == "in memory" else "the container is removed"
+    event = (
+        "the machine or the container stops"
+        if storage == "in memory"
+        else "the container is removed"
     )
-    return f"{archive} is {where}, so the {files} are lost when {end}"
+    return f"{archive} is {storage}, so the {files} are lost when {event}"

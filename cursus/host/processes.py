@@ -3,10 +3,10 @@
 :func:`start_child` runs a new interpreter, and works in any process. :func:`fork_child` shares all
 that the parent has read, but needs a process with one thread. Both raise ``OSError`` if the system
 starts no process, so that the caller can do the work itself. Neither needs a thread. Ctrl-C reaches
-only the parent, and no child outlives it. Each caller decides which child does what.
+only the parent, and no child outlives it. Parallel scans and database builds use this module.
 
-A message is a pickle after its length. Every verdict imports this module, so the modules that only
-some functions need are imported there.
+A message is a length followed by a pickle. To keep the startup of commands fast, modules that only
+some functions need are imported inside those functions.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 
 #: Maximum number of processes that share work by a fork. Each one needs its own read window.
 MAX_PROCESSES: Final = 4
-_LENGTH: Final = 8
+_LENGTH_BYTES: Final = 8
 _PIPE_BYTES: Final = 1 << 16
-_LOOK_SECONDS: Final = 0.1
+_POLL_SECONDS: Final = 0.1
 _KILL_SECONDS: Final = 1
 _PR_SET_PDEATHSIG: Final = 1  # linux/prctl.h
 
@@ -58,9 +58,9 @@ class Channel:
         self._received = bytearray()
 
     def send(self, message: object) -> None:
-        """Raises ``BrokenPipeError`` if the other side has ended."""
+        """Send a message. Raises ``BrokenPipeError`` if the other side has ended."""
         data = pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
-        rest = memoryview(len(data).to_bytes(_LENGTH) + data)
+        rest = memoryview(len(data).to_bytes(_LENGTH_BYTES) + data)
         while rest:
             try:
                 rest = rest[os.write(self._writing, rest) :]
@@ -72,9 +72,9 @@ class Channel:
 
     def receive(self) -> Any:
         """Wait for the next message. Raises ``EOFError`` if the other side has ended."""
-        return pickle.loads(self._take(int.from_bytes(self._take(_LENGTH))))
+        return pickle.loads(self._read_exactly(int.from_bytes(self._read_exactly(_LENGTH_BYTES))))
 
-    def _take(self, length: int) -> bytearray:
+    def _read_exactly(self, length: int) -> bytearray:
         while len(self._received) < length:
             if not self._read_more():
                 raise EOFError
@@ -99,7 +99,7 @@ class Child(Channel):
         self._ended = False
 
     def send(self, message: object) -> None:
-        """If the child has ended, the next :meth:`receive` reports it."""
+        """Send a message. If the child has ended, the next :meth:`receive` reports that."""
         with suppress(BrokenPipeError):
             super().send(message)
 
@@ -132,9 +132,9 @@ def describe_exit(code: int) -> str:
 
 def wait_for_messages(children: Collection[Child], seconds: float | None = None) -> list[Child]:
     """Return the children that have sent a message or have ended, or none after ``seconds``."""
-    patience = 0 if any(it._received for it in children) else seconds
-    ready = _wait_for_pipes([it._reading for it in children], [], patience)
-    return [it for it in children if it._received or it._reading in ready]
+    timeout = 0 if any(child._received for child in children) else seconds
+    ready = _wait_for_pipes([child._reading for child in children], [], timeout)
+    return [child for child in children if child._received or child._reading in ready]
 
 
 def _wait_for_pipes(
@@ -158,7 +158,7 @@ def end_children(children: Collection[Child], grace: float) -> None:
     """
     from subprocess import Popen, TimeoutExpired
 
-    spawned = [it._spawned for it in children if it._spawned is not None]
+    spawned = [child._spawned for child in children if child._spawned is not None]
     try:
         for stop, seconds in ((Popen.terminate, grace), (Popen.kill, _KILL_SECONDS)):
             deadline = time.monotonic() + seconds
@@ -184,20 +184,22 @@ def python_command(module: str, function: str) -> list[str]:
     """Return the command that calls a function of ours in a new interpreter.
 
     The child searches where this process does, because a program may have extended ``sys.path``.
-    But the current folder can be an unpacked ticket with a file such as ``ast.py``, which Python
-    would import in place of its own. So that folder stays only if we were imported from there.
+    But the current directory can contain untrusted files, with a file such as ``ast.py``, which
+    Python would import in place of its own. So that directory stays only if we were imported from
+    there.
     """
     home = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     path = [
         entry
         for entry in sys.path
-        if isinstance(entry, str) and (_is_same(entry, home) or not _is_same(entry, os.curdir))
+        if isinstance(entry, str)
+        and (_is_same_directory(entry, home) or not _is_same_directory(entry, os.curdir))
     ]
     program = f"import sys; sys.path[:0] = {path!a}; from {module} import {function}; {function}()"
     return [sys.executable, "-P", "-c", program]
 
 
-def _is_same(entry: str, folder: str) -> bool:
+def _is_same_directory(entry: str, folder: str) -> bool:
     try:
         return os.path.samefile(entry or os.curdir, folder)
     except OSError:
@@ -208,8 +210,8 @@ def start_child(module: str, function: str) -> Child:
     """Call a function in a new interpreter. It must begin with :func:`connect_to_parent`."""
     import subprocess
 
-    with ExitStack() as theirs, ExitStack() as ours:
-        (reading, writing), (stdin, stdout) = _open_pipes(ours, theirs)
+    with ExitStack() as child_ends, ExitStack() as parent_ends:
+        (reading, writing), (stdin, stdout) = _open_pipes(parent_ends, child_ends)
         process = subprocess.Popen(
             [*python_command(module, function), str(os.getpid())],
             stdin=stdin,
@@ -217,7 +219,7 @@ def start_child(module: str, function: str) -> Child:
             env=os.environ | {"OPENBLAS_NUM_THREADS": "1"},  # NumPy would start threads
             process_group=0,  # only the parent receives Ctrl-C
         )
-        ours.pop_all()
+        parent_ends.pop_all()
         return Child(reading, writing, process.pid, process)
 
 
@@ -234,62 +236,67 @@ def fork_child(work: Callable[[Channel], object], children: ExitStack) -> Child:
 
     The copy never prints an error, and never runs the parent's signal handlers or cleanup code.
     """
-    with ExitStack() as theirs, ExitStack() as ours:
-        (reading, writing), their_pipes = _open_pipes(ours, theirs)
+    with ExitStack() as child_ends, ExitStack() as parent_ends:
+        (reading, writing), child_pipes = _open_pipes(parent_ends, child_ends)
         parent = os.getpid()
         # Signals wait until the child has its own handlers, and the parent knows of the child.
         ending = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, ending)
-        theirs.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
+        child_ends.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
         if not (pid := os.fork()):
             try:
-                ours.close()
+                parent_ends.close()
                 _drop_handlers()
                 signal.pthread_sigmask(signal.SIG_SETMASK, mask)
                 end_with_parent(parent)
-                work(Channel(*their_pipes))
+                work(Channel(*child_pipes))
             finally:
                 os._exit(0)
-        ours.pop_all()
+        parent_ends.pop_all()
         child = Child(reading, writing, pid, None)
         children.callback(child.end)
         return child
 
 
 def _drop_handlers() -> None:
+    """In a forked child, replace the signal handlers that it inherited."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends this process
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
             signal.signal(number, signal.SIG_DFL)
 
 
-def _open_pipes(ours: ExitStack, theirs: ExitStack) -> tuple[tuple[int, int], tuple[int, int]]:
+def _open_pipes(
+    parent_ends: ExitStack, child_ends: ExitStack
+) -> tuple[tuple[int, int], tuple[int, int]]:
     """Return the reading and the writing end of the parent, and those of the child."""
     if not hasattr(os, "fork"):  # Windows also cannot wait for several pipes
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
-    answers = os.pipe()
-    ours.callback(os.close, answers[0])
-    theirs.callback(os.close, answers[1])
-    orders = os.pipe()
-    theirs.callback(os.close, orders[0])
-    ours.callback(os.close, orders[1])
-    return (answers[0], orders[1]), (orders[0], answers[1])
+    to_parent = os.pipe()
+    parent_ends.callback(os.close, to_parent[0])
+    child_ends.callback(os.close, to_parent[1])
+    to_child = os.pipe()
+    child_ends.callback(os.close, to_child[0])
+    parent_ends.callback(os.close, to_child[1])
+    return (to_parent[0], to_child[1]), (to_child[0], to_parent[1])
 
 
 def end_with_parent(parent: int, grace: float = 0) -> None:
-    """End this process when the process ``parent`` ends, even if that one is killed.
+    """Arrange for this process to end when the process ``parent`` ends, even by a kill.
 
-    With ``grace``, it first gets SIGTERM and that many seconds. Without, Linux already kills it
-    when the parent's *thread* that started it ends. If a system has neither that signal nor a
-    thread to spare, the process ends when its next message fails.
+    With ``grace``, a thread polls for the parent, sends SIGTERM, and exits after that many seconds.
+    Without ``grace``, Linux sends SIGKILL, and does so as soon as the parent's *thread* that
+    started this process ends. If neither a thread nor that signal is available, the process ends
+    when its next message fails.
     """
-    if (grace or not _ask_for_signal(signal.SIGKILL)) and not _watch_parent(parent, grace):
-        _ask_for_signal(signal.SIGTERM)
+    if (grace or not _set_parent_death_signal(signal.SIGKILL)) and not _watch_parent(parent, grace):
+        _set_parent_death_signal(signal.SIGTERM)
     if os.getppid() != parent:  # it has ended before this call
         os._exit(1)
 
 
-def _ask_for_signal(number: int) -> bool:
+def _set_parent_death_signal(number: int) -> bool:
+    """Have Linux send a signal when the parent ends. Return whether that is supported."""
     import ctypes
 
     prctl = getattr(ctypes.CDLL(None), "prctl", None)  # only Linux has it
@@ -297,13 +304,14 @@ def _ask_for_signal(number: int) -> bool:
 
 
 def _watch_parent(parent: int, grace: float) -> bool:
+    """Start a thread that ends this process after its parent. Return whether it started."""
     import threading
 
     from cursus.host.threads import start_thread
 
     def watch() -> NoReturn:
         while os.getppid() == parent:
-            time.sleep(_LOOK_SECONDS)
+            time.sleep(_POLL_SECONDS)
         if grace:
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
             time.sleep(grace)

@@ -1,6 +1,8 @@
-"""Whether something fits on a disk. All sizes are in bytes. The functions raise ``OSError``.
+"""Measure free disk space, and compute the minimum that a broker keeps free (its *reserve*).
 
-Under a quota on a directory, the kernel reports the quota as the size of the disk.
+The broker, backup and recovery use this to check that their writes fit. All sizes are in bytes, and
+the functions raise ``OSError``. Under a quota on a directory, the kernel reports the quota as the
+size of the disk.
 """
 
 from __future__ import annotations
@@ -15,9 +17,10 @@ from typing import Any, Final
 from cursus.host.mounts import nearest_existing
 from cursus.settings.table import DEFAULTS
 
-#: The errors of a write for which there was no room.
+#: The errors of a write to a full disk or beyond a quota.
 FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
-_SAME_POOL: Final = 1 << 20
+#: Two readings of the free space of one storage pool may differ by this much.
+_POOL_TOLERANCE: Final = 1 << 20
 
 
 def reserve_bytes(total: int, min_bytes: int, min_percent: float) -> int:
@@ -27,47 +30,51 @@ def reserve_bytes(total: int, min_bytes: int, min_percent: float) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Room:
-    """What is free for an account without privileges. Some shares report a ``total`` of 0."""
+    """The size of a disk, and its free space for an unprivileged account.
+
+    Some network shares report a ``total`` of 0.
+    """
 
     free: int
     total: int
 
     @classmethod
     def at(cls, path: str) -> Room:
-        """The room at ``path``, which need not exist yet."""
-        found = os.statvfs(nearest_existing(path))
-        return cls(found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)
+        """Measure the disk that holds ``path``, which need not exist yet."""
+        status = os.statvfs(nearest_existing(path))
+        return cls(status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize)
 
     def holds(self, needed: int) -> bool:
-        """Do ``needed`` more bytes fit? If the file system does not say, only a trial can tell."""
+        """Check whether ``needed`` more bytes fit. The result is true if the size is unknown."""
         return not self.total or needed <= self.free
 
     def reserve(self, settings: Mapping[str, Any] | None = None) -> int:
-        """What a broker keeps free here. ``settings`` are from its configuration file."""
-        given = settings or {}
+        """Return what a broker keeps free here. ``settings`` are from its configuration file."""
+        configured = settings or {}
         return reserve_bytes(
             self.total,
-            given.get("storage_min_free_bytes", DEFAULTS.storage_min_free_bytes),
-            given.get("storage_min_free_percent", DEFAULTS.storage_min_free_percent),
+            configured.get("storage_min_free_bytes", DEFAULTS.storage_min_free_bytes),
+            configured.get("storage_min_free_percent", DEFAULTS.storage_min_free_percent),
         )
 
 
-def takes_room_from(place: str, other: str) -> bool:
-    """Does a write at ``place`` reduce the room at ``other``?
+def shares_free_space(path: str, other: str) -> bool:
+    """Check whether a write at ``path`` reduces the free space at ``other``.
 
-    The device does not decide this. The volumes of one Btrfs or ZFS pool are different devices with
-    the same room. A directory with a quota has less room than the rest of its device.
+    The device number does not decide this. The volumes of one Btrfs or ZFS pool are different
+    devices that share their free space. A directory with a quota has less free space than the rest
+    of its device.
     """
-    place, other = nearest_existing(place), nearest_existing(other)
+    path, other = nearest_existing(path), nearest_existing(other)
     # A broker may write or delete between two readings.
-    before, here, after = (Room.at(path).free for path in (other, place, other))
+    before, here, after = (Room.at(each).free for each in (other, path, other))
     least, most = sorted((before, after))
-    if os.stat(place).st_dev == os.stat(other).st_dev:
-        return here <= most + _SAME_POOL
-    slack = min(_SAME_POOL, least // 100)
+    if os.stat(path).st_dev == os.stat(other).st_dev:
+        return here <= most + _POOL_TOLERANCE
+    slack = min(_POOL_TOLERANCE, least // 100)
     return least - slack < here < most + slack
 
 
 def mib(size: int) -> str:
-    """A size for a message about room."""
+    """Format a size in MiB for a message."""
     return f"{size / (1 << 20):,.1f} MiB"

@@ -1,7 +1,7 @@
-"""Start the threads that read, copy or sync files, so that one works while another waits.
+"""Run file I/O of the command-line tools in threads, so that one works while another waits.
 
-An account at its limit of processes gets no thread. The caller then does the work itself. The
-broker's threads are in ``cursus/storage/disk/executor.py``.
+If the account has reached its process limit, no thread starts, and the caller does the work itself.
+The broker's threads are in ``cursus/storage/disk/executor.py``.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from typing import Any, Final, ParamSpec, TypeVar
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 _Arguments = ParamSpec("_Arguments")
-_MORE_THREADS: Final = 3
-#: Less work is done by the caller alone, and in order.
+_EXTRA_THREADS: Final = 3
+#: With fewer files and bytes than these, the caller does all the work itself, in order.
 MANY_FILES: Final = 256
 _MANY_BYTES: Final = 32 << 20
 
@@ -40,8 +40,8 @@ class FileThreads(Executor):
     fail as soon as one thread cannot start, and might still run the job.
     """
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, max_threads: int) -> None:
+        self._max_threads = max_threads
         self._threads: list[Thread] = []
         self._jobs: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
         self._cancelled = False
@@ -54,7 +54,7 @@ class FileThreads(Executor):
         **options: _Arguments.kwargs,
     ) -> Future[_Result]:
         """Begin to call ``work``."""
-        if len(self._threads) < self._most and (thread := start_thread(self._take_jobs)):
+        if len(self._threads) < self._max_threads and (thread := start_thread(self._run_jobs)):
             self._threads.append(thread)
         future: Future[_Result] = Future()
         if self._threads:
@@ -70,7 +70,7 @@ class FileThreads(Executor):
         for thread in self._threads if wait else ():
             thread.join()
 
-    def _take_jobs(self) -> None:
+    def _run_jobs(self) -> None:
         for future, work in iter(self._jobs.get, None):
             if self._cancelled:
                 future.cancel()
@@ -97,19 +97,19 @@ def for_each_file(
     work: Callable[[_Item], object],
     files: Collection[_Item],
     size: int = 0,
-    over: Event | None = None,
+    stop: Event | None = None,
 ) -> None:
     """Call ``work`` for each of ``files``, in any order. ``size`` is the number of their bytes.
 
-    After an error or Ctrl-C, no call begins, and ``over`` is set so that a long call can give up.
+    After an error or Ctrl-C, no call begins, and ``stop`` is set so that a long call can give up.
     The first error is raised when all calls have ended.
     """
-    waiting, over = deque(files), over or Event()
+    waiting, stop = deque(files), stop or Event()
     errors: list[BaseException] = []
 
-    def take_turns() -> None:
+    def work_through_queue() -> None:
         try:
-            while not over.is_set():
+            while not stop.is_set():
                 try:
                     item = waiting.popleft()
                 except IndexError:
@@ -117,18 +117,18 @@ def for_each_file(
                 work(item)
         except BaseException as error:
             errors.append(error)
-            over.set()
+            stop.set()
 
     threads: list[Thread] = []
     try:
         if len(files) >= MANY_FILES or size >= _MANY_BYTES:
-            while len(threads) < _MORE_THREADS and (thread := start_thread(take_turns)):
+            while len(threads) < _EXTRA_THREADS and (thread := start_thread(work_through_queue)):
                 threads.append(thread)
-        take_turns()
+        work_through_queue()
         for thread in threads:
             thread.join()
     finally:
-        over.set()
+        stop.set()
         for thread in threads:
             thread.join()
     if errors:

@@ -18,7 +18,7 @@ from cursus.backup.staging import BackupError, back_up
 from cursus.cli import storage
 from cursus.host import mounts
 from cursus.host.access import Account, broker_account, owner_of
-from cursus.host.room import Room, takes_room_from
+from cursus.host.room import Room, shares_free_space
 
 __all__ = ["here", "made"]
 
@@ -154,7 +154,7 @@ def test_a_copy_beside_a_quota_takes_none_of_it(monkeypatch):
 
     monkeypatch.setattr(os, "statvfs", statvfs)
     assert back_up("log", "copy").warnings == ()
-    assert (takes_room_from("copy", "log"), takes_room_from("log/new", "log")) == (False, True)
+    assert (shares_free_space("copy", "log"), shares_free_space("log/new", "log")) == (False, True)
 
 
 def test_a_share_that_reports_no_size_takes_the_files(monkeypatch):

@@ -1,4 +1,4 @@
-"""Load the certificate and the key that a configuration names.
+"""Load the configured TLS certificate and key, for the broker and for checks of its settings.
 
 Source: docs/spec/broker.md, section 6.4.
 """
@@ -19,17 +19,17 @@ def context(config: Config, pass_phrase: Callable[[], bytes] = bytes) -> ssl.SSL
     """
     encrypted = False
 
-    def asked() -> bytes:  # without this function, OpenSSL would wait for a person
+    def get_pass_phrase() -> bytes:  # without this function, OpenSSL would wait for a person
         nonlocal encrypted
         encrypted = True
         if phrase := pass_phrase():
             return phrase
         raise PermissionError
 
-    found = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    found.minimum_version = ssl.TLSVersion.TLSv1_2
+    tls_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls_context.minimum_version = ssl.TLSVersion.TLSv1_2
     try:
-        found.load_cert_chain(config.tls_cert_path, config.tls_key_path, asked)
+        tls_context.load_cert_chain(config.tls_cert_path, config.tls_key_path, get_pass_phrase)
     except (OSError, ValueError) as error:
         if encrypted and getattr(error, "reason", "") != "KEY_VALUES_MISMATCH":
             raise ConfigError(
@@ -38,4 +38,4 @@ def context(config: Config, pass_phrase: Callable[[], bytes] = bytes) -> ssl.SSL
             ) from error
         files = f"{config.tls_cert_path} and {config.tls_key_path}"
         raise ConfigError(f"{files} are not a usable certificate and key: {error}") from error
-    return found
+    return tls_context

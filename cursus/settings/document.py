@@ -1,4 +1,4 @@
-"""Read a YAML or JSON file that a person typed, without guessing the types of its values.
+"""Parse a user-written YAML or JSON file into nodes, without guessing the types of its values.
 
 YAML would turn the topic ``on`` into true, ``010`` into 8 and ``1.10`` into 1.1. Here every value
 keeps its text, and the setting decides what the text means. These files contain tokens, so a
@@ -44,15 +44,15 @@ class Node:
     null: bool = False
     shared: bool = False
 
-    def typed(self) -> str:
-        """Return the text as it was typed, even if it is ``null``."""
+    def raw_text(self) -> str:
+        """Return the text as the user wrote it, even if it is ``null``."""
         if not isinstance(self.value, str):
             raise ConfigError("a single value is expected, not a list or a section")
         return self.value
 
     def text(self) -> str:
         """Return the text, which is empty for null."""
-        return "" if self.null else self.typed()
+        return "" if self.null else self.raw_text()
 
     def items(self) -> list[Node]:
         """Return the items of a list, or no items for null."""
@@ -63,7 +63,7 @@ class Node:
         return self.value
 
     def members(self, what: str) -> dict[str, Node]:
-        """Return the members of a mapping, or none for null. ``what`` names them in an error."""
+        """Return the fields of a mapping, or none for null. ``what`` names them in an error."""
         if self.null:
             return {}
         if not isinstance(self.value, dict):
@@ -84,7 +84,7 @@ def read(path: str) -> Node:
     except ValueError as error:
         raise ConfigError(str(error)) from None
     try:
-        return _json(text) if path.lower().endswith(".json") else _yaml(text)
+        return _parse_json(text) if path.lower().endswith(".json") else _parse_yaml(text)
     except RecursionError:
         raise ConfigError("the values are nested too deeply") from None
 
@@ -92,23 +92,24 @@ def read(path: str) -> Node:
 def from_python(value: object) -> Node:
     """Take a value as if a JSON file contained it. A path is text. Raises :class:`ConfigError`."""
     try:
-        return _json(json.dumps(value, default=os.fspath))
+        return _parse_json(json.dumps(value, default=os.fspath))
     except (TypeError, ValueError, RecursionError):
         raise ConfigError(
             "give text, a path, a number, a bool, or a list or dict of them"
         ) from None
 
 
-def _unique(pairs: Iterable[tuple[str, Node]]) -> dict[str, Node]:
-    found: dict[str, Node] = {}
+def _unique_fields(pairs: Iterable[tuple[str, Node]]) -> dict[str, Node]:
+    fields: dict[str, Node] = {}
     for key, value in pairs:
-        if key in found:
+        if key in fields:
             raise ConfigError(f"the key {key!r} is repeated")
-        found[key] = value
-    return found
+        fields[key] = value
+    return fields
 
 
 def _syntax_error(text: str, index: int, language: str, advice: str) -> ConfigError:
+    """Create the error for position ``index``. Common paste mistakes get their own advice."""
     start = text.rfind("\n", 0, index) + 1
     number, line = text.count("\n", 0, index) + 1, text[start:].partition("\n")[0]
     if space := re.search("(^|[:,-]) *\u00a0", text[: start + len(line)], re.MULTILINE):
@@ -129,12 +130,12 @@ def _syntax_error(text: str, index: int, language: str, advice: str) -> ConfigEr
 # -- JSON ------------------------------------------------------------------------------------
 
 
-def _json(text: str) -> Node:
+def _parse_json(text: str) -> Node:
     def mapping(pairs: list[tuple[str, Any]]) -> Node:
-        return Node(_unique((key, _json_node(value)) for key, value in pairs))
+        return Node(_unique_fields((key, _json_node(value)) for key, value in pairs))
 
     try:
-        found = json.loads(
+        root = json.loads(
             text, object_pairs_hook=mapping, parse_int=Node, parse_float=Node, parse_constant=Node
         )
     except json.JSONDecodeError as error:
@@ -146,7 +147,7 @@ def _json(text: str) -> Node:
         elif rest.startswith(("}", "]")) and text[:position].rstrip().endswith(","):
             advice = "remove the comma after the last item"
         raise _syntax_error(text, position, "JSON", advice) from None
-    return _json_node(found)
+    return _json_node(root)
 
 
 def _json_node(value: Node | list[Any] | str | bool | None) -> Node:
@@ -160,15 +161,15 @@ def _json_node(value: Node | list[Any] | str | bool | None) -> Node:
 # -- YAML ------------------------------------------------------------------------------------
 
 
-def _yaml(text: str) -> Node:
+def _parse_yaml(text: str) -> Node:
     try:
         roots = [n for n in yaml.compose_all(text, yaml.SafeLoader) if n.tag != _TAG + "null"]
     except yaml.reader.ReaderError as error:
         raise _syntax_error(text, error.position, "YAML", "remove the control character") from None
     except yaml.MarkedYAMLError as error:
         # The scanner notices a missing colon or quote only on a later line.
-        begun = error.context_mark if isinstance(error, yaml.scanner.ScannerError) else None
-        mark = begun or error.problem_mark
+        start_mark = error.context_mark if isinstance(error, yaml.scanner.ScannerError) else None
+        mark = start_mark or error.problem_mark
         advice = (
             "check the indentation and the space after each colon, and put single quotes around a "
             "value with special characters"
@@ -177,52 +178,60 @@ def _yaml(text: str) -> Node:
     except (ValueError, OverflowError):
         raise ConfigError("not valid YAML; put single quotes around a value with \\U") from None
     if len(roots) > 1:
-        raise ConfigError(f"{_place(roots[1])}: a second document begins; remove the line ---")
-    return _yaml_node(roots[0], _shared(roots[0])) if roots else NULL
+        raise ConfigError(
+            f"{_format_position(roots[1])}: a second document begins; remove the line ---"
+        )
+    return _yaml_node(roots[0], _find_aliased_nodes(roots[0])) if roots else NULL
 
 
-def _place(node: yaml.Node) -> str:
+def _format_position(node: yaml.Node) -> str:
     return f"line {node.start_mark.line + 1}, column {node.start_mark.column + 1}"
 
 
-def _shared(root: yaml.Node) -> set[yaml.Node]:
+def _find_aliased_nodes(root: yaml.Node) -> set[yaml.Node]:
     """Return the nodes that aliases refer to, and check the size of the expanded document."""
     seen: set[yaml.Node] = set()
     shared: set[yaml.Node] = set()
-    waiting, count = [(root, 0)], 0
-    while waiting:
-        node, depth = waiting.pop()
+    stack, count = [(root, 0)], 0
+    while stack:
+        node, depth = stack.pop()
         (shared if node in seen else seen).add(node)
         count += 1
-        if count + len(waiting) > MAX_VALUES:
+        if count + len(stack) > MAX_VALUES:
             raise ConfigError(f"the file has more than {MAX_VALUES:,} values")
         if depth > _MAX_DEPTH:
             raise ConfigError("the values are nested too deeply")
         if isinstance(node, yaml.MappingNode):
-            waiting += [(value, depth + 1) for _, value in node.value]
+            stack += [(value, depth + 1) for _, value in node.value]
         elif isinstance(node, yaml.SequenceNode):
-            waiting += [(item, depth + 1) for item in node.value]
+            stack += [(item, depth + 1) for item in node.value]
     return shared
 
 
 def _yaml_node(node: yaml.Node, shared: set[yaml.Node]) -> Node:
     if isinstance(node, yaml.ScalarNode):
         if node.tag not in _TEXT_TAGS:
-            raise ConfigError(f"{_place(node)}: YAML tags are not supported; quote the value")
+            raise ConfigError(
+                f"{_format_position(node)}: YAML tags are not supported; quote the value"
+            )
         return Node(node.value, bool(node.style), node.tag == _TAG + "null", node in shared)
     if isinstance(node, yaml.SequenceNode):
         return Node([_yaml_node(item, shared) for item in node.value], shared=node in shared)
     merged: dict[str, Node] = {}
-    own = []
+    own_fields = []
     for key, value in node.value:
         if not isinstance(key, yaml.ScalarNode):
-            raise ConfigError(f"{_place(key)}: a name is expected; is this an unfilled template?")
-        found = _yaml_node(value, shared)
+            raise ConfigError(
+                f"{_format_position(key)}: a name is expected; is this an unfilled template?"
+            )
+        child = _yaml_node(value, shared)
         if key.tag == _TAG + "merge":
-            for source in found.value if isinstance(found.value, list) else [found]:
-                merged = source.members(f"{_place(key)}: values to merge") | merged
+            for source in child.value if isinstance(child.value, list) else [child]:
+                merged = source.members(f"{_format_position(key)}: values to merge") | merged
         elif key.value.startswith("\u00a0"):
-            raise ConfigError(f"{_place(key)}: indent with normal spaces, not no-break spaces")
+            raise ConfigError(
+                f"{_format_position(key)}: indent with normal spaces, not no-break spaces"
+            )
         else:
-            own.append((key.value, found))
-    return Node(merged | _unique(own), shared=node in shared)
+            own_fields.append((key.value, child))
+    return Node(merged | _unique_fields(own_fields), shared=node in shared)

@@ -1,4 +1,4 @@
-"""Find the setting that each key of a configuration file means.
+"""Map the keys of a configuration file to settings, for ``load``.
 
 Only the letters and digits of a key count, together with those of the sections around it. So
 ``log_dir``, ``log.dir``, ``logDir`` and ``dir`` below ``log:`` are one setting.
@@ -21,12 +21,12 @@ from cursus.settings.table import ALIASES, GUARDED, SETTINGS, WITHOUT_EFFECT, Co
 CLUSTER: Final = "enabled_distribution"
 
 
-def _letters(name: str) -> str:
+def _normalize(name: str) -> str:
     return re.sub(r"[\W_]", "", name.lower())
 
 
 _KEYS: Final = {
-    _letters(name): key
+    _normalize(name): key
     for name, key in (
         *((name, key) for key, s in SETTINGS.items() for name in (key, s.json_key)),
         *((f"distribution.{key}", key) for key in SETTINGS if key.startswith("advertised")),
@@ -35,56 +35,62 @@ _KEYS: Final = {
         *ALIASES.items(),
     )
 }
-_IGNORED: Final = frozenset(map(_letters, WITHOUT_EFFECT))
+_IGNORED: Final = frozenset(map(_normalize, WITHOUT_EFFECT))
 #: Beginnings of the keys that only a cluster uses.
-_OF_CLUSTERS: Final = re.compile(r"raft|internal|distribution(?!enable|mode|$)")
-#: Words of an unknown key that was probably meant to guard data or access.
-_GUARDING: Final = re.compile(
+_CLUSTER_PREFIXES: Final = re.compile(r"raft|internal|distribution(?!enable|mode|$)")
+#: Words that suggest that an unknown key was meant to protect data or restrict access.
+_SAFETY_WORDS: Final = re.compile(
     r"\b(retention|cleanup policy|sasl|m?tls|ssl|auth|authentication|distribut\w+|cluster mode"
     r"|cluster enabled?|enabled? cluster|bind|listen|listeners)\b"
 )
 
 
-def entries(
-    members: Mapping[str, Node], warnings: list[str], section: str = "", shared: bool = False
+def find_settings(
+    fields: Mapping[str, Node], warnings: list[str], section: str = "", shared: bool = False
 ) -> Iterator[tuple[str, str, Node]]:
-    """Yield the typed name, the key and the value of each setting, and warn about other keys.
+    """Yield each setting as its name in the file, its canonical key and its value.
+
+    Warnings about other keys are appended to ``warnings``. ``section`` is the prefix of nested
+    keys, and ``shared`` is true inside a YAML anchor.
 
     Raises :class:`ConfigError` for an unknown key that it would be dangerous to ignore.
     """
-    for typed, node in members.items():
-        name = safe_text(section + typed, 120)
-        letters = _letters(section + typed)
-        bare = letters.removeprefix("broker")
-        key = _KEYS.get(letters) or _KEYS.get(bare)
+    for written, node in fields.items():
+        name = safe_text(section + written, 120)
+        letters = _normalize(section + written)
+        unprefixed = letters.removeprefix("broker")
+        key = _KEYS.get(letters) or _KEYS.get(unprefixed)
         if key is not None:
             yield name, key, node
         elif isinstance(node.value, dict):
-            yield from entries(node.value, warnings, f"{section}{typed}.", shared or node.shared)
-        elif bare in _IGNORED or _OF_CLUSTERS.match(bare):
+            yield from find_settings(
+                node.value, warnings, f"{section}{written}.", shared or node.shared
+            )
+        elif unprefixed in _IGNORED or _CLUSTER_PREFIXES.match(unprefixed):
             warnings.append(f"{name} has no effect in this broker")
-        elif not bare:
+        elif not unprefixed:
             node.members(f"{name}: settings by name")
         elif not (shared or node.shared):  # an anchor takes effect where its alias is
             if node.value and not node.null:
-                _refuse_if_guarding(name, bare)
-            elif ":" in typed or "=" in typed:
+                _refuse_if_safety_related(name, unprefixed)
+            elif ":" in written or "=" in written:
                 raise ConfigError("a key has no value; write 'name: value', with a space")
             warnings.append(f"{name} is not a setting")
 
 
-def refuse_misplaced(members: Mapping[str, Node]) -> None:
+def refuse_misplaced(fields: Mapping[str, Node]) -> None:
     """Refuse a setting of the broker that is indented so far that it is part of a list entry."""
-    for typed in members:
-        if key := _KEYS.get(_letters(typed)):
+    for written in fields:
+        if key := _KEYS.get(_normalize(written)):
             raise ConfigError(f"{key} is a setting of the broker; indent it less")
 
 
-def _refuse_if_guarding(name: str, letters: str) -> None:
+def _refuse_if_safety_related(name: str, letters: str) -> None:
+    """Reject an unknown key that looks like a setting for retention or security."""
     words = " ".join(re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)).lower()
-    close = [_KEYS[found] for found in get_close_matches(letters, _KEYS, 1, 0.8)]
-    if _GUARDING.search(words) or set(close) & {*GUARDED, CLUSTER}:
-        advice = f"did you mean {close[0]}?" if close else "see docs/broker-reference.md"
+    similar = [_KEYS[match] for match in get_close_matches(letters, _KEYS, 1, 0.8)]
+    if _SAFETY_WORDS.search(words) or set(similar) & {*GUARDED, CLUSTER}:
+        advice = f"did you mean {similar[0]}?" if similar else "see docs/broker-reference.md"
         raise ConfigError(
             f"{name} is not a setting, and ignoring it could delete data or open access; {advice}"
         )

@@ -2,8 +2,8 @@
 
 The sources are, from lowest to highest priority: defaults, command-line options, the configuration
 file, environment variables. The file overrides the command-line options, because existing
-deployments rely on this order. Unusable values are then corrected, unless they guard data or
-access, and related settings are checked together.
+deployments rely on this order. Unusable values are then corrected, except those of retention and
+security (``GUARDED``), which are errors. Finally, related settings are checked together.
 
 Source: docs/spec/broker.md, sections 6.1 to 6.6; docs/spec/README.md, decision 88.
 """
@@ -34,9 +34,9 @@ REJECTED: Final = "a broker does not start with this configuration"
 _PATHS: Final = ("log_dir", "tls_cert_path", "tls_key_path")
 _LAST_PORT: Final = 65535
 _VARIABLES: Final = {setting.variable: setting for setting in SETTINGS.values() if setting.variable}
-_OF_CLUSTERS: Final = ("ENABLE_DISTRIBUTION", "ENABLED_DISTRIBUTION")
+_CLUSTER_VARIABLES: Final = ("ENABLE_DISTRIBUTION", "ENABLED_DISTRIBUTION")
 #: The key of a setting, its value, and the source of the value.
-_Given = tuple[str, Any, str]
+_SourcedValue = tuple[str, Any, str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,12 +72,12 @@ def load(
         values[key], sources[key] = value, source
     for key, value in values.items():
         with about(sources[key]):
-            values[key] = _usable(key, value, warnings)
-    config = _together(Config(**values))
-    _check(config)
+            values[key] = _correct_value(key, value, warnings)
+    config = _reconcile(Config(**values))
+    _validate(config)
     for name, text in sorted(environment.items()):
-        unread = text and name not in _VARIABLES and name not in _OF_CLUSTERS
-        if unread and (warning := lookalikes.warning(name, text, config)):
+        unread = text and name not in _VARIABLES and name not in _CLUSTER_VARIABLES
+        if unread and (warning := lookalikes.check_variable(name, text, config)):
             warnings.append(warning)
     if config.sasl_users and sources["enable_sasl"] == "default":
         warnings.append("sasl_users is set, but without enable_sasl no client has to log in")
@@ -92,23 +92,25 @@ def load_exactly(settings: Mapping[str, object]) -> Config:
     Nothing is ignored or corrected, because no person reads a warning. Raises :class:`ConfigError`.
     """
     values = {}
-    for key, given in settings.items():
+    for key, supplied in settings.items():
         if key not in SETTINGS:
-            close = get_close_matches(key, SETTINGS, 1)
-            advice = f"did you mean {close[0]}?" if close else "see docs/broker-reference.md"
+            similar = get_close_matches(key, SETTINGS, 1)
+            advice = f"did you mean {similar[0]}?" if similar else "see docs/broker-reference.md"
             raise ConfigError(f"{key} is not a setting; {advice}")
         with about(key):
-            value = from_node(SETTINGS[key], document.from_python(given))
+            value = from_node(SETTINGS[key], document.from_python(supplied))
         if value is None or corrected(key, value) != value:
-            raise ConfigError(f"{key} cannot be {given!r}")
-        values[key] = _usable(key, value, [])
-    config = _together(Config(**values))
-    _check(config)
+            raise ConfigError(f"{key} cannot be {supplied!r}")
+        values[key] = _correct_value(key, value, [])
+    config = _reconcile(Config(**values))
+    _validate(config)
     return config
 
 
 def load_to_predict(file: str, *, strict: bool = False) -> Loaded:
-    """Load a file to predict what its broker does. The environment is not that broker's.
+    """Load a broker's file for a tool that predicts what the broker will do.
+
+    Environment variables are ignored, because the tool's environment is not the broker's.
 
     If a broker rejects the file, its valid settings are used with a warning. With ``strict``, or if
     the file cannot be read as settings, this raises :class:`ConfigError`.
@@ -132,32 +134,33 @@ def usable_settings(file: str) -> dict[str, Any]:
 
     Raises ``OSError`` or :class:`ConfigError` if the file is not a mapping of settings.
     """
-    found = {}
+    settings = {}
     for name, member in document.read(os.path.expanduser(file)).members("settings by name").items():
         with suppress(ConfigError):
-            for _, key, node in keys.entries({name: member}, []):
+            for _, key, node in keys.find_settings({name: member}, []):
                 with suppress(ConfigError):
                     if key in SETTINGS and (value := from_node(SETTINGS[key], node)) is not None:
-                        found[key] = _usable(key, value, [])
-    return found
+                        settings[key] = _correct_value(key, value, [])
+    return settings
 
 
-def _usable(key: str, value: Any, warnings: list[str]) -> Any:
-    found = corrected(key, value)
-    if found != value:
+def _correct_value(key: str, value: Any, warnings: list[str]) -> Any:
+    """Return the value with its correction applied and ``~`` expanded, and add any warnings."""
+    effective = corrected(key, value)
+    if effective != value:
         # A size limit of 0 means no limit, so that correction changes only the spelling.
         if key in GUARDED and key != "log_retention_bytes":
             raise ConfigError(f"{key} cannot be {value!r}; {GUARDED[key]}")
-        warnings.append(f"{key} cannot be {value!r}: {found!r} is used")
-    if key in _PATHS and found.startswith("~"):
-        if not os.path.lexists(found):
-            return os.path.expanduser(found)
+        warnings.append(f"{key} cannot be {value!r}: {effective!r} is used")
+    if key in _PATHS and effective.startswith("~"):
+        if not os.path.lexists(effective):
+            return os.path.expanduser(effective)
         # A release that did not expand ~ has stored its data there.
-        warnings.append(f"{key}: {os.path.abspath(found)} exists, so ~ is not expanded")
-    return found
+        warnings.append(f"{key}: {os.path.abspath(effective)} exists, so ~ is not expanded")
+    return effective
 
 
-def _together(config: Config) -> Config:
+def _reconcile(config: Config) -> Config:
     """Correct settings that depend on other settings."""
     session, check = config.consumer_session_timeout_ms, config.consumer_heartbeat_check_ms
     if check >= session:
@@ -166,7 +169,8 @@ def _together(config: Config) -> Config:
     return replace(config, max_stream_connections=streams)
 
 
-def _check(config: Config) -> None:
+def _validate(config: Config) -> None:
+    """Raise :class:`ConfigError` if settings contradict each other or a port is invalid."""
     if config.use_tls and not (config.tls_cert_path and config.tls_key_path):
         raise ConfigError("use_tls needs tls_cert_path and tls_key_path")
     if config.enable_sasl and not config.sasl_users:
@@ -174,27 +178,27 @@ def _check(config: Config) -> None:
     for name, count in Counter(user.principal for user in config.sasl_users).items():
         if count > 1:
             raise ConfigError(f"sasl_users has the principal {name!r} twice")
-    bound = ["broker_port", "health_check_port", *["exporter_port"] * config.enable_exporter]
-    taken: dict[int, str] = {}
-    for key in (*bound, "advertised_broker_port"):
+    listening = ["broker_port", "health_check_port", *["exporter_port"] * config.enable_exporter]
+    key_by_port: dict[int, str] = {}
+    for key in (*listening, "advertised_broker_port"):
         port = getattr(config, key)
         if port > _LAST_PORT:
             raise ConfigError(f"{key} is {port}, but the last port is {_LAST_PORT}")
-        if key in bound and taken.setdefault(port, key) != key:
-            raise ConfigError(f"{taken[port]} and {key} are both {port}")
+        if key in listening and key_by_port.setdefault(port, key) != key:
+            raise ConfigError(f"{key_by_port[port]} and {key} are both {port}")
 
 
 # -- the sources ---------------------------------------------------------------------------
 
 
-def _from_options(options: Mapping[str, str]) -> Iterator[_Given]:
+def _from_options(options: Mapping[str, str]) -> Iterator[_SourcedValue]:
     for key, text in options.items():
         source = f"option {SETTINGS[key].flag or key}"
         with about(source):
             yield key, from_text(SETTINGS[key], text), source
 
 
-def _from_file(path: str, warnings: list[str]) -> Iterator[_Given]:
+def _from_file(path: str, warnings: list[str]) -> Iterator[_SourcedValue]:
     try:
         with about(path):
             members = document.read(os.path.expanduser(path)).members("settings by name")
@@ -205,7 +209,7 @@ def _from_file(path: str, warnings: list[str]) -> Iterator[_Given]:
     names: dict[str, str] = {}
     ignored = [] if members else ["the file has no settings"]
     with about(path):
-        for name, key, node in keys.entries(members, ignored):
+        for name, key, node in keys.find_settings(members, ignored):
             if key in names:
                 raise ConfigError(f"{key} is set twice, as {names[key]} and as {name}")
             names[key] = name
@@ -217,7 +221,9 @@ def _from_file(path: str, warnings: list[str]) -> Iterator[_Given]:
     warnings += [f"{path}: {text}" for text in ignored]
 
 
-def _from_environment(environment: Mapping[str, str], warnings: list[str]) -> Iterator[_Given]:
+def _from_environment(
+    environment: Mapping[str, str], warnings: list[str]
+) -> Iterator[_SourcedValue]:
     for name, text in sorted(environment.items()):
         if not text:
             continue
@@ -230,7 +236,7 @@ def _from_environment(environment: Mapping[str, str], warnings: list[str]) -> It
                     raise ConfigError(f"{name}: {error}") from None
                 # Kubernetes sets BROKER_PORT=tcp://... for a service named broker.
                 warnings.append(f"{name} is ignored: {error}")
-        elif name in _OF_CLUSTERS:
+        elif name in _CLUSTER_VARIABLES:
             with about(name):
                 _refuse_cluster(text)
 
@@ -247,7 +253,7 @@ def _refuse_cluster(text: str) -> None:
 
 def shown(config: Config) -> dict[str, Any]:
     """Return the configuration by JSON key, without secrets."""
-    found: dict[str, Any] = {}
+    by_json_key: dict[str, Any] = {}
     for key, setting in SETTINGS.items():
         value = getattr(config, key)
         if key == "sasl_users":
@@ -260,5 +266,5 @@ def shown(config: Config) -> dict[str, Any]:
                 {"name": g.name, "topics": g.topics, "topic_partitions": dict(g.partitions)}
                 for g in value
             ]
-        found[setting.json_key] = value
-    return found
+        by_json_key[setting.json_key] = value
+    return by_json_key

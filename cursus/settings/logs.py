@@ -1,4 +1,4 @@
-"""The settings of partition logs. The configuration uses the same names.
+"""The settings of partition logs, derived from the broker's configuration and a topic's policy.
 
 The storage accepts any value. A broker first calls :meth:`LogSettings.corrected` to replace invalid
 values (docs/spec/segments.md, section 21).
@@ -31,8 +31,8 @@ class LogSettings:
     The names of time settings contain the unit. The names ``min_free_bytes`` and
     ``min_free_percent`` are specific to this project (docs/spec/segments.md, section 23). The log
     of an ``event_sourcing`` topic is never compacted. ``channel_buffer_size`` is the maximum number
-    of records with ``acks=0`` that are waiting to be written. The other queue settings of the
-    original broker have no effect, because a write begins as soon as the previous one has ended.
+    of records with ``acks=0`` that are waiting to be written. The other queue settings of
+    upstream Cursus have no effect, because a write begins as soon as the previous one has ended.
     """
 
     log_segment_bytes: int = DEFAULTS.log_segment_bytes

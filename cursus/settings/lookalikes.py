@@ -1,4 +1,6 @@
-"""Judge environment variables that are no settings, but look like them.
+"""Detect environment variables that look like settings, but that the broker does not read.
+
+``load`` warns about them, or fails if ignoring one could delete data or open access.
 
 The environment is shared with other programs, so only a whole name counts. Kubernetes, for example,
 sets ``LOG_RETENTION_PORT`` for a service named ``log-retention``.
@@ -17,17 +19,18 @@ from cursus.settings.values import boolean
 _VAGUE: Final = re.compile(r"(LOG_)?(RETENTION|CLEANUP)_.*|ADVERTISED_.*")
 
 
-def _switch(what: str) -> str:
-    return f"(ENABLED?|USE|REQUIRE)_({what})|({what})_(ENABLED?|REQUIRED)"
+def _switch_pattern(feature: str) -> str:
+    """Return a pattern for the usual names of a variable that turns ``feature`` on."""
+    return f"(ENABLED?|USE|REQUIRE)_({feature})|({feature})_(ENABLED?|REQUIRED)"
 
 
-#: Names that clearly mean a guard of data or access, by the variable that the broker reads.
-_MEANT: Final = {
+#: For each retention or security variable, the misspellings that clearly mean it.
+_MISSPELLINGS: Final = {
     variable: re.compile(f"(CURSUS_|BROKER_)?({names})")
     for variable, names in {
-        "USE_TLS": _switch("TLS|SSL"),
-        "ENABLE_SASL": _switch("SASL|AUTH|AUTHENTICATION"),
-        "ENABLE_DISTRIBUTION": _switch("DISTRIBUTION"),
+        "USE_TLS": _switch_pattern("TLS|SSL"),
+        "ENABLE_SASL": _switch_pattern("SASL|AUTH|AUTHENTICATION"),
+        "ENABLE_DISTRIBUTION": _switch_pattern("DISTRIBUTION"),
         "LOG_RETENTION_HOURS": "LOG_RETENTION(_(SECONDS?|MINUTES?|DAYS?|TIME))?"
         "|(LOG_)?RETENTION_(MS|HOURS?)",
         "LOG_RETENTION_BYTES": "(LOG_)?RETENTION_BYTES?|LOG_RETENTION_SIZE",
@@ -36,32 +39,36 @@ _MEANT: Final = {
 }
 
 
-def warning(name: str, text: str, config: Config) -> str | None:
+def check_variable(name: str, text: str, config: Config) -> str | None:
     """Return the warning for a variable that the broker does not read, if it deserves one.
 
     Raises :class:`ConfigError` if ignoring the variable could delete data or open access.
     """
-    meant = next((key for key, names in _MEANT.items() if names.fullmatch(name.upper())), None)
-    if meant is not None and not _is_harmless(meant, text, config):
-        advice = f"use {meant}" if meant != "ENABLE_DISTRIBUTION" else "there is no cluster mode"
+    intended = next(
+        (key for key, names in _MISSPELLINGS.items() if names.fullmatch(name.upper())), None
+    )
+    if intended is not None and not _is_harmless(intended, text, config):
+        advice = (
+            f"use {intended}" if intended != "ENABLE_DISTRIBUTION" else "there is no cluster mode"
+        )
         raise ConfigError(
             f"{name} is not a setting, and ignoring it could delete data or open access; "
             f"unset it; {advice}"
         )
-    if meant is not None or name in VARIABLES_WITHOUT_EFFECT or _VAGUE.fullmatch(name):
+    if intended is not None or name in VARIABLES_WITHOUT_EFFECT or _VAGUE.fullmatch(name):
         return f"{name} has no effect in this broker"
     return None
 
 
-def _is_harmless(meant: str, text: str, config: Config) -> bool:
-    """Is the broker at least as careful as the variable asks?"""
-    if meant == "LOG_RETENTION_HOURS":
+def _is_harmless(intended: str, text: str, config: Config) -> bool:
+    """Check whether the configuration is at least as safe as the ignored variable requests."""
+    if intended == "LOG_RETENTION_HOURS":
         return config.log_retention_hours < 0
-    if meant == "LOG_RETENTION_BYTES":
+    if intended == "LOG_RETENTION_BYTES":
         return config.log_retention_bytes <= 0 and config.log_retention_hours < 0
-    if meant == "LOG_CLEANUP_POLICY":
+    if intended == "LOG_CLEANUP_POLICY":
         return text == config.log_cleanup_policy
-    if {"USE_TLS": config.use_tls, "ENABLE_SASL": config.enable_sasl}.get(meant):
+    if {"USE_TLS": config.use_tls, "ENABLE_SASL": config.enable_sasl}.get(intended):
         return True
     try:
         return not boolean(text)

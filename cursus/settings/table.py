@@ -96,14 +96,14 @@ def checked_policy(text: str) -> str:
         raise ConfigError(f"{text[:40]!r} is not a cleanup policy; {advice}") from None
 
 
-def _policy(value: Any, default: Any) -> Any:
+def _correct_policy(value: Any, default: Any) -> Any:
     try:
         return normalize_cleanup_policy(value)
     except ValueError:
         return default
 
 
-def _of(
+def _setting(
     default: T,
     meaning: str,
     flag: str = "",
@@ -118,12 +118,12 @@ def _of(
     return field(default=default, metadata={_KEY: facts})
 
 
-def _count(default: int, meaning: str, flag: str = "", variable: str = "") -> int:
+def _positive_setting(default: int, meaning: str, flag: str = "", variable: str = "") -> int:
     """Create a field for a number above 0.
 
     If the configured number is 0 or less, the default is used.
     """
-    return _of(default, meaning, flag, variable, correct=_positive)
+    return _setting(default, meaning, flag, variable, correct=_positive)
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,31 +134,33 @@ class Config:
     """
 
     # -- listeners
-    broker_port: int = _count(9000, "Port for clients.", "--port", "BROKER_PORT")
-    health_check_port: int = _count(
+    broker_port: int = _positive_setting(9000, "Port for clients.", "--port", "BROKER_PORT")
+    health_check_port: int = _positive_setting(
         9080, "Port for /live and /ready.", "--health-port", "HEALTH_CHECK_PORT"
     )
-    enable_exporter: bool = _of(True, "Serve /metrics.", "--exporter", "ENABLE_EXPORTER")
-    exporter_port: int = _count(9100, "Port for /metrics.", "--exporter-port", "EXPORTER_PORT")
-    advertised_client_host: str = _of(
+    enable_exporter: bool = _setting(True, "Serve /metrics.", "--exporter", "ENABLE_EXPORTER")
+    exporter_port: int = _positive_setting(
+        9100, "Port for /metrics.", "--exporter-port", "EXPORTER_PORT"
+    )
+    advertised_client_host: str = _setting(
         "",
         "Host name that METADATA and FIND_COORDINATOR return. Empty for advertised_host.",
         variable="ADVERTISED_CLIENT_HOST",
     )
-    advertised_broker_port: int = _of(
+    advertised_broker_port: int = _setting(
         0,
         "Port that METADATA and FIND_COORDINATOR return. 0 for the port of the broker.",
         variable="ADVERTISED_BROKER_PORT",
         correct=_not_negative,
     )
-    log_level: str = _of(
+    log_level: str = _setting(
         "info",
         "Minimum log level: debug, info, warn or error.",
         "--log-level",
         correct=_one_of(LOG_LEVELS),
         json_key="log_level",
     )
-    log_format: str = _of(
+    log_format: str = _setting(
         "text",
         "Format of the log lines: text, or json for one JSON object on each line.",
         "--log-format",
@@ -166,89 +168,91 @@ class Config:
         correct=_one_of(("text", "json")),
         json_key="log_format",
     )
-    shutdown_timeout_ms: int = _count(60_000, "Time limit in milliseconds for a shutdown.")
+    shutdown_timeout_ms: int = _positive_setting(
+        60_000, "Time limit in milliseconds for a shutdown."
+    )
 
     # -- storage
-    log_dir: str = _of(
+    log_dir: str = _setting(
         "broker-logs",
         "Directory for all broker data.",
         "--log-dir",
         "LOG_DIR",
         correct=lambda value, default: value if value.strip() else default,
     )
-    log_segment_bytes: int = _of(
+    log_segment_bytes: int = _setting(
         1 << 30,
         "Size in bytes at which a segment is closed.",
         "--segment-size",
         "LOG_SEGMENT_BYTES",
         correct=lambda value, _: value if value >= 1024 else 1 << 20,
     )
-    log_segment_roll_ms: int = _of(
+    log_segment_roll_ms: int = _setting(
         604_800_000,
         "Age in milliseconds at which a segment is closed. 0 for never.",
         "--segment-roll-time-ms",
         correct=_not_negative,
     )
-    log_index_size_bytes: int = _of(
+    log_index_size_bytes: int = _setting(
         10 << 20,
         "Size in bytes of the offset index of a segment.",
         "--index-size",
         "LOG_INDEX_SIZE_BYTES",
         correct=lambda value, default: value if value >= 1 << 20 else default,
     )
-    log_index_interval_bytes: int = _count(
+    log_index_interval_bytes: int = _positive_setting(
         4096,
         "Bytes between two entries of an offset index.",
         "--index-interval-bytes",
         "LOG_INDEX_INTERVAL_BYTES",
     )
-    log_cleanup_policy: str = _of(
+    log_cleanup_policy: str = _setting(
         "delete",
         "Cleanup policy of a new topic: delete, compact, or both, separated by a comma.",
         "--cleanup-policy",
         "LOG_CLEANUP_POLICY",
-        correct=_policy,
+        correct=_correct_policy,
     )
-    log_retention_hours: int = _of(
+    log_retention_hours: int = _setting(
         168,
         "Age in hours at which closed segments are deleted. -1 for no limit.",
         "--retention-hours",
         "LOG_RETENTION_HOURS",
         correct=lambda value, default: value or default,
     )
-    log_retention_bytes: int = _of(
+    log_retention_bytes: int = _setting(
         -1,
         "Partition size in bytes above which the oldest segments are deleted. -1 for no limit.",
         "--retention-bytes",
         "LOG_RETENTION_BYTES",
         correct=lambda value, default: value or default,
     )
-    log_retention_check_interval_ms: int = _count(
+    log_retention_check_interval_ms: int = _positive_setting(
         300_000,
         "Milliseconds between two checks for segments to delete.",
         "--retention-check-interval",
         "LOG_RETENTION_CHECK_INTERVAL_MS",
     )
-    log_compaction_check_interval_ms: int = _count(
+    log_compaction_check_interval_ms: int = _positive_setting(
         300_000,
         "Milliseconds between two checks for segments to compact.",
         "--compaction-check-interval",
         "LOG_COMPACTION_CHECK_INTERVAL_MS",
     )
-    log_min_cleanable_dirty_ratio: float = _of(
+    log_min_cleanable_dirty_ratio: float = _setting(
         0.5,
         "Minimum share of superseded bytes at which a log is compacted, between 0 and 1.",
         "--min-cleanable-dirty-ratio",
         "LOG_MIN_CLEANABLE_DIRTY_RATIO",
         correct=lambda value, _: dirty_ratio(value),
     )
-    storage_min_free_bytes: int = _of(
+    storage_min_free_bytes: int = _setting(
         67_108_864,
         "Minimum free disk space in bytes. With less, the broker refuses writes. 0 for no minimum.",
         variable="STORAGE_MIN_FREE_BYTES",
         correct=_not_negative,
     )
-    storage_min_free_percent: float = _of(
+    storage_min_free_percent: float = _setting(
         1.0,
         "Minimum free disk space in percent. With less, the broker refuses writes. 0 for no "
         "minimum.",
@@ -257,39 +261,41 @@ class Config:
     )
 
     # -- topics and producers
-    min_insync_replicas: int = _count(
+    min_insync_replicas: int = _positive_setting(
         1,
         "In-sync replicas required for acks=all, unless the topic sets its own value. "
         "If this number is above 1, the broker refuses acks=all, because it has no replicas.",
         "--min-insync-replicas",
         "MIN_INSYNC_REPLICAS",
     )
-    default_replication_factor: int = _count(
+    default_replication_factor: int = _positive_setting(
         3,
         "Replication factor in the definition of a new topic. It has no effect on this broker.",
         "--default-replication-factor",
         "DEFAULT_REPLICATION_FACTOR",
     )
-    max_topics: int = _count(10_000, "Maximum number of topics.", "--max-topics", "MAX_TOPICS")
-    max_partitions_per_topic: int = _count(
+    max_topics: int = _positive_setting(
+        10_000, "Maximum number of topics.", "--max-topics", "MAX_TOPICS"
+    )
+    max_partitions_per_topic: int = _positive_setting(
         1024,
         "Maximum number of partitions of one topic.",
         "--max-partitions-per-topic",
         "MAX_PARTITIONS_PER_TOPIC",
     )
-    max_partitions: int = _count(
+    max_partitions: int = _positive_setting(
         100_000, "Maximum number of partitions of all topics.", "--max-partitions", "MAX_PARTITIONS"
     )
-    enable_idempotence: bool = _of(
+    enable_idempotence: bool = _setting(
         False, "Treat every PUBLISH as idempotent.", "--enable-idempotence", "ENABLE_IDEMPOTENCE"
     )
-    producer_state_ttl_ms: int = _count(
+    producer_state_ttl_ms: int = _positive_setting(
         1_800_000,
         "Milliseconds after which the broker forgets an inactive producer.",
         "--producer-state-ttl-ms",
         "PRODUCER_STATE_TTL_MS",
     )
-    publish_reply_timeout_ms: int = _of(
+    publish_reply_timeout_ms: int = _setting(
         5000,
         "Milliseconds after which the broker closes the connection instead of answering a "
         "PUBLISH. 0 for never.",
@@ -297,19 +303,19 @@ class Config:
     )
 
     # -- transactions
-    transactional_id_expiration_ms: int = _count(
+    transactional_id_expiration_ms: int = _positive_setting(
         604_800_000,
         "Milliseconds after which the broker forgets a finished transactional ID.",
         "--transactional-id-expiration-ms",
         "TRANSACTIONAL_ID_EXPIRATION_MS",
     )
-    transaction_timeout_ms: int = _count(
+    transaction_timeout_ms: int = _positive_setting(
         60_000,
         "Milliseconds after its beginning at which the broker aborts an open transaction.",
         "--transaction-timeout-ms",
         "TRANSACTION_TIMEOUT_MS",
     )
-    transaction_max_open_bytes: int = _count(
+    transaction_max_open_bytes: int = _positive_setting(
         134_217_728,
         "Maximum size of all unfinished transactions together, in bytes of the journal.",
         "--transaction-max-open-bytes",
@@ -317,19 +323,19 @@ class Config:
     )
 
     # -- consumer groups
-    consumer_session_timeout_ms: int = _count(
+    consumer_session_timeout_ms: int = _positive_setting(
         10_000,
         "Milliseconds without a heartbeat after which a member is removed from its group.",
         "--consumer-session-timeout",
         "CONSUMER_SESSION_TIMEOUT",
     )
-    consumer_heartbeat_check_ms: int = _count(
+    consumer_heartbeat_check_ms: int = _positive_setting(
         5000,
         "Milliseconds between two checks for members without heartbeats.",
         "--consumer-heartbeat-check",
         "CONSUMER_HEARTBEAT_CHECK",
     )
-    static_consumer_groups: tuple[StaticGroup, ...] = _of(
+    static_consumer_groups: tuple[StaticGroup, ...] = _setting(
         (),
         "Groups that the broker registers at startup.",
         json_key="static_consumer_groups",
@@ -337,61 +343,63 @@ class Config:
     )
 
     # -- connections
-    max_client_connections: int = _count(
+    max_client_connections: int = _positive_setting(
         1000,
         "Maximum number of client connections. Additional clients must wait.",
         "--max-client-connections",
         "MAX_CLIENT_CONNECTIONS",
     )
-    client_idle_timeout_ms: int = _count(
+    client_idle_timeout_ms: int = _positive_setting(
         600_000,
         "Milliseconds without a request after which a connection is closed.",
         "--client-idle-timeout-ms",
         "CLIENT_IDLE_TIMEOUT_MS",
     )
-    client_request_timeout_ms: int = _count(
+    client_request_timeout_ms: int = _positive_setting(
         30_000,
         "Time limit in milliseconds for one request, and for sending its answer.",
         "--client-request-timeout-ms",
         "CLIENT_REQUEST_TIMEOUT_MS",
     )
-    max_inflight_requests: int = _count(
+    max_inflight_requests: int = _positive_setting(
         32,
         "Maximum number of requests in progress.",
         "--max-inflight-requests",
         "MAX_INFLIGHT_REQUESTS",
     )
-    max_inflight_request_bytes: int = _count(
+    max_inflight_request_bytes: int = _positive_setting(
         134_217_728,
         "Maximum memory for requests, in bytes.",
         "--max-inflight-request-bytes",
         "MAX_INFLIGHT_REQUEST_BYTES",
     )
-    max_inflight_response_bytes: int = _count(
+    max_inflight_response_bytes: int = _positive_setting(
         268_435_456, "Maximum memory for responses, in bytes."
     )
-    max_stream_connections: int = _count(
+    max_stream_connections: int = _positive_setting(
         1000,
         "Maximum number of streams. The broker keeps 16 connections for other requests.",
         "--max-stream-connections",
     )
 
     # -- security
-    use_tls: bool = _of(False, "Use TLS for clients.", "--tls", "USE_TLS", json_key="tls.enable")
-    tls_cert_path: str = _of(
+    use_tls: bool = _setting(
+        False, "Use TLS for clients.", "--tls", "USE_TLS", json_key="tls.enable"
+    )
+    tls_cert_path: str = _setting(
         "", "Certificate chain, as PEM.", "--tls-cert", "TLS_CERT_PATH", json_key="tls.cert_path"
     )
-    tls_key_path: str = _of(
+    tls_key_path: str = _setting(
         "", "Private key, as PEM.", "--tls-key", "TLS_KEY_PATH", json_key="tls.key_path"
     )
-    enable_sasl: bool = _of(
+    enable_sasl: bool = _setting(
         False,
         "Require clients to log in.",
         "--enable-sasl",
         "ENABLE_SASL",
         json_key="sasl.enable",
     )
-    sasl_users: tuple[User, ...] = _of(
+    sasl_users: tuple[User, ...] = _setting(
         (),
         "Users with their tokens and permissions.",
         "",
@@ -402,14 +410,14 @@ class Config:
 
     # -- addresses
     # The variable is not HOST, because some shells set that to the name of the machine.
-    host: str = _of(
+    host: str = _setting(
         "",
         "Address on which all three ports listen: 127.0.0.1 for this machine only. Empty for every "
         "interface.",
         "--host",
         "BROKER_HOST",
     )
-    advertised_host: str = _of(
+    advertised_host: str = _setting(
         "",
         "Host name to return if advertised_client_host is empty. Empty for the listening address, "
         "or localhost.",
@@ -432,11 +440,11 @@ class Config:
 _FORMS: Final = {bool: "true or false", int: "number", float: "number", str: "text"}
 
 
-def _settings() -> Mapping[str, Setting]:
-    found = {}
+def _build_table() -> Mapping[str, Setting]:
+    settings = {}
     for item in fields(Config):
         json_key, flag, variable, form, meaning, correct = item.metadata[_KEY]
-        found[item.name] = Setting(
+        settings[item.name] = Setting(
             item.name,
             json_key or item.name.replace("_", "."),
             flag,
@@ -446,14 +454,14 @@ def _settings() -> Mapping[str, Setting]:
             meaning,
             correct,
         )
-    return MappingProxyType(found)
+    return MappingProxyType(settings)
 
 
-SETTINGS: Final = _settings()
+SETTINGS: Final = _build_table()
 DEFAULTS: Final = Config()
 
-#: Settings that guard data or access, some with advice for an unusable value. The broker obeys
-#: such a setting or does not start; it never uses the default instead.
+#: Settings that protect data or restrict access, some with advice for an unusable value. The broker
+#: obeys such a setting or does not start; it never uses the default instead.
 GUARDED: Final = MappingProxyType(
     {
         "log_retention_hours": "write hours (720), days (30d), or -1 for no time limit",
@@ -472,7 +480,7 @@ def corrected(key: str, value: T) -> T:
     return value if setting.correct is None else setting.correct(value, setting.default)
 
 
-#: Settings of the reference broker that this broker accepts but ignores.
+#: Settings of upstream Cursus that this broker accepts but ignores.
 _WITHOUT_EFFECT: Final = """
     allow_insecure_cluster_transport bootstrap_cluster bootstrap_sole_voter
     broadcast_channel_buffer_size channel_buffer_size compression_type

@@ -1,4 +1,7 @@
-"""Turn typed text into the value of a setting. Every function raises :class:`ConfigError`.
+"""Parse the text of an option, variable or file entry into the value of a setting.
+
+``load`` calls :func:`from_text` and :func:`from_node`. Every function raises :class:`ConfigError`
+for invalid input.
 
 Source: docs/spec/broker.md, sections 6.2, 6.5 and 6.6; docs/spec/README.md, decision 88.
 """
@@ -48,30 +51,30 @@ def from_text(setting: Setting, text: str) -> Any:
     """Parse the value of an option, a variable or a key."""
     text = text.strip()
     if setting.key == "sasl_users":
-        return tuple(_user_of_text(part) for part in text.split(",") if part.strip())
+        return tuple(_parse_user_text(part) for part in text.split(",") if part.strip())
     if setting.key == "log_level":
-        return _level(text)
+        return _parse_log_level(text)
     if setting.key == "log_cleanup_policy":
         return checked_policy(text)
     if setting.key == "log_retention_hours":
-        return _hours(text)
+        return _parse_hours(text)
     if setting.key == "host":
-        return _host(text)
+        return _parse_host(text)
     if isinstance(setting.default, bool):
         return boolean(text)
     if isinstance(setting.default, int):
-        return _whole_number(text)
+        return _parse_integer(text)
     if isinstance(setting.default, float):
-        return float(_number(text))
+        return float(_parse_number(text))
     return name(text)
 
 
 def from_node(setting: Setting, node: Node) -> Any:
     """Parse a value in a file. Return ``None`` if the file leaves the setting unset."""
     if setting.key == "sasl_users":
-        return tuple(_user(number, item) for number, item in enumerate(node.items(), 1))
+        return tuple(_parse_user_node(number, item) for number, item in enumerate(node.items(), 1))
     if setting.key == "static_consumer_groups":
-        return tuple(_group(item) for item in node.items())
+        return tuple(_parse_static_group(item) for item in node.items())
     if node.null:
         # Often a template whose variable was not set.
         if setting.key in GUARDED or setting.key in {"log_dir", "log_level"}:
@@ -88,10 +91,10 @@ def from_node(setting: Setting, node: Node) -> Any:
 
 def boolean(text: str) -> bool:
     """Parse true or false in any of their spellings."""
-    found = _BOOLEANS.get(text.strip().lower())
-    if found is None:
+    value = _BOOLEANS.get(text.strip().lower())
+    if value is None:
         raise ConfigError(f"{text[:40]!r} is neither true nor false")
-    return found
+    return value
 
 
 def name(text: str) -> str:
@@ -103,38 +106,38 @@ def name(text: str) -> str:
     return text
 
 
-def _number(text: str) -> Decimal:
+def _parse_number(text: str) -> Decimal:
     # Helm writes large numbers as 1.073741824e+09. A float would round the largest of them.
     try:
-        found = Decimal(int(text, 0) if re.fullmatch(r"[-+]?0[xob]\w{1,80}", text) else text)
+        number = Decimal(int(text, 0) if re.fullmatch(r"[-+]?0[xob]\w{1,80}", text) else text)
     except (ValueError, ArithmeticError):
-        found = Decimal("nan")
-    if not found.is_finite():
+        number = Decimal("nan")
+    if not number.is_finite():
         raise ConfigError(f"{text[:40]!r} is not a number; write it without separators or a unit")
-    if not -(1 << 63) <= found < 1 << 63:
+    if not -(1 << 63) <= number < 1 << 63:
         raise ConfigError(f"{text[:40]!r} is too large")
-    return found
+    return number
 
 
-def _whole_number(text: str) -> int:
-    found = _number(text)
+def _parse_integer(text: str) -> int:
+    number = _parse_number(text)
     # In many countries, 1.000 is a thousand.
-    if found != int(found) or re.fullmatch(r"\d{1,3}\.000", text):
+    if number != int(number) or re.fullmatch(r"\d{1,3}\.000", text):
         raise ConfigError(f"{text[:40]!r} is not a whole number; write it without a point")
-    return int(found)
+    return int(number)
 
 
-def _hours(text: str) -> int:
+def _parse_hours(text: str) -> int:
     if unit := re.fullmatch(r"(\d{1,9}) ?(h|hours?|d|days?|w|weeks?)", text.lower()):
         return int(unit[1]) * _HOURS[unit[2][0]]
     try:
-        return _whole_number(text)
+        return _parse_integer(text)
     except ConfigError:
         advice = GUARDED["log_retention_hours"]
         raise ConfigError(f"{text[:40]!r} is not a whole number of hours; {advice}") from None
 
 
-def _host(text: str) -> str:
+def _parse_host(text: str) -> str:
     with suppress(ValueError):
         return str(ipaddress.ip_address(text.removeprefix("[").removesuffix("]")))
     if not re.fullmatch(r"([\w-]{1,63}(\.|$))*", text, re.ASCII):
@@ -142,7 +145,7 @@ def _host(text: str) -> str:
     return text
 
 
-def _level(text: str) -> str:
+def _parse_log_level(text: str) -> str:
     text = text.lower()
     if text.lstrip("-").isdigit():
         if text not in {"0", "1", "2", "3"}:
@@ -154,7 +157,7 @@ def _level(text: str) -> str:
 # -- users and groups ------------------------------------------------------------------------
 
 
-def _user_of_text(text: str) -> User:
+def _parse_user_text(text: str) -> User:
     parts = text.strip().split(":")
     permissions = parts[-1].split("|")
     # If the fields are out of place, any of them may be a token, so the error shows none.
@@ -166,17 +169,17 @@ def _user_of_text(text: str) -> User:
     return _checked_user(parts[0], parts[1], permissions)
 
 
-def _user(number: int, node: Node) -> User:
+def _parse_user_node(number: int, node: Node) -> User:
     with about(f"entry {number}"):
-        members = dict(node.members("principal, token and permissions"))
-        refuse_misplaced(members)
+        fields = dict(node.members("principal, token and permissions"))
+        refuse_misplaced(fields)
         with about("principal"):
-            principal = name(members.pop("principal", NULL).text())
+            principal = name(fields.pop("principal", NULL).text())
         with about("token"):
-            token = name(members.pop("token", NULL).text())
+            token = name(fields.pop("token", NULL).text())
         with about("permissions"):
-            permissions = [item.text() for item in members.pop("permissions", NULL).items()]
-        if any(other.null for other in members.values()):
+            permissions = [item.text() for item in fields.pop("permissions", NULL).items()]
+        if any(other.null for other in fields.values()):
             # In {token: ab,cd}, YAML ends the token at the comma.
             raise ConfigError("a key has no value; quote a token that contains a comma")
         return _checked_user(principal, token, permissions)
@@ -199,18 +202,18 @@ def _checked_user(principal: str, token: str, permissions: Sequence[str]) -> Use
     return User(principal.strip(), token.strip(), frozenset(names))
 
 
-def _group(node: Node) -> StaticGroup:
-    members = node.members("name, topics and topic_partitions")
-    refuse_misplaced(members)
+def _parse_static_group(node: Node) -> StaticGroup:
+    fields = node.members("name, topics and topic_partitions")
+    refuse_misplaced(fields)
     with about("name"):
-        group = name(members.get("name", NULL).typed())
+        group = name(fields.get("name", NULL).raw_text())
     with about("topics"):
-        topics = tuple(name(item.typed()) for item in members.get("topics", NULL).items())
+        topics = tuple(name(item.raw_text()) for item in fields.get("topics", NULL).items())
     counts = {}
     with about("topic_partitions"):
-        for topic, item in members.get("topic_partitions", NULL).members("counts").items():
+        for topic, item in fields.get("topic_partitions", NULL).members("counts").items():
             with about(repr(topic)):
-                if (count := _whole_number(item.text() or "0")) > 0:
+                if (count := _parse_integer(item.text() or "0")) > 0:
                     counts[topic] = count
     return StaticGroup(
         group if group.strip() else DEFAULT_GROUP,

@@ -1,4 +1,4 @@
-"""Several names in one message."""
+"""Format a list of names, such as topics or groups, for a message. Long lists are shortened."""
 
 from __future__ import annotations
 

@@ -1,9 +1,10 @@
-"""What a command is doing, and how many bytes it has read for that.
+"""Track the progress of a long command, for the progress bar in ``progress_line``.
 
-Code that can take long opens a :func:`stage`. Every read of an ``EvidenceFile`` counts for the open
-stages, also in a forked child, so nobody passes a callback. The work itself reports, because no
-timer runs beside it: a long loop that reads no evidence calls :func:`tick`. Nothing is counted or
-shown unless the program has called :func:`watch`; see ``cursus/console/progress_line.py``.
+Code that can take long wraps its work in a :func:`stage`: a named activity with an expected number
+of bytes. The file reader ``EvidenceFile`` calls :func:`count` for every read, also in a forked
+child, so nobody has to pass a callback. There is no timer thread, so a long loop that reads no
+files must call :func:`tick`. Nothing is counted or shown unless the program has called
+:func:`watch`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ INTERVAL = 0.2
 
 @dataclass(slots=True)
 class Stage:
-    """``done`` returns the bytes that are finished. ``total`` is 0 if it is unknown."""
+    """An activity in progress. ``done`` returns the finished bytes; ``total`` is 0 if unknown."""
 
     activity: str
     total: int
@@ -34,6 +35,8 @@ class Stage:
 
 
 class _Meter:
+    """The open stages, and one byte counter per process in memory that forked children share."""
+
     def __init__(self, report: Callable[[Stage | None], None]) -> None:
         self._report = report
         self.reported_at = 0.0
@@ -43,7 +46,8 @@ class _Meter:
         except OSError:  # without shared memory, the reads of children are not counted
             memory = memoryview(bytearray(8 * _COUNTERS))
         self.counters = memory.cast("q")
-        self.own = self.forks = 0
+        #: The index of this process's counter (0 in the parent), and the number of forks so far.
+        self.counter_index = self.forks = 0
 
     def report(self) -> None:
         self.reported_at = time.monotonic()
@@ -53,7 +57,7 @@ class _Meter:
         self.forks += 1
 
     def in_child(self) -> None:
-        self.own = 1 + self.forks % (_COUNTERS - 1)
+        self.counter_index = 1 + self.forks % (_COUNTERS - 1)
 
 
 _meter: _Meter | None = None
@@ -69,19 +73,29 @@ def watch(report: Callable[[Stage | None], None]) -> None:
 def count(size: int) -> None:
     """Count bytes that were read."""
     if _meter is not None:
-        _meter.counters[_meter.own] += size
+        _meter.counters[_meter.counter_index] += size
         tick()
 
 
 def tick() -> None:
     """Report the current stage again, unless that has just happened."""
     meter = _meter
-    if meter and meter.stages and time.monotonic() - meter.reported_at >= INTERVAL and _watched():
+    if (
+        meter
+        and meter.stages
+        and time.monotonic() - meter.reported_at >= INTERVAL
+        and _reporting_meter()
+    ):
         meter.report()
 
 
-def _watched() -> _Meter | None:
-    if _meter is None or _meter.own or threading.current_thread() is not threading.main_thread():
+def _reporting_meter() -> _Meter | None:
+    """Return the meter if the caller may report: only the parent's main thread does."""
+    if (
+        _meter is None
+        or _meter.counter_index
+        or threading.current_thread() is not threading.main_thread()
+    ):
         return None
     return _meter
 
@@ -92,7 +106,7 @@ def stage(activity: str, total: int = 0, done: Callable[[], int] | None = None) 
 
     Work that knows its progress better than the count of reads supplies ``done``.
     """
-    meter = _watched()
+    meter = _reporting_meter()
     if meter is None:
         yield
         return

@@ -1,8 +1,8 @@
-"""Show the stages of ``cursus.console.progress`` in one line of a terminal.
+"""Draw a one-line progress bar on stderr for the stages of ``cursus.console.progress``.
 
-The line is drawn when the work reports. A thread would forbid the fork of a scan, and a timer
-signal would interrupt file calls on a FUSE mount. The line is removed when the last stage ends, so
-it never meets a pager.
+Commands enable it with :func:`show_on_terminal`. The line is redrawn only when the work reports
+progress: a drawing thread would make it unsafe to fork, and a timer signal would interrupt file
+calls on a FUSE mount. The line is erased when the last stage ends, before any output or pager.
 """
 
 from __future__ import annotations
@@ -18,42 +18,46 @@ from cursus.system import UNIX
 
 #: Seconds before the line appears, so that a quick command does not flicker.
 DELAY: Final = 0.5
-_BAR: Final = 20
+_BAR_WIDTH: Final = 20
 _ERASE: Final = "\r\x1b[K"
 
 
 def text(activity: str, done: int, total: int, seconds: float) -> str:
-    """The line for a stage that has taken ``seconds`` so far."""
+    """Format the line for a stage that has taken ``seconds`` so far."""
     if 0 < done < total:
-        filled = _BAR * done // total
-        left = f", {_clock(seconds * (total - done) / done + 1)} left" if seconds >= 1 else ""
-        bar = "#" * filled + "-" * (_BAR - filled)
+        filled = _BAR_WIDTH * done // total
+        left = (
+            f", {_format_duration(seconds * (total - done) / done + 1)} left"
+            if seconds >= 1
+            else ""
+        )
+        bar = "#" * filled + "-" * (_BAR_WIDTH - filled)
         return f"{activity} [{bar}] {done / 1e6:,.1f} of {total / 1e6:,.1f} MB{left}"
     # A full bar that does not end would look like a hang.
     read = f"{done / 1e6:,.1f} MB read, " if done else ""
-    return f"{activity}: {read}{_clock(seconds)}"
+    return f"{activity}: {read}{_format_duration(seconds)}"
 
 
-def _clock(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     return "{}:{:02}".format(*divmod(int(seconds), 60))
 
 
-class _Line:
+class _ProgressLine:
     def __init__(self) -> None:
-        self._from = 0.0
+        self._visible_from = 0.0
         self._drawn = False
 
-    def show_from(self, moment: float) -> None:
-        self._from = moment
+    def show_from(self, timestamp: float) -> None:
+        self._visible_from = timestamp
 
     def draw(self, stage: progress.Stage | None) -> None:
         if stage is None:
             self.erase()
             return
         now = time.monotonic()
-        if now < self._from or _in_background():
+        if now < self._visible_from or _is_background_job():
             return
-        with suppress(OSError, ValueError):  # the caller would blame the file that it reads
+        with suppress(OSError, ValueError):  # the caller would report it as a read error
             line = text(stage.activity, stage.done(), stage.total, now - stage.begun)
             width = os.get_terminal_size(2).columns or 80
             self._drawn = True
@@ -66,14 +70,14 @@ class _Line:
                 os.write(2, _ERASE.encode())
 
 
-def _in_background() -> bool:
+def _is_background_job() -> bool:
     try:
         return os.tcgetpgrp(2) != os.getpgrp()
     except OSError:  # the terminal does not control this process
         return False
 
 
-_line: Final = _Line()
+_line: Final = _ProgressLine()
 
 
 def show_on_terminal(delay: float = DELAY) -> None:
@@ -93,6 +97,6 @@ def show_on_terminal(delay: float = DELAY) -> None:
 
 
 def make_room() -> None:
-    """Remove the line for a moment, because a message follows."""
+    """Hide the line briefly, so that the caller can print a message."""
     _line.show_from(time.monotonic() + DELAY)
     _line.erase()

@@ -1,7 +1,8 @@
-"""Words of the commands that people copy into a POSIX shell.
+"""Quote and wrap the commands that we print for people to paste into a POSIX shell.
 
-Many commands are printed inside a message, which passes through ``safe_text``. So a quoted word
-means the same before and after that function::
+Many commands are printed inside a message, in which ``safe_text`` later escapes invisible
+characters and backslashes. So :func:`quote` picks a form that means the same before and after
+that::
 
     'a copy'                    has nothing that is escaped
     "CORP\\backups"             a shell reads one or two backslashes here as one
@@ -17,9 +18,10 @@ from typing import Final
 
 from cursus.console.display import safe_text
 
-#: Double quotes keep such a word, as long as no backslash precedes another one or the end.
+#: A word that is literal inside double quotes: no backslash precedes another one or the end.
 _IN_DOUBLE_QUOTES: Final = re.compile(r'(?:\\?[^\\"$`!])+')
-#: The third character of this variable. Command substitution would drop a line feed at the end.
+#: Expands to a newline, the third character of the default ``$IFS``. ``$(printf …)`` would strip a
+#: trailing newline.
 _LINE_FEED: Final = '"${IFS#??}"'
 _PROGRAM: Final = r"(?:cursus|cursus-storage|inspect-db) [a-z]"
 #: A command inside a message is in backticks, or ends the message after a colon.
@@ -27,28 +29,30 @@ _COMMAND: Final = re.compile(rf"`{_PROGRAM}[^`]*`|(?<=: )(?:{_PROGRAM}\S* .*-|\(
 
 
 def unbroken_words(text: str) -> list[str]:
-    """Split a message at its spaces, but not inside a command, which a line break would end."""
-    words, at = [""], 0
-    for found in (*_COMMAND.finditer(text), None):
-        first, *rest = text[at : found.start() if found else None].split(" ")
+    """Split a message at its spaces for wrapping, but keep each command in one piece."""
+    words, position = [""], 0
+    for command in (*_COMMAND.finditer(text), None):
+        first, *rest = text[position : command.start() if command else None].split(" ")
         words[-1] += first
         words += rest
-        if found:
-            words[-1] += found[0]
-            at = found.end()
+        if command:
+            words[-1] += command[0]
+            position = command.end()
     return words
 
 
 def quote(word: str) -> str:
     """Quote a word for a shell, so that it also survives a terminal and the clipboard."""
-    if _is_shown(quoted := shlex.quote(word)):
+    if _needs_no_escapes(quoted := shlex.quote(word)):
         return quoted
-    if _IN_DOUBLE_QUOTES.fullmatch(word) and _is_shown('"{}"'.format(word.replace("\\", ""))):
+    if _IN_DOUBLE_QUOTES.fullmatch(word) and _needs_no_escapes(
+        '"{}"'.format(word.replace("\\", ""))
+    ):
         return f'"{word}"'
     body = word.rstrip("\n")
-    escaped = re.sub(rb"[^A-Za-z0-9/._]", lambda at: b"\\%03o" % at[0][0], os.fsencode(body))
+    escaped = re.sub(rb"[^A-Za-z0-9/._]", lambda match: b"\\%03o" % match[0][0], os.fsencode(body))
     return f"\"$(printf '{escaped.decode()}')\"{_LINE_FEED * (len(word) - len(body))}"
 
 
-def _is_shown(text: str) -> bool:
+def _needs_no_escapes(text: str) -> bool:
     return safe_text(text) == text

@@ -22,8 +22,8 @@ from cursus.settings.table import Config, ConfigError
 __all__ = ["Broker", "BrokerFailure"]
 
 _HOST: Final = "127.0.0.1"
-#: A test that could set these could reach a real directory or port.
-_CHOSEN: Final = ("log_dir", "host", "broker_port", "health_check_port", "exporter_port")
+#: Settings that a test cannot set, so that it never reaches a real directory or port.
+_FIXED_SETTINGS: Final = ("log_dir", "host", "broker_port", "health_check_port", "exporter_port")
 _DEFAULTS: Final = {
     # A laptop with a nearly full disk can still run the tests.
     "storage_min_free_bytes": 0,
@@ -32,7 +32,7 @@ _DEFAULTS: Final = {
     "advertised_host": _HOST,
 }
 #: The longest wait for a start, and for a shutdown beyond the broker's own time limit.
-_PATIENCE_SECONDS = 120.0
+_TIMEOUT_SECONDS = 120.0
 
 
 class BrokerFailure(Exception):
@@ -62,18 +62,18 @@ class Broker:
         self._config = _check_settings(self._settings | settings)
         self._child: PrivateChild | None = None
         self._last_log = ""
-        with ExitStack() as held:
+        with ExitStack() as resources:
             # Without a name, the file is gone however this process ends.
-            self._log = held.enter_context(tempfile.TemporaryFile("a+b", buffering=0))
-            self._ports = [_reserve_port(held) for _ in range(3)]
+            self._log = resources.enter_context(tempfile.TemporaryFile("a+b", buffering=0))
+            self._ports = [_reserve_port(resources) for _ in range(3)]
             self.address, health, metrics = (f"{_HOST}:{port}" for port in self._ports)
             self.ready_url, self.metrics_url = f"http://{health}/ready", f"http://{metrics}/metrics"
             try:
                 self.restart(**settings)
             except BrokerFailure as error:
-                error.add_note(self.log)  # the caller gets no object to ask
+                error.add_note(self.log)  # the caller gets no object from which to read it
                 raise
-            self._held = held.pop_all()
+            self._resources = resources.pop_all()
 
     def __repr__(self) -> str:
         return f"<Broker at {self.address} on {self.log_dir}>"
@@ -103,15 +103,15 @@ class Broker:
         merged = self._settings | settings
         config = _check_settings(merged)
         self.stop()
-        order = encode_order(settings=merged, log_dir=self.log_dir, ports=self._ports)
+        request = encode_order(settings=merged, log_dir=self.log_dir, ports=self._ports)
         with ExitStack() as undo:
             try:
                 child = PrivateChild("serve_test", log=self._log)
             except OSError as error:
-                why = describe_start_error(error)
-                raise BrokerFailure(f"the broker's process cannot start: {why}") from None
+                reason = describe_start_error(error)
+                raise BrokerFailure(f"the broker's process cannot start: {reason}") from None
             undo.callback(child.close)
-            if (problem := _wait_until_ready(child, order)) is not None:
+            if (problem := _wait_until_ready(child, request)) is not None:
                 raise BrokerFailure(f"the broker does not start on {self.log_dir}: {problem}")
             self._child, self._settings, self._config = child, merged, config
             undo.pop_all()
@@ -125,7 +125,7 @@ class Broker:
             return
         try:
             child.process.terminate()
-            status = child.process.wait(self._config.shutdown_timeout_ms / 1000 + _PATIENCE_SECONDS)
+            status = child.process.wait(self._config.shutdown_timeout_ms / 1000 + _TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
             raise BrokerFailure("the broker did not shut down in time, and was killed") from None
         finally:
@@ -149,11 +149,11 @@ class Broker:
         """Kill the broker and give up its ports. ``log_dir`` stays."""
         self.kill()
         self._last_log = self.log
-        self._held.close()
+        self._resources.close()
 
 
 def _check_settings(settings: Mapping[str, object]) -> Config:
-    for key in _CHOSEN:
+    for key in _FIXED_SETTINGS:
         if key in settings:
             raise BrokerFailure(f"{key} cannot be set: a test's broker has its own")
     try:
@@ -162,28 +162,28 @@ def _check_settings(settings: Mapping[str, object]) -> Config:
         raise BrokerFailure(str(error)) from None
 
 
-def _reserve_port(held: ExitStack) -> int:
-    """Return a port that the system gives to nobody else until ``held`` is closed.
+def _reserve_port(resources: ExitStack) -> int:
+    """Return a port that the system gives to nobody else until ``resources`` is closed.
 
     An accepted connection keeps the port in use, yet lets the broker listen on it. While nobody
     listens, clients are refused at once. A socket that is only bound does neither on macOS.
     """
     with socket.create_server((_HOST, 0)) as listener:
-        held.enter_context(socket.create_connection(listener.getsockname()))
-        held.enter_context(listener.accept()[0])
+        resources.enter_context(socket.create_connection(listener.getsockname()))
+        resources.enter_context(listener.accept()[0])
         return int(listener.getsockname()[1])
 
 
-def _wait_until_ready(child: PrivateChild, order: bytes) -> str | None:
+def _wait_until_ready(child: PrivateChild, request: bytes) -> str | None:
     """Return ``None`` when the broker serves, or else the reason why it does not."""
-    child.line.settimeout(_PATIENCE_SECONDS)
+    child.line.settimeout(_TIMEOUT_SECONDS)
     try:
         with suppress(ConnectionError):
-            child.line.sendall(order)
+            child.line.sendall(request)
             while child.ports is None and child.hear(child.line.recv(1 << 16)):
                 pass
         if child.ports is None and child.problem is None:
-            return f"it {describe_exit(child.process.wait(_PATIENCE_SECONDS))}"
+            return f"it {describe_exit(child.process.wait(_TIMEOUT_SECONDS))}"
     except (TimeoutError, subprocess.TimeoutExpired):
-        return f"it is not ready after {_PATIENCE_SECONDS:g} seconds"
+        return f"it is not ready after {_TIMEOUT_SECONDS:g} seconds"
     return child.problem

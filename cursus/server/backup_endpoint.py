@@ -1,7 +1,8 @@
-"""Give cuts to ``cursus backup`` (``cursus.backup.channel``).
+"""The broker's side of ``cursus backup``: make a cut, and pass its files to the command.
 
-Each command is served by its own thread, so a slow or stopped command delays nothing. The event
-loop only chooses the moment of the cut.
+A *cut* is the set of the log directory's files as they were at one instant. The protocol is in
+``cursus.backup.channel``. Each backup is served by its own thread, so a slow or stopped command
+delays nothing. The event loop only chooses the instant of the cut.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import BinaryIO, Final
 
 from cursus import layout
 from cursus.backup import channel
-from cursus.backup.channel import Ask, Begun, Intact, Listed, OpenFile, Refused
+from cursus.backup.channel import CutEntry, CutFailed, CutIntact, CutRequest, CutStarted, OpenFile
 from cursus.backup.copy_files import log_bytes
 from cursus.broker.storage import Storage
 from cursus.console.display import safe_text
@@ -29,7 +30,7 @@ from cursus.storage.errors import StoreError, reason
 log = logging.getLogger("cursus.server.cuts")
 
 #: Number of backups that can run at the same time.
-_AT_ONCE: Final = 2
+_MAX_BACKUPS: Final = 2
 #: Seconds to wait for running changes of topics and for running writes.
 _CUT_SECONDS: Final = 60.0
 
@@ -44,36 +45,37 @@ class CutService:
         self._storage = storage
         self._loop = loop
         self._connections: set[socket.socket] = set()
-        self._port: socket.socket | None = None
+        self._listener: socket.socket | None = None
         try:
-            self._port = _listen(storage.log_dir)
+            self._listener = _listen(storage.log_dir)
         except OSError as error:
             log.warning("`cursus backup` will work only after this broker stops: %s", reason(error))
-        self._accepting = loop.create_task(self._accept())
+        self._accept_task = loop.create_task(self._accept())
 
     async def close(self) -> None:
         """Close the channel. Running backups fail."""
-        self._accepting.cancel()
-        await asyncio.wait([self._accepting])
-        if self._port is not None:
-            self._port.close()
+        self._accept_task.cancel()
+        await asyncio.wait([self._accept_task])
+        if self._listener is not None:
+            self._listener.close()
         for connection in list(self._connections):
             with suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
 
     async def _accept(self) -> None:
-        while self._port is not None:
+        while self._listener is not None:
             try:
-                self._admit((await self._loop.sock_accept(self._port))[0])
+                self._admit((await self._loop.sock_accept(self._listener))[0])
             except OSError:  # for example, no descriptor is free
                 await asyncio.sleep(1)
             await asyncio.sleep(0)  # `sock_accept` does not yield if a connection is waiting
 
     def _admit(self, connection: socket.socket) -> None:
+        """Start a thread for a new connection, or tell the command why it is refused."""
         if channel.peer_account(connection) not in {0, os.geteuid()}:
             why = "only its own account or root may make a backup"
-        elif len(self._connections) >= _AT_ONCE:
-            why = f"{_AT_ONCE} backups are running already; try again when one has ended"
+        elif len(self._connections) >= _MAX_BACKUPS:
+            why = f"{_MAX_BACKUPS} backups are running already; try again when one has ended"
         else:
             self._connections.add(connection)
             try:
@@ -86,15 +88,17 @@ class CutService:
             _refuse(connection, why)
 
     def _serve(self, connection: socket.socket) -> None:
+        """Serve one backup. This runs in the backup's own thread."""
         storage = self._storage
-        # A log has a share of four descriptors, but needs the fourth only during a job.
-        descriptors = storage.open_logs.limit // _AT_ONCE
+        # Each open log is allotted four descriptors, but needs the fourth only during a disk job.
+        # The backups share these spare ones.
+        descriptors = storage.open_logs.limit // _MAX_BACKUPS
         cut = Cut(storage.machine.files, storage.log_dir, descriptors, opener=OpenFile.at)
         try:
-            connection.settimeout(channel.PATIENCE_SECONDS)
+            connection.settimeout(channel.TIMEOUT_SECONDS)
             asyncio.run_coroutine_threadsafe(storage.cut(cut), self._loop).result(_CUT_SECONDS)
             log.info("a backup has begun")
-            _hand_out(cut, connection, storage)
+            _send_files(cut, connection, storage)
         except ConnectionError:
             pass  # the command has finished or was killed
         except CutLostError as error:
@@ -106,7 +110,7 @@ class CutService:
         except OSError as error:
             _refuse(connection, f"{error.filename or 'the channel'}: {reason(error)}")
         except Exception as error:
-            if isinstance(error, CancelledError) or self._accepting.cancelling():
+            if isinstance(error, CancelledError) or self._accept_task.cancelling():
                 _refuse(connection, "it is shutting down")
             elif isinstance(error, StoreError):
                 _refuse(connection, str(error))
@@ -120,58 +124,62 @@ class CutService:
 
 
 def _listen(log_dir: str) -> socket.socket:
-    port = channel.new_socket()
+    listener = channel.new_socket()
     try:
-        port.bind(channel.address(os.stat(os.path.join(log_dir, layout.LOG_DIR_LOCK))))
-        port.listen()
-        port.setblocking(False)
+        listener.bind(channel.address(os.stat(os.path.join(log_dir, layout.LOG_DIR_LOCK))))
+        listener.listen()
+        listener.setblocking(False)
     except OSError:
-        port.close()
+        listener.close()
         raise
-    return port
+    return listener
 
 
 def _refuse(connection: socket.socket, why: str, *, again: bool = False) -> None:
     with suppress(OSError):
         connection.setblocking(False)
-        channel.send(connection, Refused(os.fsencode(why), again))
+        channel.send(connection, CutFailed(os.fsencode(why), again))
 
 
-def _hand_out(cut: Cut, connection: socket.socket, storage: Storage) -> None:
-    """Answer the command until it closes the connection."""
+def _send_files(cut: Cut, connection: socket.socket, storage: Storage) -> None:
+    """Send the listing of the cut, then pass files on request until the command disconnects."""
     listing = cut.listing()
     others = {path: status for path, status in listing.items() if status.type != "file"}
     size = sum(status.size for status in listing.values() if status.type == "file")
-    channel.send(connection, Begun(size, len(others), storage.space.reserve()))
+    channel.send(connection, CutStarted(size, len(others), storage.space.reserve()))
     for path, status in others.items():
-        channel.send(connection, Listed(os.fsencode(path), status))
+        channel.send(connection, CutEntry(os.fsencode(path), status))
     while True:
-        ask, sent = channel.receive(connection)
-        if sent is not None:
-            sent.close()
-        if not isinstance(ask, Ask):
+        request, unexpected_file = channel.receive(connection)
+        if unexpected_file is not None:
+            unexpected_file.close()
+        if not isinstance(request, CutRequest):
             return
-        cut.copied([os.fsdecode(path) for path in ask.copied])
-        found = cut.take() if ask.take else None
-        if found is None:
-            channel.send(connection, Intact())
+        cut.copied([os.fsdecode(path) for path in request.copied])
+        entry = cut.take() if request.take else None
+        if entry is None:
+            channel.send(connection, CutIntact())
             continue
-        listed = Listed(os.fsencode(found.path), found.status, log_bytes(found.path, listing))
-        content = found.content
+        message = CutEntry(os.fsencode(entry.path), entry.status, log_bytes(entry.path, listing))
+        content = entry.content
         with _as_file(content, storage.log_dir) if isinstance(content, bytes) else content as file:
             assert isinstance(file, OpenFile)
-            channel.send(connection, listed, file)
+            channel.send(connection, message, file)
 
 
 def _as_file(content: bytes, log_dir: str) -> OpenFile:
-    with _nameless_file(log_dir) as file:
+    """Put bytes into an anonymous file, so that they can be passed as a descriptor."""
+    with _create_anonymous_file(log_dir) as file:
         file.write(content)
         file.flush()
         return OpenFile(os.dup(file.fileno()))
 
 
-def _nameless_file(log_dir: str) -> BinaryIO:
-    """Some builds of Python lack ``memfd_create``, and a sandbox can forbid any of these places."""
+def _create_anonymous_file(log_dir: str) -> BinaryIO:
+    """Create an anonymous file in the first location that works.
+
+    Some builds of Python have no ``memfd_create``, and a sandbox can forbid any of the locations.
+    """
     with suppress(AttributeError, OSError):
         return open(os.memfd_create("cut"), "w+b")
     for folder in ("/dev/shm", None):

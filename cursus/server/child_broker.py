@@ -1,6 +1,7 @@
-"""A broker that belongs to the process that started it: for ``inspect-db recover``, or a test.
+"""Entry points of a broker that runs as a private child process.
 
-Its stdin and stdout are a socket to that process, and each side sends lines of JSON::
+``inspect-db recover`` starts :func:`serve`, and ``cursus.testing`` starts :func:`serve_test`.
+The child's stdin and stdout are a socket to the parent, and each side sends lines of JSON::
 
     to ``serve``         {"settings": {"log_dir": ...}, "principal": ..., "token": ...}
     to ``serve_test``    {"settings": {...}, "log_dir": ..., "ports": [client, health, metrics]}
@@ -9,8 +10,8 @@ Its stdin and stdout are a socket to that process, and each side sends lines of 
     when it cannot       {"problem": text}
 
 It reads no variable and no configuration file, and listens on 127.0.0.1. The broker ends at once
-when the socket closes, so it does not outlive a parent that was killed. ``private_child`` is the
-other side.
+when the socket closes, so it does not outlive a parent that was killed. ``child_launcher`` is the
+parent's side.
 """
 
 from __future__ import annotations
@@ -47,11 +48,11 @@ from cursus.settings.table import Config, ConfigError, User
 from cursus.storage.disk import log_once
 
 _HOST: Final = "127.0.0.1"
-#: How a log line says that a usual broker waits for the end of a problem. This one is killed.
-_OUTLOOK: Final = re.compile("; (they resume when|the broker keeps trying).*")
+#: The end of a log line that promises a retry. It is removed, because this broker will be killed.
+_RETRY_PROMISE: Final = re.compile("; (they resume when|the broker keeps trying).*")
 
 
-class _Problems(logging.Handler):
+class _ProblemForwarder(logging.Handler):
     """Passes the errors of the disk and of the ports to the parent."""
 
     def __init__(self, parent: socket.socket) -> None:
@@ -59,50 +60,50 @@ class _Problems(logging.Handler):
         self._parent = parent
 
     def emit(self, record: logging.LogRecord) -> None:
-        _say(self._parent, problem=_OUTLOOK.sub("", record.getMessage()))
+        _send_to_parent(self._parent, problem=_RETRY_PROMISE.sub("", record.getMessage()))
 
 
-def _say(parent: socket.socket, **message: object) -> None:
+def _send_to_parent(parent: socket.socket, **message: object) -> None:
     # The first line end separates the message from anything that was printed before it.
     with suppress(OSError):
         parent.sendall(f"\n{json.dumps(message)}\n".encode())
 
 
 def serve() -> None:
-    """Run the broker of a recovery until SIGTERM, on ports that it chooses.
+    """Run the broker of a recovery until SIGTERM, on free ports.
 
-    The token is the only login, and also the first part of the path of each page, because metrics
-    contain names. The parent also hears of a problem if the broker later fails to write.
+    The token is the only login. It also prefixes the path of each HTTP page, because metrics
+    contain names. If the broker later fails to write, it reports that problem to the parent too.
     """
-    parent, order = _take_order()
+    parent, request = _read_start_request()
     config = Config(
-        **order["settings"],
+        **request["settings"],
         host=_HOST,
         broker_port=0,
         health_check_port=0,
         exporter_port=0,
         enable_sasl=True,
-        sasl_users=(User(order["principal"], order["token"], frozenset({EVERYTHING})),),
+        sasl_users=(User(request["principal"], request["token"], frozenset({EVERYTHING})),),
     )
     logs.set_up("error")
     for log in (log_once.log, listener.log):
-        log.addHandler(_Problems(parent))
-    guard = partial(_below, order["token"])
-    with _ending(parent):
+        log.addHandler(_ProblemForwarder(parent))
+    guard = partial(_require_token_prefix, request["token"])
+    with _exit_afterwards(parent):
         process = Process(Loaded(config, {}), Certificate(config), guard=guard)
         gc_tuning.run(_run(process, parent, _describe_briefly), in_bulk=True)
 
 
 def serve_test() -> None:
     """Run the broker of a test until SIGTERM. It behaves and logs as ``cursus serve`` does."""
-    parent, order = _take_order()
-    # A test can fork, and its copy keeps the socket open. Without grace, the broker would end with
-    # the thread that started it.
-    end_with_parent(order["parent"], grace=0.1)
-    clients, health, metrics = order["ports"]
+    parent, request = _read_start_request()
+    # If a test forks, the forked process keeps the socket open, so watch the parent's ID too.
+    # Without ``grace``, the broker would end with the thread that started it.
+    end_with_parent(request["parent"], grace=0.1)
+    clients, health, metrics = request["ports"]
     config = replace(
-        load_exactly(order["settings"]),
-        log_dir=order["log_dir"],
+        load_exactly(request["settings"]),
+        log_dir=request["log_dir"],
         host=_HOST,
         broker_port=clients,
         health_check_port=health,
@@ -111,67 +112,71 @@ def serve_test() -> None:
     logs.set_up(config.log_level, config.log_format)
     # The whole configuration would fill the screen of a failed test.
     logging.getLogger("cursus").addFilter(lambda line: line.msg != CONFIGURATION_LINE)
-    with _ending(parent):
+    with _exit_afterwards(parent):
         process = Process(Loaded(config, {}), Certificate(config))
         gc_tuning.run(_run(process, parent, describe_refusal))
 
 
-def _take_order() -> tuple[socket.socket, Any]:
-    """Wait for the parent's order. From then on, this process ends with the parent."""
+def _read_start_request() -> tuple[socket.socket, Any]:
+    """Read the parent's start request. From then on, this process ends with the parent."""
     parent = socket.socket(fileno=0)
     parent.setblocking(True)  # the parent may have a default timeout for its sockets
     with parent.makefile("rb") as lines:
         if not (line := lines.readline()):
             sys.exit(0)
-    if not start_thread(partial(_end_with, parent)):
-        _say(parent, problem=PROCESS_LIMIT)
+    if not start_thread(partial(_exit_when_closed, parent)):
+        _send_to_parent(parent, problem=PROCESS_LIMIT)
         sys.exit(1)
     return parent, json.loads(line)
 
 
-def _end_with(parent: socket.socket) -> None:
+def _exit_when_closed(parent: socket.socket) -> None:
     with suppress(OSError):
         parent.recv(1)
     os._exit(1)
 
 
 @contextmanager
-def _ending(parent: socket.socket) -> Iterator[None]:
+def _exit_afterwards(parent: socket.socket) -> Iterator[None]:
     """End the process after the block. If the broker cannot run, tell the parent why."""
     try:
         yield
     except (FatalError, ConfigError) as error:
         logging.getLogger("cursus").critical("%s", error)
-        _say(parent, problem=str(error))
+        _send_to_parent(parent, problem=str(error))
         sys.exit(1)
     os._exit(0)  # all files are closed, and the parent would wait while Python frees its objects
 
 
-def _describe_briefly(found: Diagnostics) -> str:
-    return f"{found.path}: {found.reason}" if found.path else found.reason
+def _describe_briefly(diagnostics: Diagnostics) -> str:
+    return f"{diagnostics.path}: {diagnostics.reason}" if diagnostics.path else diagnostics.reason
 
 
 async def _run(
     process: Process, parent: socket.socket, describe: Callable[[Diagnostics], str]
 ) -> None:
-    async def tell() -> None:
-        await process.settled.wait()
-        if (found := process.readiness.diagnostics) is None:
-            _say(parent, ports=process.ports or [])  # a test can switch the metrics off
-        else:
-            _say(parent, problem=describe(found))
+    """Run the broker, and send the parent its ports or the reason why it does not start."""
 
-    telling = asyncio.create_task(tell())
+    async def report_startup() -> None:
+        await process.startup_finished.wait()
+        if (diagnostics := process.readiness.diagnostics) is None:
+            _send_to_parent(parent, ports=process.ports or [])  # a test can switch the metrics off
+        else:
+            _send_to_parent(parent, problem=describe(diagnostics))
+
+    reporting = asyncio.create_task(report_startup())
     try:
         await process.run()
     finally:
-        telling.cancel()
+        reporting.cancel()
 
 
-def _below(token: str, pages: ASGIApp) -> ASGIApp:
+def _require_token_prefix(token: str, pages: ASGIApp) -> ASGIApp:
+    """Serve ``pages`` only below the path ``/TOKEN``."""
+
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
-        given, _, page = scope["path"].rpartition("/")
-        if hmac.compare_digest(given.encode("utf-8", "replace"), f"/{token}".encode()):
+        prefix, _, page = scope["path"].rpartition("/")
+        if hmac.compare_digest(prefix.encode("utf-8", "replace"), f"/{token}".encode()):
             await pages({**scope, "path": f"/{page}"}, receive, send)
         else:
             await Response(status_code=404)(scope, receive, send)

@@ -1,7 +1,9 @@
-"""The parent's side of ``child_broker``: start the process, and understand what it says.
+"""Start a broker as a private child process, and parse its status messages.
 
-The caller reads :attr:`PrivateChild.line` in its own way, with or without an event loop. This
-module does not import the broker.
+``inspect-db recover`` and ``cursus.testing`` use this; ``child_broker`` is the child's side. The
+caller sends a start request on :attr:`PrivateChild.line`, a socket. It then reads from that socket,
+with or without an event loop, and passes the bytes to :meth:`PrivateChild.hear`. This module does
+not import the broker.
 """
 
 from __future__ import annotations
@@ -23,10 +25,10 @@ _ENVIRONMENT: Final = {"OPENBLAS_NUM_THREADS": "1", "WEB_CONCURRENCY": "1"}
 
 
 class PrivateChild:
-    """A process that runs ``function`` of ``cursus.server.child_broker``, and waits for its order.
+    """A process that runs ``function`` of ``child_broker``, and waits for its start request.
 
-    The broker serves once ``ports`` is set and ``problem`` is not. Its stderr goes to ``log``, or
-    else its last line becomes ``last_words``. Raises ``OSError``.
+    The broker is serving once ``ports`` is set and ``problem`` is not. Its stderr goes to ``log``.
+    Without ``log``, the last line of stderr is kept in ``last_words``. Raises ``OSError``.
     """
 
     def __init__(
@@ -35,40 +37,40 @@ class PrivateChild:
         self.ports: list[int] | None = None
         self.problem: str | None = None
         self.last_words = ""
-        self._heard = b""
-        self.line, theirs = socket.socketpair()
-        with theirs, ExitStack() as undo:
+        self._partial_line = b""
+        self.line, child_end = socket.socketpair()
+        with child_end, ExitStack() as undo:
             undo.enter_context(self.line)
             self.process = subprocess.Popen(
                 python_command("cursus.server.child_broker", function),
-                stdin=theirs.fileno(),
-                stdout=theirs.fileno(),
-                stderr=log or theirs.fileno(),
+                stdin=child_end.fileno(),
+                stdout=child_end.fileno(),
+                stderr=log or child_end.fileno(),
                 pass_fds=pass_fds,
                 env=os.environ | _ENVIRONMENT,
                 start_new_session=True,  # Ctrl-C reaches only the parent
             )
             undo.pop_all()
 
-    def hear(self, more: bytes) -> bool:
-        """Take the next bytes from ``line``. Return False if it has ended or has a problem."""
-        *lines, self._heard = (self._heard + (more or b"\n")).split(b"\n")
+    def hear(self, data: bytes) -> bool:
+        """Parse bytes from the child. Return False at the end of input or after a problem."""
+        *lines, self._partial_line = (self._partial_line + (data or b"\n")).split(b"\n")
         for line in filter(None, lines):
-            said = None
+            message = None
             with suppress(ValueError):
-                said = json.loads(line)
-            match said:
+                message = json.loads(line)
+            match message:
                 case {"ports": ports}:
                     self.ports = ports
                 case {"problem": problem}:
                     self.problem = self.problem or problem
                 case _:
                     self.last_words = line.decode(errors="replace")
-        return bool(more) and self.problem is None
+        return bool(data) and self.problem is None
 
     def kill(self) -> None:
         """End the broker and its own children at once, if it still runs."""
-        if self.process.returncode is None:  # until then, no other process can get its number
+        if self.process.returncode is None:  # until then, no other process can get its ID
             with suppress(ProcessLookupError, PermissionError):  # macOS says so of a zombie
                 os.killpg(self.process.pid, signal.SIGKILL)
             self.process.wait()
@@ -79,9 +81,9 @@ class PrivateChild:
         self.line.close()
 
 
-def encode_order(**order: object) -> bytes:
-    """The line that makes the process start its broker."""
-    return json.dumps(order | {"parent": os.getpid()}, default=os.fspath).encode() + b"\n"
+def encode_order(**request: object) -> bytes:
+    """Encode the start request, which makes the child start its broker."""
+    return json.dumps(request | {"parent": os.getpid()}, default=os.fspath).encode() + b"\n"
 
 
 def describe_start_error(error: OSError) -> str:

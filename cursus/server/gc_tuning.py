@@ -1,4 +1,8 @@
-"""Settings of the Python interpreter and the C library for a broker process."""
+"""Tune the garbage collector, thread switching and ``malloc`` for a broker process.
+
+The broker starts its event loop with :func:`run`, and calls :func:`opened` once its storage is
+open.
+"""
 
 from __future__ import annotations
 
@@ -31,33 +35,36 @@ _DESCRIPTORS: Final = 1 << 16
 
 
 def run(main: Coroutine[Any, Any, None], *, in_bulk: bool = False) -> None:
-    """Run a broker until it stops. ``in_bulk`` says that only its throughput matters."""
+    """Run a broker until it stops. With ``in_bulk``, tune for throughput instead of latency."""
     if not in_bulk:
         sys.setswitchinterval(_SWITCH_SECONDS)
-    _prepare()
+    _tune_process()
     with asyncio.Runner() as runner:
         runner.get_loop().call_later(_TRIM_SECONDS, _trim_heap)
         runner.run(main)
 
 
-def _collect() -> None:
+def _collect_cycles() -> None:
     """Free the reference cycles of closed connections and deleted topics.
 
-    Python would leave them for minutes, and new objects would take ever new places in the heap.
+    Python would leave them for minutes, and the heap would grow and fragment meanwhile.
     """
     began = time.thread_time()
     gc.collect()
     pause = max(_TRIM_SECONDS, (time.thread_time() - began) / _COLLECTING_SHARE)
-    asyncio.get_running_loop().call_later(pause, _collect)
+    asyncio.get_running_loop().call_later(pause, _collect_cycles)
 
 
 def _trim_heap() -> None:
-    """Large buffers move through the heap, so without this, ever more free pages stay resident."""
+    """Return free heap pages to the system, at intervals.
+
+    Large buffers move through the heap, so without this, more and more free pages stay resident.
+    """
     return_freed_memory()
     asyncio.get_running_loop().call_later(_TRIM_SECONDS, _trim_heap)
 
 
-def _prepare() -> None:
+def _tune_process() -> None:
     collect_rarely()
     # Many systems set the soft limit to 1,024 only for programs that use ``select``.
     raise_descriptor_limit(_DESCRIPTORS)
@@ -74,4 +81,4 @@ def opened() -> None:
     """
     gc.freeze()
     gc.set_threshold(*_THRESHOLDS)
-    asyncio.get_running_loop().call_later(_TRIM_SECONDS, _collect)
+    asyncio.get_running_loop().call_later(_TRIM_SECONDS, _collect_cycles)

@@ -30,7 +30,7 @@ _LINE_SECONDS: Final = 0.01
 _EXIT_SECONDS: Final = 1.0
 
 
-def handler() -> logging.Handler:
+def create_handler() -> logging.Handler:
     """Return a handler for stderr. A regular file has no reader, so it is written directly."""
     with suppress(AttributeError, OSError, ValueError):
         if not stat.S_ISREG(os.fstat(fd := sys.stderr.fileno()).st_mode):
@@ -58,7 +58,10 @@ class _Handler(logging.Handler):
 
 
 class _Writer:
-    """The backlog of one descriptor. It outlives its ``handler``, which SIGHUP can replace."""
+    """Writes the queued lines of one descriptor in a thread.
+
+    It outlives its ``handler``, which SIGHUP can replace.
+    """
 
     handler: _Handler
 

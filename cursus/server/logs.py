@@ -1,4 +1,4 @@
-"""Log lines of the broker: ``2026/09/14 12:34:56Z [LEVEL] text`` on stderr.
+"""Set up the broker's logging: lines like ``2026/09/14 12:34:56Z [LEVEL] text`` on stderr.
 
 With ``log_format: json``, each event is one JSON object on one line. Times are UTC.
 Control characters in text from the network or from files are escaped.
@@ -27,21 +27,21 @@ _LEVELS: Final = {
 _NAMES: Final = {logging.WARNING: "WARN", logging.CRITICAL: "FATAL"}
 
 
-class _Line(logging.Formatter):
+class _TextFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         level = _NAMES.get(record.levelno, record.levelname)
-        moment = time.strftime("%Y/%m/%d %H:%M:%SZ", time.gmtime(record.created))
+        timestamp = time.strftime("%Y/%m/%d %H:%M:%SZ", time.gmtime(record.created))
         lines = record.getMessage().split("\n")
         if record.exc_info:
             lines += self.formatException(record.exc_info).split("\n")
-        return "\n".join(f"{moment} [{level}] {_harmless(line)}" for line in lines)
+        return "\n".join(f"{timestamp} [{level}] {_escape_line(line)}" for line in lines)
 
 
-class _JsonLine(logging.Formatter):
+class _JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
-        moment = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
+        timestamp = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         event = {
-            "time": moment.replace("+00:00", "Z"),
+            "time": timestamp.replace("+00:00", "Z"),
             "level": _NAMES.get(record.levelno, record.levelname).lower(),
             "logger": record.name,
             "message": record.getMessage(),
@@ -55,7 +55,7 @@ class _JsonLine(logging.Formatter):
         return json.dumps(valid)
 
 
-def _harmless(line: str) -> str:
+def _escape_line(line: str) -> str:
     """Escape invisible characters.
 
     Do not escape backslashes, because the text may already contain escapes.
@@ -65,8 +65,8 @@ def _harmless(line: str) -> str:
 
 def set_up(level: str, form: str = "text") -> None:
     """Log to stderr from now on, and omit lines below ``level``."""
-    handler = log_writer.handler()
-    handler.setFormatter(_JsonLine() if form == "json" else _Line())
+    handler = log_writer.create_handler()
+    handler.setFormatter(_JsonFormatter() if form == "json" else _TextFormatter())
     logging.basicConfig(handlers=[handler], level=_LEVELS[level], force=True)
     logging.captureWarnings(True)
     # Hide the messages of the HTTP servers about their startup, and about each invalid request.
@@ -74,8 +74,8 @@ def set_up(level: str, form: str = "text") -> None:
     logging.getLogger("asyncio").setLevel(max(_LEVELS[level], logging.INFO))
 
 
-class Rarely:
-    """Lets a line that clients can cause appear at most once in ``seconds`` for each subject."""
+class LogThrottle:
+    """Limits log lines that clients can trigger to one in ``seconds`` for each subject."""
 
     _MOST_SUBJECTS: Final = 10_000
 

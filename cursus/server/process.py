@@ -6,11 +6,12 @@
     directory lock          if another process holds it, the process ends
     /live, /ready           available from now on; the broker is not ready yet
     check and open storage  if this fails, the broker waits for a signal in diagnostics mode
-    the channel for backups, client port, /metrics, static groups
+    other listeners         backup channel, client port and /metrics; static groups are registered
     clients                 the broker is ready
 
-The client port opens last. In diagnostics mode, the client port remains closed. The broker then
-changes no file, but keeps the directory locked.
+``cursus serve`` calls :func:`run`. Clients are accepted last. *Diagnostics mode* is the state of a
+broker that cannot start on its log directory: it reports the reason over HTTP, keeps the client
+port closed and the directory locked, and changes no file.
 
 Source: docs/spec/broker.md, sections 2.1, 2.4 and 3.
 """
@@ -43,7 +44,7 @@ from cursus.server.monitoring.http import HttpServer
 from cursus.server.monitoring.readiness import Phase, Readiness
 from cursus.server.network import listener
 from cursus.server.network.connections import Clients
-from cursus.server.network.socket_server import Serving, storage_settings, within_descriptors
+from cursus.server.network.socket_server import Serving, fit_to_descriptor_limit, storage_settings
 from cursus.server.network.tls import Certificate
 from cursus.server.reload import Reloader
 from cursus.settings.load import Loaded, shown
@@ -51,7 +52,7 @@ from cursus.storage.errors import StoreError
 
 log = logging.getLogger("cursus")
 #: Exceptions at startup if the directory cannot be used at all.
-_NOT_OPENED: Final = (LogDirectoryError, OSError, RuntimeError, ValueError)
+_STARTUP_ERRORS: Final = (LogDirectoryError, OSError, RuntimeError, ValueError)
 
 #: Seconds between two log lines about the progress of the startup check.
 PROGRESS_SECONDS = 5.0
@@ -65,7 +66,7 @@ class FatalError(Exception):
 class Process:
     """The broker of this process. After SIGHUP, ``load_again`` returns the new configuration.
 
-    ``guard`` wraps the health and metrics pages.
+    ``guard`` is ASGI middleware for the health and metrics pages.
     """
 
     def __init__(
@@ -82,14 +83,14 @@ class Process:
         self.readiness = Readiness()
         self._certificate = certificate
         #: An event that is set when the broker is ready or in diagnostics mode.
-        self.settled = asyncio.Event()
+        self.startup_finished = asyncio.Event()
         self._stop = asyncio.Event()
         self._health: HttpServer | None = None
         self._metrics: HttpServer | None = None
-        self._opening: asyncio.Task[Runtime] | None = None
+        self._startup: asyncio.Task[Runtime] | None = None
         self._runtime: Runtime | None = None
         self._serving: Serving | None = None
-        self._cuts: CutService | None = None
+        self._backups: CutService | None = None
 
     @property
     def ports(self) -> tuple[int, int, int] | None:
@@ -104,20 +105,20 @@ class Process:
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, self._stop.set)
         loop.add_signal_handler(signal.SIGHUP, lambda: self._reloader.reload(self._clients()))
-        self._say_configuration()
+        self._log_configuration()
         self._check_access()
-        self.config = within_descriptors(self.config)
-        # The command blocks SIGHUP, which would end the process while no handler exists.
+        self.config = fit_to_descriptor_limit(self.config)
+        # ``cursus serve`` blocks SIGHUP, which would end the process while no handler exists.
         blocked = signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
         try:
             await self._start(loop)
-            self.settled.set()
+            self.startup_finished.set()
             await self._stop.wait()
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
             await self._shut_down()
 
-    def _say_configuration(self) -> None:
+    def _log_configuration(self) -> None:
         log.info("Cursus %s, process %d", __version__, os.getpid())
         log.info(CONFIGURATION_LINE, json.dumps(shown(self.config), indent=2))
         for key, source in self._loaded.sources.items():
@@ -133,30 +134,33 @@ class Process:
 
     def _check_access(self) -> None:
         log_dir = self.config.log_dir
-        if os.path.isdir(log_dir) and (found := directory_warning(log_dir, Account.current())):
-            log.warning("%s To correct this, run as root: %s", *found)
+        if os.path.isdir(log_dir) and (warning := directory_warning(log_dir, Account.current())):
+            log.warning("%s To correct this, run as root: %s", *warning)
 
     # -- start -----------------------------------------------------------------------------
 
     async def _start(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Lock and check the log directory, then serve clients or enter diagnostics mode."""
         started = time.monotonic()
         locked = asyncio.Event()
-        opening = self._opening = loop.create_task(
+        startup = self._startup = loop.create_task(
             Runtime.start(
                 self.config.log_dir,
                 storage_settings(self.config),
-                locked=lambda: _tell(loop, locked),
-                progress=_Steps(started).tell,
+                locked=lambda: _set_threadsafe(loop, locked),
+                progress=_ProgressLogger(started).report,
             )
         )
-        await _first(opening, loop.create_task(locked.wait()))
+        await _wait_for_first(startup, loop.create_task(locked.wait()))
         if locked.is_set():
             log.info("judging %s", self.config.log_dir)
             app = health.application(self.readiness.checks)
-            self._health = await self._serve(app, self.config.health_check_port, "health server")
+            self._health = await self._start_http_server(
+                app, self.config.health_check_port, "health server"
+            )
         try:
-            runtime = self._runtime = await self._or_stopped(opening)
-        except _NOT_OPENED as error:
+            runtime = self._runtime = await self._await_startup(startup)
+        except _STARTUP_ERRORS as error:
             raise FatalError(f"lock broker storage: {error}") from error
         plan = self.readiness.plan = runtime.plan
         records = sum(item.log.record_count for item in plan.partitions.values())
@@ -169,26 +173,26 @@ class Process:
             headline(plan.verdict, plan.findings)[0].lower(),
         )
         if runtime.storage is None:
-            await self._diagnose(runtime)
+            await self._enter_diagnostics_mode(runtime)
         else:
             if plan.verdict == "starts_with_damage" or signs_of_loss(plan.findings):
                 log.warning("%s", "\n".join(page(plan)))
             runtime._reduce_plan()
             plan = self.readiness.plan = runtime.plan
             gc_tuning.opened()
-            await self._open(loop, runtime)
+            await self._start_serving(loop, runtime)
             log.info("ready after %.1f s", time.monotonic() - started)
 
-    async def _or_stopped(self, opening: asyncio.Task[Runtime]) -> Runtime:
+    async def _await_startup(self, startup: asyncio.Task[Runtime]) -> Runtime:
         """Wait until startup is complete, even if a signal asks the broker to stop."""
         stop = asyncio.ensure_future(self._stop.wait())
-        await _first(opening, stop)
+        await _wait_for_first(startup, stop)
         stop.cancel()
-        if not opening.done():
+        if not startup.done():
             log.info("stopping as soon as the directory is judged")
-        return await opening
+        return await startup
 
-    async def _diagnose(self, runtime: Runtime) -> None:
+    async def _enter_diagnostics_mode(self, runtime: Runtime) -> None:
         """Log why the broker does not start. Serve only ``/live``, ``/ready`` and ``/metrics``."""
         assert runtime.diagnostics is not None
         self.readiness.diagnostics = runtime.diagnostics
@@ -196,49 +200,58 @@ class Process:
         log.error("the broker does not start on %s", self.config.log_dir)
         if runtime.plan.first_cause is not None:
             log.error("%s", "\n".join(page(runtime.plan)))
-        found = runtime.diagnostics
-        log.error("step %d %s: %s: %s", found.step, found.step_name, found.code, found.reason)
+        diagnostics = runtime.diagnostics
+        log.error(
+            "step %d %s: %s: %s",
+            diagnostics.step,
+            diagnostics.step_name,
+            diagnostics.code,
+            diagnostics.reason,
+        )
         log.error("diagnostics mode: only /live, /ready and /metrics answer; no file is changed")
         await self._serve_metrics(runtime)
 
     async def _serve_metrics(self, runtime: Runtime) -> None:
         if self.config.enable_exporter:
             app = metrics.application(self.readiness, runtime, self._clients)
-            self._metrics = await self._serve(app, self.config.exporter_port, "metrics exporter")
+            self._metrics = await self._start_http_server(
+                app, self.config.exporter_port, "metrics exporter"
+            )
 
-    async def _serve(self, app: Any, port: int, what: str) -> HttpServer:
+    async def _start_http_server(self, app: Any, port: int, what: str) -> HttpServer:
         """Start an HTTP server. Raises :class:`FatalError`."""
         try:
             server = HttpServer(self._guard(app), listener.bind(port, self.config.host))
         except OSError as error:
-            raise self._unbound(what, port, error) from error
+            raise self._bind_error(what, port, error) from error
         await server.start()
         return server
 
-    def _unbound(self, what: str, port: int, error: OSError) -> FatalError:
-        return FatalError(f"start {what}: {self._place(port)}: {error.strerror or error}")
+    def _bind_error(self, what: str, port: int, error: OSError) -> FatalError:
+        return FatalError(f"start {what}: {self._describe_port(port)}: {error.strerror or error}")
 
-    def _place(self, port: int) -> str:
+    def _describe_port(self, port: int) -> str:
         return f"port {port} of {self.config.host}" if self.config.host else f"port {port}"
 
     def _clients(self) -> Clients | None:
         return self._serving.clients if self._serving is not None else None
 
-    async def _open(self, loop: asyncio.AbstractEventLoop, runtime: Runtime) -> None:
+    async def _start_serving(self, loop: asyncio.AbstractEventLoop, runtime: Runtime) -> None:
+        """Open the backup channel, the client port and ``/metrics``, and report readiness."""
         storage = runtime.storage
         assert storage is not None
-        self._cuts = CutService(storage, loop)
+        self._backups = CutService(storage, loop)
         try:
             serving = self._serving = await Serving.open(self.config, storage, loop)
         except OSError as error:
-            raise self._unbound("client listener", self.config.broker_port, error) from error
+            raise self._bind_error("client listener", self.config.broker_port, error) from error
         await self._serve_metrics(runtime)
         self._reloader.apply_users(serving.clients)  # SIGHUP can arrive during the startup
         serving.accept(lambda: self._certificate.context)
         self.readiness.accepting = lambda: serving.failure
         self.readiness.services = serving.services
         self.readiness.phase = Phase.SERVING
-        log.info("clients are served on %s", self._place(self.config.broker_port))
+        log.info("clients are served on %s", self._describe_port(self.config.broker_port))
 
     # -- end -------------------------------------------------------------------------------
 
@@ -255,16 +268,16 @@ class Process:
         log.info("stopped")
 
     async def _close(self) -> None:
-        if self._cuts is not None:
-            await self._cuts.close()
+        if self._backups is not None:
+            await self._backups.close()
         if self._serving is not None:
             await self._serving.close()
         if self._metrics is not None:
             await self._metrics.stop()
-        if self._runtime is None and self._opening is not None:
+        if self._runtime is None and self._startup is not None:
             # The error has been reported already.
-            with suppress(*_NOT_OPENED):
-                self._runtime = await self._opening
+            with suppress(*_STARTUP_ERRORS):
+                self._runtime = await self._startup
         try:
             if self._runtime is not None:
                 await self._runtime.close()
@@ -275,32 +288,32 @@ class Process:
                 await self._health.stop()
 
 
-class _Steps:
+class _ProgressLogger:
     """Log the progress of a long startup check."""
 
     def __init__(self, started: float) -> None:
-        self._started = self._said = started
+        self._started = self._logged_at = started
 
-    def tell(self, found: Progress) -> None:
+    def report(self, progress: Progress) -> None:
         """Log the progress, at most once every ``PROGRESS_SECONDS``."""
         now = time.monotonic()
-        if now - self._said >= PROGRESS_SECONDS:
-            self._said = now
+        if now - self._logged_at >= PROGRESS_SECONDS:
+            self._logged_at = now
             log.info(
                 "judging for %.0f s: %s and %s read, %d %% of the bytes",
                 now - self._started,
-                counted(found.topics, "topic"),
-                counted(found.records, "record"),
-                100 * found.size // max(found.whole_size, 1),
+                counted(progress.topics, "topic"),
+                counted(progress.records, "record"),
+                100 * progress.size // max(progress.whole_size, 1),
             )
 
 
-def _tell(loop: asyncio.AbstractEventLoop, event: asyncio.Event) -> None:
+def _set_threadsafe(loop: asyncio.AbstractEventLoop, event: asyncio.Event) -> None:
     """Set an event from another thread."""
     loop.call_soon_threadsafe(event.set)
 
 
-async def _first(*tasks: asyncio.Future[Any]) -> None:
+async def _wait_for_first(*tasks: asyncio.Future[Any]) -> None:
     await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
 
 

@@ -16,7 +16,7 @@ from cursus.settings.table import SETTINGS, Config, ConfigError
 
 log = logging.getLogger("cursus.server.reload")
 
-_LOG: Final = ("log_level", "log_format")
+_LOG_SETTINGS: Final = ("log_level", "log_format")
 
 
 class Reloader:
@@ -32,15 +32,17 @@ class Reloader:
     def reload(self, clients: Clients | None) -> None:
         """Read the certificate, the users and the log settings again."""
         old, new = self.config, self._read()
-        names = [*_LOG]
+        names = [*_LOG_SETTINGS]
         # If these were switched off, their settings may be gone too, and the old ones must remain.
         names += ["sasl_users"] if new.enable_sasl == old.enable_sasl else []
         names += ["tls_cert_path", "tls_key_path"] if new.use_tls == old.use_tls else []
         self.config = replace(old, **{name: getattr(new, name) for name in names})
-        if any(getattr(old, name) != getattr(new, name) for name in _LOG):
+        if any(getattr(old, name) != getattr(new, name) for name in _LOG_SETTINGS):
             logs.set_up(new.log_level, new.log_format)
-        if later := [key for key in SETTINGS if getattr(new, key) != getattr(self.config, key)]:
-            log.warning("these changed settings need a restart: %s", ", ".join(later))
+        if need_restart := [
+            key for key in SETTINGS if getattr(new, key) != getattr(self.config, key)
+        ]:
+            log.warning("these changed settings need a restart: %s", ", ".join(need_restart))
         self._certificate.reload(self.config)
         if clients is not None:
             self.apply_users(clients)

@@ -1,4 +1,4 @@
-"""The whole process in this one: its ports, its signals, and what it says over HTTP."""
+"""Run a whole broker process inside the test process, and send it HTTP requests."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from server.running import free_port
 
 
 @dataclass(frozen=True)
-class Answer:
+class HttpResponse:
     """One HTTP answer."""
 
     status: int
@@ -34,15 +34,17 @@ class Answer:
         return json.loads(self.body)
 
 
-def fetch(port: int, path: str, method: str = "GET", **headers: str) -> Answer:
+def fetch(port: int, path: str, method: str = "GET", **headers: str) -> HttpResponse:
     """Ask over HTTP, and wait for the answer."""
     with closing(HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
         connection.request(method, path, headers=headers)
-        found = connection.getresponse()
-        return Answer(found.status, {k.lower(): v for k, v in found.getheaders()}, found.read())
+        response = connection.getresponse()
+        return HttpResponse(
+            response.status, {k.lower(): v for k, v in response.getheaders()}, response.read()
+        )
 
 
-async def get(port: int, path: str, method: str = "GET") -> Answer:
+async def get(port: int, path: str, method: str = "GET") -> HttpResponse:
     """Ask a broker that runs on this event loop."""
     return await asyncio.to_thread(fetch, port, path, method)
 
@@ -56,11 +58,13 @@ def is_open(port: int) -> bool:
     return True
 
 
-Look = Callable[[Process], Awaitable[None]]
+Inspection = Callable[[Process], Awaitable[None]]
 
 
-def run_process(log_dir: Path, look: Look, file: str | None = None, **settings: Any) -> Process:
-    """Run a broker until it has said whether it starts; ``look`` at it, then send SIGTERM.
+def run_process(
+    log_dir: Path, inspect: Inspection, file: str | None = None, **settings: Any
+) -> Process:
+    """Run a broker until it has said whether it starts; ``inspect`` at it, then send SIGTERM.
 
     Raises what ended the process with a status other than 0.
     """
@@ -76,10 +80,10 @@ def run_process(log_dir: Path, look: Look, file: str | None = None, **settings: 
     async def main() -> None:
         running = asyncio.ensure_future(process.run())
         try:
-            while not process.settled.is_set() and not running.done():
+            while not process.startup_finished.is_set() and not running.done():
                 await asyncio.sleep(0.01)
             if not running.done():
-                await look(process)
+                await inspect(process)
         finally:
             if not running.done():
                 os.kill(os.getpid(), signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""Recorded sessions against a broker: each step is sent, and its replies are compared.
+"""Replay recorded protocol sessions against a broker, and compare its responses with the recording.
 
 What is compared, and how, is in ``fixtures/golden/wire-v2/transcripts/README.md``.
 """
@@ -23,36 +23,36 @@ _FIELD = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)=(\[[^\]]*\]|\S*)(?: |\Z)")
 
 
 def as_text(data: bytes) -> Any:
-    """The values of a text: JSON as it is, ``name=value`` by name."""
+    """Parse a text response: JSON, or ``name=value`` fields into a dict."""
     text = data.decode("utf-8", "surrogateescape")
     if text.startswith("{"):
         return json.loads(text)
     first, _, rest = text.partition(" ")
-    found: dict[str, Any] = {"": first}
+    actual: dict[str, Any] = {"": first}
     for name, value in _FIELD.findall(rest):
         split = value.strip("[]").replace(",", " ").split()
-        found[name] = split if name == "assignments" else value
-    return found
+        actual[name] = split if name == "assignments" else value
+    return actual
 
 
 def decoded(frame: bytes) -> dict[str, Any]:
-    """A reply as it is compared."""
+    """Decode a response frame into the dict that is compared."""
     header, payload = decode_frame(frame, None)
-    found: dict[str, Any] = {
+    actual: dict[str, Any] = {
         name: getattr(header, name)
         for name in ("kind", "compression", "command", "status", "request_id")
     }
     if header.kind == Kind.NEGOTIATION_RESPONSE:
-        found["negotiated"] = payload
+        actual["negotiated"] = payload
     elif header.status == Status.ERROR:
         error = decode_error(payload)
-        found["error"] = {name: getattr(error, name) for name in error.__struct_fields__}
+        actual["error"] = {name: getattr(error, name) for name in error.__struct_fields__}
     elif payload.startswith(b"CBV2"):
         batch = decode_batch(payload)
-        found["batch"], found["records"] = batch.head, list(batch.records)
+        actual["batch"], actual["records"] = batch.head, list(batch.records)
     else:
-        found["text"] = as_text(payload) if payload else None
-    return found
+        actual["text"] = as_text(payload) if payload else None
+    return actual
 
 
 def _as_decided(reply: dict[str, Any]) -> dict[str, Any]:
@@ -73,30 +73,30 @@ def _as_decided(reply: dict[str, Any]) -> dict[str, Any]:
     return head | {"status": Status.ERROR, "error": error}
 
 
-def compare(wanted: Any, found: Any, how: Mapping[str, Any], path: str = "reply") -> None:
+def compare(expected: Any, actual: Any, rules: Mapping[str, Any], path: str = "reply") -> None:
     """Raise ``AssertionError`` at the first place where a reply differs."""
-    if isinstance(wanted, list):
-        assert len(wanted) == len(found), path
-        for number, item in enumerate(wanted):
-            compare(item, found[number], how, f"{path}[{number}]")
+    if isinstance(expected, list):
+        assert len(expected) == len(actual), path
+        for number, item in enumerate(expected):
+            compare(item, actual[number], rules, f"{path}[{number}]")
         return
-    if not isinstance(wanted, Mapping):
-        assert wanted == found, path
+    if not isinstance(expected, Mapping):
+        assert expected == actual, path
         return
-    assert isinstance(found, Mapping), path
-    for name, value in wanted.items():
+    assert isinstance(actual, Mapping), path
+    for name, value in expected.items():
         where = f"{path}.{name}"
-        assert name in found, f"{where} is missing"
-        if name in how.get("mask", ()):
+        assert name in actual, f"{where} is missing"
+        if name in rules.get("mask", ()):
             continue
         if name == "reason" and path.endswith("error.fields"):
-            assert found[name], f"{where} is empty"
-        elif name in how.get("unordered", ()):
-            assert sorted(value.split(",")) == sorted(found[name].split(",")), where
+            assert actual[name], f"{where} is empty"
+        elif name in rules.get("unordered", ()):
+            assert sorted(value.split(",")) == sorted(actual[name].split(",")), where
         else:
-            compare(value, found[name], how, where)
-    more = set(found) - set(wanted)
-    assert not more or (how.get("subset") and len(path) > len("reply")), f"{path}: {more}"
+            compare(value, actual[name], rules, where)
+    more = set(actual) - set(expected)
+    assert not more or (rules.get("subset") and len(path) > len("reply")), f"{path}: {more}"
 
 
 class _Peer:
@@ -144,12 +144,12 @@ class _Peer:
 
 
 class Session:
-    """One file against a broker that was just started on an empty directory."""
+    """Replays one transcript against a broker that was just started on an empty directory."""
 
     def __init__(self, port: int) -> None:
         self._port = port
         self._peers: dict[str, _Peer] = {}
-        self._known: dict[str, str] = {}
+        self._live_names: dict[str, str] = {}
 
     def run(self, step: Step) -> None:
         """Take one step. Raises ``AssertionError`` when the broker answers otherwise."""
@@ -161,9 +161,9 @@ class Session:
         peer = self._peers[step["conn"]]
         if step["origin"] == "setup" and not step.get("connect"):
             peer.socket.sendall(self._request(step["send_hex"]))
-            found = decoded(peer.frame(10))
-            assert found["status"] == Status.OK, found
-            self._learn(step, found)
+            actual = decoded(peer.frame(10))
+            assert actual["status"] == Status.OK, actual
+            self._capture_names(step, actual)
             return
         self._exchange(peer, step, step["send_hex"], step["replies_hex"])
         if "then_send_hex" in step:
@@ -174,54 +174,56 @@ class Session:
     def _exchange(self, peer: _Peer, step: Step, send: str, replies: Iterable[str]) -> None:
         if send:
             peer.socket.sendall(self._request(send))
-        how = step.get("compare", {})
-        wanted = [_as_decided(decoded(bytes.fromhex(reply))) for reply in replies]
-        if how.get("stream"):
-            self._stream(peer, step, wanted)
+        rules = step.get("compare", {})
+        expected = [_as_decided(decoded(bytes.fromhex(reply))) for reply in replies]
+        if rules.get("stream"):
+            self._stream(peer, step, expected)
             return
-        for number, reply in enumerate(wanted):
-            found = decoded(peer.frame(step.get("wait_s", 10)))
+        for number, reply in enumerate(expected):
+            actual = decoded(peer.frame(step.get("wait_s", 10)))
             if not number:
-                self._learn(step, found)
-            compare(self._now(reply), found, how)
+                self._capture_names(step, actual)
+            compare(self._substitute(reply), actual, rules)
 
-    def _stream(self, peer: _Peer, step: Step, wanted: list[dict[str, Any]]) -> None:
-        """The records count, however they are cut into frames; then a keep-alive."""
-        records = [record for reply in wanted for record in reply.get("records", ())]
-        found: list[Any] = []
-        while len(found) < len(records):
+    def _stream(self, peer: _Peer, step: Step, expected: list[dict[str, Any]]) -> None:
+        """Compare the records, however they are split into frames, and then expect a keep-alive."""
+        records = [record for reply in expected for record in reply.get("records", ())]
+        actual: list[Any] = []
+        while len(actual) < len(records):
             reply = decoded(peer.frame(10))
             if "batch" in reply:
-                assert reply["batch"].topic == wanted[0]["batch"].topic
-                found += reply["records"]
-        assert found == records
-        if "text" in wanted[-1]:
+                assert reply["batch"].topic == expected[0]["batch"].topic
+                actual += reply["records"]
+        assert actual == records
+        if "text" in expected[-1]:
             last = decoded(peer.frame(step.get("wait_s", 8)))
             assert (last["kind"], last["status"], last["text"]) == (Kind.STREAM, Status.OK, None)
 
     # -- values that differ from run to run ------------------------------------------------
 
-    def _learn(self, step: Step, found: Mapping[str, Any]) -> None:
+    def _capture_names(self, step: Step, actual: Mapping[str, Any]) -> None:
         for recorded, name in step.get("capture", {}).items():
-            self._known[recorded] = found["text"][name]
+            self._live_names[recorded] = actual["text"][name]
 
-    def _now(self, value: Any) -> Any:
-        """A recorded value with the names of this run."""
+    def _substitute(self, value: Any) -> Any:
+        """Return a recorded value with the generated names of this run substituted."""
         if isinstance(value, str):
-            for recorded, live in self._known.items():
+            for recorded, live in self._live_names.items():
                 value = value.replace(recorded, live)
             return value
         if isinstance(value, dict):
-            return {name: self._now(item) for name, item in value.items()}
-        return [self._now(item) for item in value] if isinstance(value, list) else value
+            return {name: self._substitute(item) for name, item in value.items()}
+        return [self._substitute(item) for item in value] if isinstance(value, list) else value
 
     def _request(self, send: str) -> bytes:
         data = bytes.fromhex(send)
-        if not self._known or data[32:36] != b"CRQ2":
+        if not self._live_names or data[32:36] != b"CRQ2":
             return data
         header, payload = decode_frame(data, None)
         command = decode_command(payload)
-        fields = {name: self._known.get(value, value) for name, value in command.fields.items()}
+        fields = {
+            name: self._live_names.get(value, value) for name, value in command.fields.items()
+        }
         encoded = encode_command(CommandPayload(fields, command.positionals))
         frame = encode_frame(
             Kind.REQUEST, Command(header.command), Status.NONE, header.request_id, encoded

@@ -1,4 +1,4 @@
-"""A broker on a real socket and a real disk, and a client that waits for each answer."""
+"""Test support: a broker in a thread, on a real socket and disk, and a simple blocking client."""
 
 from __future__ import annotations
 
@@ -182,7 +182,7 @@ class RefusedError(Exception):
 
 
 class Client:
-    """One connection on which each request waits for its answer."""
+    """One connection on which each request waits for its response."""
 
     def __init__(
         self,
@@ -225,12 +225,12 @@ class Client:
         raise AssertionError("the stream sends only keep-alives")
 
     def begin(self, command: str, **fields: object) -> None:
-        """Send a command without waiting for its answer."""
+        """Send a command without waiting for its response."""
         texts = {name: str(value) for name, value in fields.items()}
         self.send(Command[command], CommandPayload(texts))
 
     def ask(self, command: str, **fields: object) -> bytes:
-        """Send a command and return the payload of its answer."""
+        """Send a command and return the payload of its response."""
         self.begin(command, **fields)
         return self.reply()
 
@@ -243,7 +243,7 @@ class Client:
         raise AssertionError(f"the broker accepted {command} {fields}: {answer[:200]!r}")
 
     def values(self, command: str, **fields: object) -> Mapping[str, str]:
-        """The values in the text of an answer, by name."""
+        """The values in the text of a response, by name."""
         words = self.ask(command, **fields).decode().replace("[", "").replace("]", "").split(" ")
         assert words[0] == "OK", words
         return dict(word.split("=", 1) for word in words[1:] if "=" in word)

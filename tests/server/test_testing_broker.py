@@ -156,7 +156,7 @@ def test_a_process_that_never_serves_is_an_error_and_leaves_no_descriptor(
     python.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(python))
     if "sleep" in program:
-        monkeypatch.setattr(testing, "_PATIENCE_SECONDS", 1.0)
+        monkeypatch.setattr(testing, "_TIMEOUT_SECONDS", 1.0)
     before = set(os.listdir("/dev/fd"))
     with pytest.raises(BrokerFailure, match=message) as _kept_alive:
         Broker(tmp_path / "logs")

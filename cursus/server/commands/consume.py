@@ -1,4 +1,7 @@
-"""CONSUME: return the next records of a partition, and wait for them if requested.
+"""Handle CONSUME: return the next records of a partition, and wait for them if requested.
+
+STREAM and READ_STREAM share the functions that parse arguments, fetch records and encode batches.
+Before each read, a handler reserves memory for its response in ``services.responses``.
 
 Source: docs/spec/wire-v2.md, section 8.3; docs/spec/broker.md, section 8.4; docs/spec/README.md,
 decisions 43, 44, 46, 71, 79, 80 and 85.
@@ -40,25 +43,30 @@ from cursus.wire.record import from_stored
 MAX_RECORDS: Final = 8192
 MAX_WAIT_MS: Final = 30_000
 #: Fraction of the request time limit that a CONSUME may spend waiting. The rest of the time is for
-#: sending the answer.
+#: sending the response.
 _WAITING_SHARE: Final = 0.9
 MAX_PATTERN: Final = 256
-#: Maximum number of record bytes in an answer. The first limit is for requests without the field
+#: Maximum number of record bytes in a response. The first limit is for requests without the field
 #: ``batch``, and the second limit is for requests with this field. The second limit is below the
 #: frame limit of 64 MiB, because records are slightly larger in a frame than in the log.
-USUAL_BYTES: Final = 1 << 20
-MOST_BYTES: Final = 60 << 20
+DEFAULT_FETCH_BYTES: Final = 1 << 20
+MAX_FETCH_BYTES: Final = 60 << 20
 #: Batches above this size in bytes are encoded in a thread.
-_SMALL: Final = 1 << 15
+_INLINE_ENCODE_BYTES: Final = 1 << 15
 #: Maximum number of read positions of a connection, and of patterns with a round-robin counter.
-MOST_REMEMBERED: Final = 1 << 16
+MAX_CURSORS: Final = 1 << 16
 
 _Key = TypeVar("_Key")
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
-    """The arguments of a CONSUME or STREAM. ``offset`` is ``None`` if it was not sent."""
+class FetchArguments:
+    """The arguments of a CONSUME or STREAM.
+
+    ``offset`` is ``None`` if it was not sent. ``committed`` means read-committed isolation.
+    ``records`` and ``bytes`` limit one response. ``latest`` is true if a consumer without an offset
+    starts at the end.
+    """
 
     topic: str
     partition: int
@@ -76,7 +84,7 @@ class Wanted:
         return "*" in self.topic or "?" in self.topic
 
 
-def read_wanted(call: Call, syntax: str, needed: Sequence[str]) -> Wanted:
+def parse_fetch_arguments(call: Call, syntax: str, needed: Sequence[str]) -> FetchArguments:
     """Read the arguments that CONSUME and STREAM share.
 
     ``syntax`` is the error code if one of the ``needed`` arguments is missing.
@@ -96,12 +104,12 @@ def read_wanted(call: Call, syntax: str, needed: Sequence[str]) -> Wanted:
         if wrong:
             raise refuse("command_failed", reason=f"invalid {name} value: {call.get(name)}")
     assert partition is not None
-    records = _limited(call, "batch", "invalid_batch", "fetch_batch_too_large", MAX_RECORDS)
+    records = _parse_limit(call, "batch", "invalid_batch", "fetch_batch_too_large", MAX_RECORDS)
     group = call.get("group")
     if max(len(group), len(call.get("member"))) > MAX_MEMBER_ID:
         text = f"the name of the group or member has more than {MAX_MEMBER_ID} characters"
         raise refuse("command_failed", reason=text)
-    return Wanted(
+    return FetchArguments(
         call.get("topic"),
         partition,
         offset,
@@ -109,74 +117,82 @@ def read_wanted(call: Call, syntax: str, needed: Sequence[str]) -> Wanted:
         call.get("member"),
         isolation == "read_committed",
         records or MAX_RECORDS,
-        MOST_BYTES if records else USUAL_BYTES,
+        MAX_FETCH_BYTES if records else DEFAULT_FETCH_BYTES,
         call.get("autoOffsetReset").lower() == "latest",
     )
 
 
-def _limited(call: Call, name: str, invalid: str, too_large: str, most: int) -> int | None:
+def _parse_limit(
+    call: Call, name: str, invalid_code: str, too_large_code: str, maximum: int
+) -> int | None:
+    """Parse an optional number from 1 to ``maximum``. The two codes are for the refusals."""
     text = call.arguments.get(name)
     if text is None:
         return None
     value = signed(text)
     if value is None or value <= 0:
-        raise refuse(invalid, maximum=most)
-    if value > most:
-        raise refuse(too_large, requested=value, maximum=most)
+        raise refuse(invalid_code, maximum=maximum)
+    if value > maximum:
+        raise refuse(too_large_code, requested=value, maximum=maximum)
     return value
 
 
 def find(
-    services: Services, session: Session, wanted: Wanted, *, patterns: bool = True
+    services: Services, session: Session, arguments: FetchArguments, *, patterns: bool = True
 ) -> list[Partition]:
     """Return the requested partition of the topic, or of each topic that matches the pattern.
 
     The topics are sorted by name.
     """
     definitions = services.storage.topics.definitions
-    if patterns and wanted.is_pattern:
-        if len(wanted.topic) > MAX_PATTERN:
+    if patterns and arguments.is_pattern:
+        if len(arguments.topic) > MAX_PATTERN:
             text = f"topic pattern exceeds maximum length of {MAX_PATTERN} characters"
             raise refuse("command_failed", reason=text)
         names = sorted(
             name
             for name in definitions
-            if name != layout.INTERNAL_TOPIC and topic_matches(wanted.topic, name)
+            if name != layout.INTERNAL_TOPIC and topic_matches(arguments.topic, name)
         )
         if not names:
-            text = f"no topics match pattern '{wanted.topic}'"
+            text = f"no topics match pattern '{arguments.topic}'"
             raise refuse("command_failed", reason=text)
     else:
-        names = [wanted.topic]
-    found = []
+        names = [arguments.topic]
+    partitions = []
     for name in names:
         definition = definitions.get(name)
         if definition is None:
             raise refuse("command_failed", reason=f"topic '{name}' does not exist")
         count = definition.partitions
-        if not 0 <= wanted.partition < count:
-            text = f"partition {wanted.partition} out of range for topic '{name}' (0-{count - 1})"
+        if not 0 <= arguments.partition < count:
+            text = (
+                f"partition {arguments.partition} out of range for topic '{name}' (0-{count - 1})"
+            )
             raise refuse("command_failed", reason=text)
         if name == layout.INTERNAL_TOPIC or not may_use(definition, session.principal, "read"):
             raise refuse("NOT_AUTHORIZED_FOR_TOPIC", operation="read", topic=name)
-        found.append(services.storage.topics.partition(name, wanted.partition))
-    return found
+        partitions.append(services.storage.topics.partition(name, arguments.partition))
+    return partitions
 
 
-def start_offset(services: Services, wanted: Wanted, partition: Partition, cursor: int) -> int:
+def start_offset(
+    services: Services, arguments: FetchArguments, partition: Partition, cursor: int
+) -> int:
     """Return the offset at which a consumer continues.
 
     It is the highest of the committed offset, the requested offset and ``cursor``
     (docs/spec/README.md, decision 71).
+    ``cursor`` is the position after the last read on this connection, or 0.
     """
-    group = services.storage.groups.get(wanted.group)
+    group = services.storage.groups.get(arguments.group)
     topic, number = partition.key
     committed = group.offsets.get(topic, {}).get(number) if group is not None else None
     if committed is not None and committed > partition.log.next:
-        services.warnings.check_offset(wanted.group, topic, number, committed)
-    if committed is None and wanted.offset is None and not cursor:
-        return partition.log.hwm if wanted.latest else 0
-    return max(committed or 0, wanted.offset or 0, cursor)
+        services.warnings.check_offset(arguments.group, topic, number, committed)
+    if committed is None and arguments.offset is None and not cursor:
+        return partition.log.hwm if arguments.latest else 0
+    return max(committed or 0, arguments.offset or 0, cursor)
 
 
 async def consume(call: Call) -> Payload:
@@ -185,49 +201,53 @@ async def consume(call: Call) -> Payload:
     With ``wait_ms``, wait until there is at least one record.
     """
     services, session = call.services, call.session
-    wanted = read_wanted(call, "invalid_consume_syntax", ("topic", "partition", "offset", "member"))
-    wait_ms = _limited(call, "wait_ms", "invalid_wait_ms", "fetch_wait_too_large", MAX_WAIT_MS)
-    partitions = find(services, session, wanted)
+    arguments = parse_fetch_arguments(
+        call, "invalid_consume_syntax", ("topic", "partition", "offset", "member")
+    )
+    wait_ms = _parse_limit(call, "wait_ms", "invalid_wait_ms", "fetch_wait_too_large", MAX_WAIT_MS)
+    partitions = find(services, session, arguments)
     generation = call.get("generation")
-    keys = [CursorKey(wanted.group, wanted.member, ref(partition)) for partition in partitions]
+    keys = [
+        CursorKey(arguments.group, arguments.member, ref(partition)) for partition in partitions
+    ]
     offsets = [
-        start_offset(services, wanted, p, 0 if generation else session.cursors.get(key, 0))
+        start_offset(services, arguments, p, 0 if generation else session.cursors.get(key, 0))
         for p, key in zip(partitions, keys, strict=True)
     ]
     longest_ms = _WAITING_SHARE * services.config.client_request_timeout_ms
     deadline = services.loop.time() + min(wait_ms or 0, longest_ms) / 1000
-    least = 0
-    with Watch(services.loop, session, partitions) as watch:
+    min_bytes = 0
+    with RecordWaiter(services.loop, session, partitions) as watch:
         while True:
             watch.clear()
-            room = await take_room(services, wanted.bytes, least)
+            reserved = await reserve_memory(services, arguments.bytes, min_bytes)
             try:
-                found = await _read(services, wanted, partitions, offsets, room)
-                records = sum(item.records for item in found)
-                if records or services.loop.time() >= deadline or session.gone:
+                pages = await _read_partitions(services, arguments, partitions, offsets, reserved)
+                records = sum(item.records for item in pages)
+                if records or services.loop.time() >= deadline or session.input_closed:
                     for partition in partitions:
                         require_readable(services, session, partition)
-                    answer = await _encoded(services, wanted, found)
+                    response = await _encode_pages(services, arguments, pages)
                     break
             except LargeRecordError as error:
-                least = error.handled()
+                min_bytes = error.handled()
                 continue
             finally:
-                services.responses.give_back(room)
-            offsets = [item.next for item in found]
+                services.responses.release(reserved)
+            offsets = [item.next for item in pages]
             await watch.wait(deadline)
     if not generation:
-        for key, item in zip(keys, found, strict=True):
+        for key, item in zip(keys, pages, strict=True):
             if item.next:
                 _remember(session.cursors, key, item.next)
-    return answer
+    return response
 
 
 def _remember(values: dict[_Key, int], key: _Key, value: int) -> None:
     """Store a value under a key that a client chose. Forget the oldest value if there are many."""
     values.pop(key, None)
     values[key] = value
-    if len(values) > MOST_REMEMBERED:
+    if len(values) > MAX_CURSORS:
         del values[next(iter(values))]
 
 
@@ -238,7 +258,7 @@ def require_readable(services: Services, session: Session, partition: Partition)
         require_access(definition, session, "read")
 
 
-class Watch:
+class RecordWaiter:
     """Waits for new records in some partitions, or for the client to disconnect.
 
     Create this object before the first read. Otherwise, records that arrive between the read and
@@ -252,18 +272,18 @@ class Watch:
         self._session = session
         self._partitions = partitions
         self._event = asyncio.Event()
-        self._told: Callable[[], None] = self._event.set  # a method of self would be a cycle
+        self._notify: Callable[[], None] = self._event.set  # a method of self would be a cycle
 
-    def __enter__(self) -> Watch:
+    def __enter__(self) -> RecordWaiter:
         for partition in self._partitions:
-            partition.watching[self._told] = None
-        self._session.on_gone = self._told
+            partition.watching[self._notify] = None
+        self._session.on_input_closed = self._notify
         return self
 
     def __exit__(self, *_exception: object) -> None:
         for partition in self._partitions:
-            partition.watching.pop(self._told, None)
-        self._session.on_gone = None
+            partition.watching.pop(self._notify, None)
+        self._session.on_input_closed = None
 
     def wake(self) -> None:
         """End the current or next :meth:`wait`."""
@@ -275,65 +295,70 @@ class Watch:
 
     async def wait(self, deadline: float) -> None:
         """Wait for an event after :meth:`clear`, or until the loop clock reaches ``deadline``."""
-        timer = self._loop.call_at(deadline, self._told)
+        timer = self._loop.call_at(deadline, self._notify)
         try:
             await self._event.wait()
         finally:
             timer.cancel()
 
 
-async def take_room(services: Services, wanted: int, least: int = 0) -> int:
-    """Reserve memory for an answer: the requested size, or less if little memory is available.
+async def reserve_memory(services: Services, wanted: int, min_bytes: int = 0) -> int:
+    """Reserve memory for a response, and return its size: ``wanted``, or less if memory is short.
 
-    ``least`` is the size of the first record, if that is known to be large.
+    ``min_bytes`` is the size of the first record, if that is known to be large.
     """
-    least, responses = max(least, USUAL_BYTES), services.responses
+    min_bytes, responses = max(min_bytes, DEFAULT_FETCH_BYTES), services.responses
     for size in (wanted, wanted // 4, wanted // 16):
         # A fetch that could be smaller leaves as much for other fetches as it takes.
-        if size > least and responses.has_room_for(2 * size) and responses.take(size):
+        if size > min_bytes and responses.has_room_for(2 * size) and responses.take(size):
             return size
-    await responses.wait_for(least)
-    return least
+    await responses.wait_for(min_bytes)
+    return min_bytes
 
 
-async def _read(
+async def _read_partitions(
     services: Services,
-    wanted: Wanted,
+    arguments: FetchArguments,
     partitions: Sequence[Partition],
     offsets: Sequence[int],
-    room: int,
+    remaining_bytes: int,
 ) -> list[Fetched]:
-    """Read records of all partitions, up to the limits for one answer.
+    """Read records of all partitions, up to the limits for one response.
 
     Each call begins with a different partition.
     """
     count = len(partitions)
-    found = [Fetched([], offset) for offset in offsets]
-    reader = wanted.topic, wanted.partition, wanted.group
-    turn = services.pattern_turns.get(reader, 0)
+    pages = [Fetched([], offset) for offset in offsets]
+    reader = arguments.topic, arguments.partition, arguments.group
+    first = services.pattern_counters.get(reader, 0)
     if count > 1:
-        _remember(services.pattern_turns, reader, turn + 1)
-    records = wanted.records
+        _remember(services.pattern_counters, reader, first + 1)
+    records = arguments.records
     for step in range(count):
-        at = (turn + step) % count
-        if records <= 0 or room <= 0:
+        index = (first + step) % count
+        if records <= 0 or remaining_bytes <= 0:
             break
         try:
             page = await fetch_page(
-                services, partitions[at], offsets[at], wanted.committed, records, room
+                services,
+                partitions[index],
+                offsets[index],
+                arguments.committed,
+                records,
+                remaining_bytes,
             )
         except LargeRecordError:
-            if records < wanted.records:
-                break  # only the first record of an answer may exceed the limit
+            if records < arguments.records:
+                break  # only the first record of a response may exceed the limit
             if count > 1:  # the second attempt must begin with the same partition
-                _remember(services.pattern_turns, reader, turn + step)
+                _remember(services.pattern_counters, reader, first + step)
             raise
-        if records < wanted.records and page.size > room:
+        if records < arguments.records and page.size > remaining_bytes:
             break
-        found[at] = page
+        pages[index] = page
         records -= page.records
-        room -= page.size
-    return found
+        remaining_bytes -= page.size
+    return pages
 
 
 async def fetch_page(
@@ -342,17 +367,17 @@ async def fetch_page(
     offset: int,
     committed: bool,
     records: int,
-    room: int,
+    max_bytes: int,
 ) -> Fetched:
     """Read records of one partition, or none if ``offset`` is above the high watermark.
 
-    Raises :class:`LargeRecordError` if the first record needs more than ``room``.
+    Raises :class:`LargeRecordError` if the first record needs more than ``max_bytes``.
     """
     log = partition.log
     if offset > log.hwm:
         return Fetched([], offset)
     if offset < log.log_start:
-        raise out_of_range(offset, partition)
+        raise out_of_range_error(offset, partition)
     try:
         return await fetch(
             partition,
@@ -360,39 +385,41 @@ async def fetch_page(
             services.storage.decision,
             committed=committed,
             max_records=records,
-            max_bytes=room,
+            max_bytes=max_bytes,
             strict=True,
         )
     except StoreError as error:
         if error.code == "offset_out_of_range":
-            raise out_of_range(offset, partition) from error
+            raise out_of_range_error(offset, partition) from error
         raise refuse("command_failed", reason=error.message) from error
     except OSError as error:
-        what = "was deleted" if log.closed else f"cannot be read: {error.strerror or error}"
-        raise refuse("command_failed", reason=f"topic '{log.topic}' {what}") from error
+        problem = "was deleted" if log.closed else f"cannot be read: {error.strerror or error}"
+        raise refuse("command_failed", reason=f"topic '{log.topic}' {problem}") from error
 
 
-def out_of_range(offset: int, partition: Partition) -> Exception:
+def out_of_range_error(offset: int, partition: Partition) -> Exception:
     """Create the error reply for a request whose offset is no longer in the log."""
     log = partition.log
     return refuse("OFFSET_OUT_OF_RANGE", requested=offset, earliest=log.log_start, latest=log.hwm)
 
 
-def _encoded(services: Services, wanted: Wanted, found: Sequence[Fetched]) -> Awaitable[Payload]:
-    runs = [run for item in found for run in item.runs]
-    return encoded_batch(services, wanted.topic, wanted.partition, runs)
+def _encode_pages(
+    services: Services, arguments: FetchArguments, pages: Sequence[Fetched]
+) -> Awaitable[Payload]:
+    runs = [run for item in pages for run in item.runs]
+    return encode_records(services, arguments.topic, arguments.partition, runs)
 
 
-async def encoded_batch(
+async def encode_records(
     services: Services, topic: str, partition: int, runs: Sequence[RecordFrames]
 ) -> Payload:
     """Encode a batch for a consumer. A thread encodes large batches."""
     head = BatchHead(topic.encode("utf-8", "surrogateescape"), partition)
     size = sum(len(run.data) for run in runs)
     try:
-        if size <= _SMALL:
+        if size <= _INLINE_ENCODE_BYTES:
             return _encode(head, runs)
-        return await services.beside(partial(_encode, head, runs))
+        return await services.run_in_thread(partial(_encode, head, runs))
     except (FormatError, WireError) as error:
         raise refuse("command_failed", reason=error.message) from error
 

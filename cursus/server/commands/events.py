@@ -1,4 +1,7 @@
-"""Commands about aggregates: append and read events, and save and read snapshots.
+"""Handle the event-sourcing commands: append and read events, and save and read snapshots.
+
+An *aggregate* is the sequence of events with one key in an event-sourcing topic, numbered by
+version from 1. A *snapshot* is its state at one version, which a client has saved.
 
 Source: docs/spec/wire-v2.md, section 8.7; docs/spec/journal.md, section 7.4; docs/spec/README.md,
 decisions 62, 81 and 83.
@@ -18,10 +21,15 @@ from cursus.findings import FormatError
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.record import Record
 from cursus.formats.segment.frames import RecordFrames
-from cursus.server.commands.consume import MOST_BYTES, USUAL_BYTES, encoded_batch, require_readable
+from cursus.server.commands.consume import (
+    DEFAULT_FETCH_BYTES,
+    MAX_FETCH_BYTES,
+    encode_records,
+    require_readable,
+)
 from cursus.server.context.auth import Access
 from cursus.server.context.request import Call
-from cursus.server.context.responses import AfterDisk, Answer, Outcome, TwoFrames, ok, refuse
+from cursus.server.context.responses import AfterDisk, Outcome, Response, TwoFrames, ok, refuse
 from cursus.server.context.services import require_access
 from cursus.storage.disk.write_queue import Told
 from cursus.storage.errors import StoreError, reason
@@ -38,19 +46,19 @@ _Handler = Callable[[Call], Outcome]
 # -- shared functions ----------------------------------------------------------------------
 
 
-def _key(call: Call, access: Access) -> bytes:
+def _aggregate_key(call: Call, access: Access) -> bytes:
     """Check the topic of a request, and return the key of the aggregate."""
-    topic, key = _need(call, "topic"), _need(call, "key")
+    topic, key = _require_argument(call, "topic"), _require_argument(call, "key")
     if access == "write" and topic == layout.INTERNAL_TOPIC:
         raise refuse("internal_topic_write_forbidden", topic=topic)
     definition = call.services.definition(topic)
     require_access(definition, call.session, access)
     if not definition.event_sourcing:
         raise refuse("event_sourcing_not_enabled", topic=topic)
-    return _bytes(key)
+    return _encode_text(key)
 
 
-def _need(call: Call, name: str) -> str:
+def _require_argument(call: Call, name: str) -> str:
     """Return an argument. Unlike other commands, these do not name themselves in the refusal."""
     value = call.arguments.get(name)
     if not value:
@@ -58,50 +66,50 @@ def _need(call: Call, name: str) -> str:
     return value
 
 
-def _number(call: Call, name: str, default: int | None = None, bits: int = 64) -> int:
+def _parse_number(call: Call, name: str, default: int | None = None, bits: int = 64) -> int:
     if default is not None and not call.get(name):
         return default
-    value = unsigned(_need(call, name), bits)
+    value = unsigned(_require_argument(call, name), bits)
     if value is None:
         raise refuse(f"invalid_{name}")
     return value
 
 
 def _in_partition(
-    call: Call, key: bytes, handler: _Handler, go_on: Callable[[Partition], Outcome]
+    call: Call, key: bytes, handler: _Handler, action: Callable[[Partition], Outcome]
 ) -> Outcome:
-    """Call ``go_on`` with the partition of an aggregate.
+    """Call ``action`` with the partition of an aggregate.
 
-    If a log must be read first, call ``handler`` again after that.
+    If the partition's index of aggregates is not loaded yet, load it, and call ``handler`` again.
     """
     try:
         partition = partition_of(call.services.storage.topics, call.get("topic"), key)
     except StoreError as error:
         raise refuse("stream_index_failed", reason=error.message) from error
     if partition.events.is_ready:
-        return go_on(partition)
-    return _again(call, handler, partition.events.try_to_load)
+        return action(partition)
+    return _prepare_and_retry(call, handler, partition.events.try_to_load)
 
 
-async def _again(
-    call: Call, handler: _Handler, first: Callable[[], Coroutine[Any, Any, None]]
-) -> Answer | TwoFrames | AfterDisk:
-    """Run ``first``, and then handle the request from the start, because the topic can change."""
+async def _prepare_and_retry(
+    call: Call, handler: _Handler, prepare: Callable[[], Coroutine[Any, Any, None]]
+) -> Response | TwoFrames | AfterDisk:
+    """Run ``prepare``, and then handle the request from the start, because the topic can change."""
     try:
-        await first()
+        await prepare()
     except (StoreError, OSError) as error:
-        call.services.refuse_if_ending(call.get("topic"))
-        raise refuse("stream_index_failed", reason=_why(error)) from error
-    call.services.refuse_if_ending(call.get("topic"))
+        call.services.refuse_if_unavailable(call.get("topic"))
+        raise refuse("stream_index_failed", reason=_describe_error(error)) from error
+    call.services.refuse_if_unavailable(call.get("topic"))
     outcome = handler(call)
     return await outcome if isinstance(outcome, Coroutine) else outcome
 
 
-def _why(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     return reason(error) if isinstance(error, OSError) else str(error)
 
 
-def _bytes(text: str) -> bytes:
+def _encode_text(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")
 
 
@@ -110,15 +118,15 @@ def _bytes(text: str) -> bytes:
 
 def append(call: Call) -> Outcome:
     """Add an event, if its version is the next version of the aggregate."""
-    key = _key(call, "write")
-    version, message = _number(call, "version"), _need(call, "message")
+    key = _aggregate_key(call, "write")
+    version, message = _parse_number(call, "version"), _require_argument(call, "message")
     record = Record(
-        payload=_bytes(message),
+        payload=_encode_text(message),
         key=key,
-        event_type=_bytes(call.get("event_type")),
-        schema_version=_number(call, "schema_version", 1, 32),
+        event_type=_encode_text(call.get("event_type")),
+        schema_version=_parse_number(call, "schema_version", 1, 32),
         aggregate_version=version,
-        metadata=_bytes(call.get("metadata")),
+        metadata=_encode_text(call.get("metadata")),
     )
     return _in_partition(call, key, append, partial(_append, call, record))
 
@@ -126,27 +134,27 @@ def append(call: Call) -> Outcome:
 def _append(call: Call, record: Record, partition: Partition) -> Outcome:
     events, version = partition.events, record.aggregate_version
     if version == events.next_version(record.key) and events.has_stale_snapshot(record.key):
-        return _again(call, append, partial(events.withdraw_snapshots, [record.key]))
+        return _prepare_and_retry(call, append, partial(events.withdraw_snapshots, [record.key]))
     try:
         accepted = partition.accept_event(record)
     except (StoreError, FormatError) as error:
         if error.code != "version_conflict":
             return _append_failed(error)
-        # The client will read the event that won. So this event must be on disk first.
+        # The client will next read the conflicting event, so that event must be on disk first.
         earlier = Accepted(partition.log, range(0), events.end_of(record.key))
         return AfterDisk(earlier, refusal(error.code, "", **error.detail), _append_failed)
-    call.services.tally.records += 1
-    answer = ok(version=version, offset=accepted.last, partition=partition.key[1])
-    return AfterDisk(accepted, answer, _append_failed)
+    call.services.counters.records += 1
+    response = ok(version=version, offset=accepted.last, partition=partition.key[1])
+    return AfterDisk(accepted, response, _append_failed)
 
 
 def _append_failed(error: BaseException) -> ErrorReply:
-    return refusal("append_stream_failed", reason=_why(error))
+    return refusal("append_stream_failed", reason=_describe_error(error))
 
 
 def stream_version(call: Call) -> Outcome:
     """Return the version of an aggregate, or 0 if it has no events."""
-    key = _key(call, "read")
+    key = _aggregate_key(call, "read")
     return _in_partition(
         call, key, stream_version, lambda partition: ok(version=partition.events.version(key))
     )
@@ -155,65 +163,74 @@ def stream_version(call: Call) -> Outcome:
 def read(call: Call) -> Outcome:
     """Return the newest usable snapshot of an aggregate, and the events after it.
 
-    With ``max_events``, the answer can end before the last event, and contains the version of the
-    aggregate. Without this field, the answer is complete or refused.
+    With ``max_events``, the response can end before the last event, and contains the version of the
+    aggregate. Without this field, the response is complete or refused.
     """
-    key = _key(call, "read")
-    first = _number(call, "from_version", 1)
-    if not first:
+    key = _aggregate_key(call, "read")
+    from_version = _parse_number(call, "from_version", 1)
+    if not from_version:
         raise refuse("invalid_from_version")
-    most = unsigned(call.get("max_events")) if call.get("max_events") else None
-    if call.get("max_events") and not most:
+    max_events = unsigned(call.get("max_events")) if call.get("max_events") else None
+    if call.get("max_events") and not max_events:
         raise refuse("invalid_batch", maximum=MAX_RECORDS)
-    return _in_partition(call, key, read, partial(_read, call, key, first, most))
+    return _in_partition(
+        call, key, read, partial(_read_events, call, key, from_version, max_events)
+    )
 
 
-async def _read(
-    call: Call, key: bytes, first: int, most: int | None, partition: Partition
+async def _read_events(
+    call: Call, key: bytes, from_version: int, max_events: int | None, partition: Partition
 ) -> TwoFrames:
     services, events = call.services, partition.events
     topic, number = partition.key
-    more: dict[str, canonical_json.Writable] = {}
-    room = 0
+    extra_fields: dict[str, canonical_json.Writable] = {}
+    reserved = 0
     try:
-        saved = events.usable_snapshot(key) if call.get("snapshot") != "false" else None
-        if saved is not None and saved.version < first:
-            saved = None
-        offsets = events.offsets(key, saved.version + 1 if saved is not None else first)
-        if most is not None:
-            offsets, more["version"] = offsets[: min(most, MAX_RECORDS)], events.version(key)
+        snapshot = events.usable_snapshot(key) if call.get("snapshot") != "false" else None
+        if snapshot is not None and snapshot.version < from_version:
+            snapshot = None
+        offsets = events.offsets(
+            key, snapshot.version + 1 if snapshot is not None else from_version
+        )
+        if max_events is not None:
+            offsets, extra_fields["version"] = (
+                offsets[: min(max_events, MAX_RECORDS)],
+                events.version(key),
+            )
         elif len(offsets) > MAX_RECORDS:
-            raise _too_many()
+            raise _too_many_events_error()
         # Most aggregates are small, so the first attempt reserves little memory.
-        for size in (USUAL_BYTES, MOST_BYTES):
-            services.responses.give_back(room)
-            room, wanted = 0, size + (saved.length if saved is not None else 0)
+        for size in (DEFAULT_FETCH_BYTES, MAX_FETCH_BYTES):
+            services.responses.release(reserved)
+            reserved, wanted = 0, size + (snapshot.length if snapshot is not None else 0)
             await services.responses.wait_for(wanted)
-            room = wanted
-            payload, runs = await events.read(saved, offsets, size)
-            if _count(runs) == len(offsets):
+            reserved = wanted
+            payload, runs = await events.read(snapshot, offsets, size)
+            if _count_records(runs) == len(offsets):
                 break
-        if most is None and _count(runs) < len(offsets):
-            raise _too_many()
+        if max_events is None and _count_records(runs) < len(offsets):
+            raise _too_many_events_error()
         require_readable(services, call.session, partition)
-        if saved is not None:
-            more["snapshot"] = _snapshot_document(saved.version, payload)
+        if snapshot is not None:
+            extra_fields["snapshot"] = _snapshot_document(snapshot.version, payload)
         head = {"status": "OK", "topic": topic, "key": call.get("key")}
         return TwoFrames(
-            canonical_json.compact({**head, "partition": number, "count": _count(runs), **more}),
-            await encoded_batch(services, topic, number, runs),
+            canonical_json.compact(
+                {**head, "partition": number, "count": _count_records(runs), **extra_fields}
+            ),
+            await encode_records(services, topic, number, runs),
         )
     except (StoreError, OSError) as error:
-        raise refuse("command_failed", reason=_why(error)) from error
+        raise refuse("command_failed", reason=_describe_error(error)) from error
     finally:
-        services.responses.give_back(room)
+        services.responses.release(reserved)
 
 
-def _count(runs: list[RecordFrames]) -> int:
+def _count_records(runs: list[RecordFrames]) -> int:
     return sum(map(len, runs))
 
 
-def _too_many() -> Exception:
+def _too_many_events_error() -> Exception:
     text = "the events do not fit into one answer; read them in parts with max_events"
     return refuse("command_failed", reason=text)
 
@@ -223,16 +240,16 @@ def _too_many() -> Exception:
 
 def save_snapshot(call: Call) -> Outcome:
     """Store the state of an aggregate at a version."""
-    key = _key(call, "write")
-    version, message = _number(call, "version"), _need(call, "message")
+    key = _aggregate_key(call, "write")
+    version, message = _parse_number(call, "version"), _require_argument(call, "message")
     # Clients get a snapshot back as JSON text. Refuse one that they could not get back unchanged.
     try:
         payload = message.encode("utf-8")
     except UnicodeEncodeError:
         raise refuse("snapshot_save_failed", reason="the snapshot is not valid UTF-8") from None
-    large = len(payload) * _LONGEST_ESCAPE > MOST_BYTES
-    if large and len(canonical_json.compact(message)) > MOST_BYTES:
-        text = f"the snapshot has more than {MOST_BYTES} bytes as JSON text"
+    large = len(payload) * _LONGEST_ESCAPE > MAX_FETCH_BYTES
+    if large and len(canonical_json.compact(message)) > MAX_FETCH_BYTES:
+        text = f"the snapshot has more than {MAX_FETCH_BYTES} bytes as JSON text"
         raise refuse("snapshot_save_failed", reason=text)
     return _in_partition(call, key, save_snapshot, partial(_save, key, version, payload))
 
@@ -244,38 +261,44 @@ def _save(key: bytes, version: int, payload: bytes, partition: Partition) -> Out
         if error.code == "snapshot_version_exceeds_stream":
             raise refuse(error.code, **error.detail) from error
         return _save_failed(error)
-    return AfterDisk(_Saving(write), ok(version=version, partition=partition.key[1]), _save_failed)
+    return AfterDisk(
+        _PendingSnapshot(write), ok(version=version, partition=partition.key[1]), _save_failed
+    )
 
 
-class _Saving(NamedTuple):
+class _PendingSnapshot(NamedTuple):
     """A snapshot that may not be on disk yet."""
 
     write: asyncio.Task[None]
 
-    def when_durable(self, told: Told) -> None:
+    def when_durable(self, callback: Told) -> None:
         self.write.add_done_callback(
-            lambda write: told(asyncio.CancelledError() if write.cancelled() else write.exception())
+            lambda write: callback(
+                asyncio.CancelledError() if write.cancelled() else write.exception()
+            )
         )
 
 
 def _save_failed(error: BaseException) -> ErrorReply:
-    why = error.message if isinstance(error, StoreError) else _why(error)
-    return refusal("snapshot_save_failed", reason=why)
+    message = error.message if isinstance(error, StoreError) else _describe_error(error)
+    return refusal("snapshot_save_failed", reason=message)
 
 
 def read_snapshot(call: Call) -> Outcome:
     """Return the newest usable snapshot of an aggregate, or ``null``."""
-    key = _key(call, "read")
+    key = _aggregate_key(call, "read")
     return _in_partition(call, key, read_snapshot, partial(_read_snapshot, call, key))
 
 
 async def _read_snapshot(call: Call, key: bytes, partition: Partition) -> bytes:
     try:
-        found = await partition.events.snapshot(key)
+        snapshot = await partition.events.snapshot(key)
     except StoreError as error:
         raise refuse("snapshot_read_failed", reason=error.message) from error
     require_readable(call.services, call.session, partition)
-    return b"OK snapshot=" + canonical_json.compact(_snapshot_document(*found) if found else None)
+    return b"OK snapshot=" + canonical_json.compact(
+        _snapshot_document(*snapshot) if snapshot else None
+    )
 
 
 def _snapshot_document(version: int, payload: bytes) -> canonical_json.Writable:

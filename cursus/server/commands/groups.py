@@ -32,7 +32,7 @@ _SAME_CODE: Final = frozenset({"offset_regression"})
 # -- shared functions ----------------------------------------------------------------------
 
 
-class _Fenced:
+class _RefuseIfFenced:
     """Turns a :class:`FencedError` into a refusal."""
 
     def __enter__(self) -> None:
@@ -44,10 +44,10 @@ class _Fenced:
 
 
 #: All requests share this object, because it has no state.
-_FENCED: Final = _Fenced()
+_REFUSE_IF_FENCED: Final = _RefuseIfFenced()
 
 
-def topic_of(call: Call, group: GroupState | None, topic: str) -> str:
+def resolve_group_topic(call: Call, group: GroupState | None, topic: str) -> str:
     """Return the topic of the request, or the topic of the group if the request has a pattern.
 
     Refuse the command if the sender may not read the returned topic.
@@ -58,16 +58,16 @@ def topic_of(call: Call, group: GroupState | None, topic: str) -> str:
     if group is None or topic_matches(group.topic, topic):
         return topic
     if len(topic) <= MAX_PATTERN and topic_matches(topic, group.topic):
-        return topic_of(call, group, group.topic)
+        return resolve_group_topic(call, group, group.topic)
     raise refuse("topic_not_assigned_to_group", expected=group.topic, actual=topic)
 
 
-def _group(call: Call) -> tuple[str, GroupState | None]:
+def _look_up_group(call: Call) -> tuple[str, GroupState | None]:
     name = call.need("group")
     return name, call.services.storage.groups.get(name)
 
 
-def _partition(call: Call) -> int | None:
+def _parse_partition(call: Call) -> int | None:
     return signed(call.need("partition"))
 
 
@@ -76,15 +76,18 @@ def offset_list(call: Call) -> str | None:
     return call.arguments.get("offsets", ",".join(call.payload.positionals) or None)
 
 
-def _assignments(partitions: range) -> str:
+def _format_assignments(partitions: range) -> str:
     """Format the partitions as existing clients expect them, separated by spaces."""
     return f"[{' '.join(map(str, partitions))}]"
 
 
-def _shown(call: Call, group: GroupState, member: Member, **more: object) -> bytes:
+def _membership_response(
+    call: Call, group: GroupState, member: Member, **extra_fields: object
+) -> bytes:
+    """Format the response with a member's generation and partitions."""
     generation = call.services.members.of(group).generation
-    assignments = _assignments(member.partitions)
-    return ok(generation=generation, member=member.id, assignments=assignments, **more)
+    assignments = _format_assignments(member.partitions)
+    return ok(generation=generation, member=member.id, assignments=assignments, **extra_fields)
 
 
 # -- groups --------------------------------------------------------------------------------
@@ -96,19 +99,19 @@ async def register(call: Call) -> bytes:
     if call.get("partition_count") and ("*" in topic or "?" in topic):
         await _register_pattern(call, topic, group)
     else:
-        await _registered(call, topic, group)
+        await _register_on_topic(call, topic, group)
     return ok(group=group, topic=topic, registered=True)
 
 
 async def _register_pattern(call: Call, pattern: str, group: str) -> None:
     """Register a group on a pattern. Each later request checks the policy of its own topic."""
     storage = call.services.storage
-    count, most = (
+    count, maximum = (
         unsigned(call.get("partition_count")),
         call.services.config.max_partitions_per_topic,
     )
-    if not count or count > most:
-        text = f"partition_count must be a number from 1 to {most}"
+    if not count or count > maximum:
+        text = f"partition_count must be a number from 1 to {maximum}"
         raise refuse("register_group_failed", reason=text)
     if len(pattern) > MAX_PATTERN:
         text = f"the pattern has more than {MAX_PATTERN} characters"
@@ -119,7 +122,8 @@ async def _register_pattern(call: Call, pattern: str, group: str) -> None:
         raise refuse("register_group_failed", reason=error.message) from error
 
 
-async def _registered(call: Call, topic: str, group: str) -> GroupState:
+async def _register_on_topic(call: Call, topic: str, group: str) -> GroupState:
+    """Register a group on a topic, unless it exists, and return its state."""
     services = call.services
     services.readable(topic, call.session)
     try:
@@ -129,11 +133,11 @@ async def _registered(call: Call, topic: str, group: str) -> GroupState:
             raise refuse(error.code, topic=topic) from error
         raise refuse("register_group_failed", reason=error.message) from error
     services.readable(topic, call.session)  # an earlier step may have changed the policy
-    found = services.storage.groups.get(group)
-    if found is None:
+    state = services.storage.groups.get(group)
+    if state is None:
         raise refuse("register_group_failed", reason="the group was deleted at the same time")
-    services.members.touch(found)
-    return found
+    services.members.touch(state)
+    return state
 
 
 def list_groups(call: Call) -> bytes:
@@ -144,7 +148,7 @@ def list_groups(call: Call) -> bytes:
 
 def status(call: Call) -> bytes:
     """Return a group with its members, as JSON."""
-    name, group = _group(call)
+    name, group = _look_up_group(call)
     if group is None:
         raise refuse("group_status_failed", reason=f"group '{name}' not found")
     members = call.services.members.of(group)
@@ -180,71 +184,72 @@ def _members_document(members: Members) -> list[Any]:
 def join(call: Call) -> Outcome:
     """Add a member to a group. Register the group if it does not exist."""
     topic = call.need("topic")
-    name, group = _group(call)
+    name, group = _look_up_group(call)
     member = call.need("member")
-    topic_of(call, group, topic)
+    resolve_group_topic(call, group, topic)
     if call.get("generation"):
-        return _resumed(call, name, group, member)
+        return _resume_membership(call, name, group, member)
     if group is None:
         return _join_new_group(call, topic, name, member)
-    return _joined(call, group, member)
+    return _add_member(call, group, member)
 
 
-def _resumed(call: Call, name: str, group: GroupState | None, member: str) -> bytes:
+def _resume_membership(call: Call, name: str, group: GroupState | None, member: str) -> bytes:
+    """Handle a JOIN_GROUP with a generation: an existing member confirms its membership."""
     generation = call.generation()
-    with _FENCED:
-        found = call.services.members.heartbeat(name, member, generation)
+    with _REFUSE_IF_FENCED:
+        current = call.services.members.heartbeat(name, member, generation)
     assert group is not None
-    return _shown(call, group, found, resumed=True)
+    return _membership_response(call, group, current, resumed=True)
 
 
 async def _join_new_group(call: Call, topic: str, group: str, member: str) -> bytes:
-    return _joined(call, await _registered(call, topic, group), member)
+    return _add_member(call, await _register_on_topic(call, topic, group), member)
 
 
-def _joined(call: Call, group: GroupState, name: str) -> bytes:
+def _add_member(call: Call, group: GroupState, name: str) -> bytes:
     services = call.services
     try:
         services.storage.groups.refuse_if_marked(group.name)
     except StoreError as error:
         raise refuse("join_group_failed", reason=error.message) from error
-    with _FENCED:
+    with _REFUSE_IF_FENCED:
         member = services.members.join(group, name)
-    return _shown(call, group, member)
+    return _membership_response(call, group, member)
 
 
 def sync(call: Call) -> bytes:
     """Return the partitions of a member."""
-    group, member = _beating(call)
-    return _shown(call, group, member)
+    group, member = _record_heartbeat(call)
+    return _membership_response(call, group, member)
 
 
 def heartbeat(call: Call) -> bytes:
     """Record that a member is alive."""
-    group, member = _beating(call)
+    group, member = _record_heartbeat(call)
     return ok(member=member.id, generation=call.services.members.of(group).generation)
 
 
-def _beating(call: Call) -> tuple[GroupState, Member]:
+def _record_heartbeat(call: Call) -> tuple[GroupState, Member]:
     topic = call.need("topic")
-    name, group = _group(call)
+    name, group = _look_up_group(call)
     member = call.need("member")
-    topic_of(call, group, topic)
+    resolve_group_topic(call, group, topic)
     generation = call.generation()
-    with _FENCED:
-        found = call.services.members.heartbeat(name, member, generation)
+    with _REFUSE_IF_FENCED:
+        current = call.services.members.heartbeat(name, member, generation)
     assert group is not None
-    return group, found
+    return group, current
 
 
 def leave(call: Call) -> bytes:
     """Remove a member from its group. The generation is optional."""
     topic = call.need("topic")
-    name, group = _group(call)
+    name, group = _look_up_group(call)
     member = call.need("member")
     generation = call.generation() if call.get("generation") else None
-    topic_of(call, group, topic)
-    with _FENCED:
+    resolve_group_topic(call, group, topic)
+    with _REFUSE_IF_FENCED:
         call.services.members.leave(name, member, generation)
     return ok(group=name, member=member, left=True)
 
@@ -255,23 +260,26 @@ def leave(call: Call) -> bytes:
 def fetch_offset(call: Call) -> Outcome:
     """Return the committed offset of a partition, or 0 if there is none."""
     topic = call.need("topic")
-    partition = _partition(call)
+    partition = _parse_partition(call)
     if partition is None:
         raise refuse("invalid_partition")
-    name, group = _group(call)
+    name, group = _look_up_group(call)
     if group is None:
         raise refuse("group_not_found", group=name)
-    topic = topic_of(call, group, topic)
+    topic = resolve_group_topic(call, group, topic)
     committing = call.services.storage.transactions.committing_offsets(name, topic, partition)
     if committing:
-        return _offset_after(call, committing, group, topic, partition)
+        return _fetch_after_commits(call, committing, group, topic, partition)
     return ok(offset=group.offsets.get(topic, {}).get(partition, 0))
 
 
-async def _offset_after(
+async def _fetch_after_commits(
     call: Call, committing: list[str], group: GroupState, topic: str, partition: int
 ) -> bytes:
-    """Wait for decided commits of an offset. With the old one, a member would repeat their work."""
+    """Return the offset after the transactions that are committing it have finished.
+
+    With the old offset, a member would process their records again.
+    """
     try:
         await call.services.storage.transactions.finish_all(committing)
     except (StoreError, FormatError) as error:
@@ -283,16 +291,16 @@ async def _offset_after(
 def commit(call: Call) -> Outcome:
     """Commit the next offset to read from one partition."""
     topic = call.need("topic")
-    partition = _partition(call)
+    partition = _parse_partition(call)
     if partition is None or partition < 0:
         raise refuse("invalid_partition")
-    name, group = _group(call)
+    name, group = _look_up_group(call)
     offset = unsigned(call.need("offset"))
     if offset is None:
         raise refuse("invalid_offset")
-    topic = topic_of(call, group, topic)
+    topic = resolve_group_topic(call, group, topic)
     member, generation = call.need("member"), call.generation()
-    with _FENCED:
+    with _REFUSE_IF_FENCED:
         call.services.members.require_owner(name, member, generation, [partition])
     assert group is not None
     if call.get("validate_only") == "true":
@@ -303,15 +311,15 @@ def commit(call: Call) -> Outcome:
                 reason = f"{text} current={committed} got={offset}"
                 raise refuse("offset_regression", reason=reason)
         return ok(validated=True)
-    return _committed(call, name, topic, {partition: offset}, b"OK")
+    return _commit_offsets(call, name, topic, {partition: offset}, b"OK")
 
 
 def batch_commit(call: Call) -> Outcome:
     """Commit offsets of several partitions of a topic, all or none."""
     topic = call.need("topic")
-    name, group = _group(call)
+    name, group = _look_up_group(call)
     member, generation = call.need("member"), call.generation()
-    topic = topic_of(call, group, topic)
+    topic = resolve_group_topic(call, group, topic)
     text = offset_list(call)
     if text is None:
         raise refuse("invalid_batch_commit_format")
@@ -319,24 +327,24 @@ def batch_commit(call: Call) -> Outcome:
         offsets = parse_offsets(text)
     except WireError as error:
         raise refuse("invalid_batch_commit_entry", reason=error.message) from error
-    with _FENCED:
+    with _REFUSE_IF_FENCED:
         call.services.members.require_owner(name, member, generation, offsets)
-    return _committed(call, name, topic, offsets, ok(batched=len(offsets)))
+    return _commit_offsets(call, name, topic, offsets, ok(batched=len(offsets)))
 
 
-def _committed(
-    call: Call, group: str, topic: str, offsets: Mapping[int, int], answer: bytes
+def _commit_offsets(
+    call: Call, group: str, topic: str, offsets: Mapping[int, int], response: bytes
 ) -> Outcome:
     try:
         accepted = call.services.storage.commit_offsets(group, topic, offsets)
     except (StoreError, FormatError) as error:
-        return _failure(error)
+        return _commit_error(error)
     for partition, offset in offsets.items():
         call.services.warnings.check_offset(group, topic, partition, offset)
-    return AfterDisk(accepted, answer, _failure)
+    return AfterDisk(accepted, response, _commit_error)
 
 
-def _failure(error: BaseException) -> ErrorReply:
+def _commit_error(error: BaseException) -> ErrorReply:
     code = getattr(error, "code", "")
     reason = getattr(error, "message", "") or str(error)
     return refuse(code if code in _SAME_CODE else "coordinator_error", reason=reason).reply

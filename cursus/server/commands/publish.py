@@ -1,7 +1,7 @@
 """PUBLISH: add one record or a batch of records.
 
 The broker checks the records and adds them to the log in one callback of the event loop. It sends
-the answer when the records are on disk.
+the response when the records are on disk.
 
 Source: docs/spec/wire-v2.md, section 8.2; docs/spec/broker.md, sections 7.5 and 8.2;
 docs/spec/README.md, decisions 54, 55, 60, 78 and 86.
@@ -25,11 +25,11 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import Record
 from cursus.server.context.request import Call
 from cursus.server.context.responses import (
-    NO_ANSWER,
+    NO_RESPONSE,
     AfterDisk,
-    Answer,
     Outcome,
     RefusalError,
+    Response,
     TwoFrames,
     refuse,
 )
@@ -49,23 +49,25 @@ from cursus.wire.error_reply import ErrorReply
 from cursus.wire.errors import WireError
 
 #: Batches of this size in bytes or more may take too long to decode on the event loop.
-_LARGE: Final = 1 << 16
+_LARGE_BATCH_BYTES: Final = 1 << 16
 #: Maximum number of records in a partition that are waiting to be written to disk. Above this
 #: number, even a client with acks 0 has to wait.
-_UNWATCHED: Final = 10_000
+_MAX_UNSYNCED_RECORDS: Final = 10_000
 #: Number of checks for a missing topic, and the time in seconds before each check. Another client
 #: may be creating the topic.
-_LOOKS: Final = 5
-_BETWEEN_LOOKS: Final = 0.1
+_TOPIC_POLLS: Final = 5
+_TOPIC_POLL_SECONDS: Final = 0.1
 #: Prefix of the producer IDs that the broker uses for transaction markers.
-_RESERVED: Final = "txn-marker:"
-_OF_TRANSACTIONS: Final = PRODUCER_PREFIX.encode()
+_MARKER_PRODUCER_PREFIX: Final = "txn-marker:"
+_TRANSACTION_PRODUCER_PREFIX: Final = PRODUCER_PREFIX.encode()
 _FLAGS: Final = {"": False, "false": False, "true": True}
 _ACKS: Final = {"": "1", "0": "0", "1": "1", "all": "all", "-1": "all"}
 _TRANSACTION_FIELDS: Final = ("transactional_id", "transaction_state", "transaction_marker")
 #: Error codes of temporary storage problems. The same request may succeed later
 #: (docs/spec/README.md, decision 86).
-_PASSING: Final = frozenset({"insufficient_disk_space", "partition_open_failed", "storage_closed"})
+_TRANSIENT_CODES: Final = frozenset(
+    {"insufficient_disk_space", "partition_open_failed", "storage_closed"}
+)
 _NOTHING_FETCHED: Final = Fetched()
 
 
@@ -74,65 +76,67 @@ _NOTHING_FETCHED: Final = Fetched()
 
 def publish(call: Call) -> Outcome:
     """Add one record to a topic."""
-    given = call.arguments.get
-    topic = given("topic") or call.need("topic")
-    message = given("message") or call.need("message")
-    producer = given("producerId") or call.need("producerId", "missing_producer_id")
+    argument = call.arguments.get
+    topic = argument("topic") or call.need("topic")
+    message = argument("message") or call.need("message")
+    producer = argument("producerId") or call.need("producerId", "missing_producer_id")
     _check_target(topic, producer)
-    idempotent = _flag(text) if (text := given("isIdempotent")) else False
-    acks = _acks(text) if (text := sent_acks(call.payload)) else "1"
-    sequence = _sequence(text) if (text := given("seqNum")) else 0
-    epoch = _epoch(text) if (text := given("epoch")) else 0
-    partition = partition_number(text) if (text := given("partition")) else -1
-    key = _bytes(given("key", ""))
-    record = Record(b"", 0, 0, _bytes(producer), sequence, epoch, _bytes(message), key=key)
-    transactional = any(map(given, _TRANSACTION_FIELDS))
+    idempotent = _parse_idempotent(text) if (text := argument("isIdempotent")) else False
+    acks = _parse_acks(text) if (text := sent_acks(call.payload)) else "1"
+    sequence = _parse_sequence(text) if (text := argument("seqNum")) else 0
+    epoch = _parse_epoch(text) if (text := argument("epoch")) else 0
+    partition = parse_partition(text) if (text := argument("partition")) else -1
+    key = _encode_text(argument("key", ""))
+    record = Record(
+        b"", 0, 0, _encode_text(producer), sequence, epoch, _encode_text(message), key=key
+    )
+    transactional = any(map(argument, _TRANSACTION_FIELDS))
 
     def add(definition: TopicDefinition) -> Outcome:
         _check_acks(call.services, definition, acks, idempotent)
-        where = choose_partition(call.services, definition, partition, key)
+        chosen = choose_partition(call.services, definition, partition, key)
         if transactional:
             raise refuse("transaction_metadata_forbidden", command="PUBLISH")
         _check_replicas(call.services, definition, acks)
-        return _added(call.services, definition, where, [record], acks, idempotent)
+        return _append_records(call.services, definition, chosen, [record], acks, idempotent)
 
     return _with_topic(call.services, call.session, topic, add)
 
 
-def _flag(text: str) -> bool:
-    found = _FLAGS.get(text.strip().lower())
-    if found is None:
+def _parse_idempotent(text: str) -> bool:
+    value = _FLAGS.get(text.strip().lower())
+    if value is None:
         raise refuse("invalid_is_idempotent", value=text)
-    return found
+    return value
 
 
-def _acks(text: str) -> str:
-    found = _ACKS.get(text.strip().lower())
-    if found is None:
+def _parse_acks(text: str) -> str:
+    value = _ACKS.get(text.strip().lower())
+    if value is None:
         raise refuse("invalid_acks", value=text)
-    return found
+    return value
 
 
-def _sequence(text: str) -> int:
-    found = unsigned(text)
-    if found is None:
+def _parse_sequence(text: str) -> int:
+    value = unsigned(text)
+    if value is None:
         raise refuse("invalid_seq_num", reason=f"{text} is not an unsigned number")
-    return found
+    return value
 
 
-def _epoch(text: str) -> int:
-    found = signed(text)
-    if found is None or found < 0:
+def _parse_epoch(text: str) -> int:
+    value = signed(text)
+    if value is None or value < 0:
         raise refuse("invalid_epoch", reason=f"{text} is not a number from 0 upwards")
-    return found
+    return value
 
 
-def partition_number(text: str) -> int:
+def parse_partition(text: str) -> int:
     """Parse the field ``partition``."""
-    found = signed(text, 32)
-    if found is None:
+    value = signed(text, 32)
+    if value is None:
         raise refuse("invalid_partition", reason=f"{text} is not a number")
-    return found
+    return value
 
 
 # -- a batch -------------------------------------------------------------------------------
@@ -148,26 +152,29 @@ def publish_batch(services: Services, session: Session, data: bytes) -> Outcome:
         start = head, count, position = decode_head(data)
     except WireError as error:
         raise refuse("batch_decode_failed", reason=error.message) from error
-    if len(data) < _LARGE or _is_even(data, count, position):
-        return add_batch(services, session, head, _read(data, start))
+    if len(data) < _LARGE_BATCH_BYTES or _is_uniform(data, count, position):
+        return add_batch(services, session, head, _decode_records(data, start))
     return _publish_large(services, session, data, start)
 
 
 async def _publish_large(
     services: Services, session: Session, data: bytes, start: tuple[BatchHead, int, int]
-) -> Answer | TwoFrames | AfterDisk:
-    batch = await services.beside(partial(_read, data, start))
+) -> Response | TwoFrames | AfterDisk:
+    batch = await services.run_in_thread(partial(_decode_records, data, start))
     outcome = add_batch(services, session, start[0], batch)
     return await outcome if isinstance(outcome, Coroutine) else outcome
 
 
-def _is_even(data: bytes, count: int, position: int) -> bool:
+def _is_uniform(data: bytes, count: int, position: int) -> bool:
     """Do all records have the same length as the first one?"""
     size = int.from_bytes(data[position : position + 4], "big")
     return count * (4 + size) == len(data) - position
 
 
-def _read(data: bytes, start: tuple[BatchHead, int, int]) -> PublishedBatch | Sequence[Record]:
+def _decode_records(
+    data: bytes, start: tuple[BatchHead, int, int]
+) -> PublishedBatch | Sequence[Record]:
+    """Decode the records of a batch. ``start`` is the result of ``decode_head``."""
     try:
         if start[1] < FEW_RECORDS:
             return few_records(data, start)
@@ -188,7 +195,7 @@ def add_batch(
     """Add the records of a decoded batch; see :func:`publish_batch`."""
     topic = head.topic.decode("utf-8", "surrogateescape")
     _check_target(topic, "")
-    services.refuse_if_ending(topic)
+    services.refuse_if_unavailable(topic)
     if head.acks == "none":
         raise refuse("invalid_acks", value="none")
     acks = _ACKS[head.acks]
@@ -200,24 +207,26 @@ def add_batch(
         _check_replicas(services, definition, acks)
         _check_records(batch)
         try:
-            return _added(
+            return _append_records(
                 services, definition, head.partition, batch, acks, head.idempotent, fetched
             )
         except NotReadyError as unready:
-            return _when_ready(unready, acks, partial(add_batch, services, session, head, batch))
+            return _prepare_and_retry(
+                unready, acks, partial(add_batch, services, session, head, batch)
+            )
 
     return _with_topic(services, session, topic, add)
 
 
-async def _when_ready(
-    unready: NotReadyError, acks: str, again: Callable[[Fetched], Outcome]
-) -> Answer | TwoFrames | AfterDisk:
-    """Read what the check of the events needs, and then check the batch again."""
+async def _prepare_and_retry(
+    unready: NotReadyError, acks: str, retry: Callable[[Fetched], Outcome]
+) -> Response | TwoFrames | AfterDisk:
+    """Load the aggregate state that a batch of events depends on, then retry the batch."""
     try:
         fetched = await unready.prepare()
     except (StoreError, OSError) as error:
-        return _failure(acks, error)
-    outcome = again(fetched)
+        return _publish_error(acks, error)
+    outcome = retry(fetched)
     return await outcome if isinstance(outcome, Coroutine) else outcome
 
 
@@ -235,7 +244,7 @@ def _check_records(batch: PublishedBatch | Sequence[Record]) -> None:
         raise refuse("broker_error", reason="empty batch messages")
     if transactional:
         raise refuse("transaction_metadata_forbidden", command="PUBLISH")
-    if any(name.startswith(_bytes(_RESERVED)) for name in producers):
+    if any(name.startswith(_encode_text(_MARKER_PRODUCER_PREFIX)) for name in producers):
         raise refuse("invalid_producer_id", reason="reserved")
 
 
@@ -245,7 +254,7 @@ def _check_records(batch: PublishedBatch | Sequence[Record]) -> None:
 def _check_target(topic: str, producer: str) -> None:
     if topic == layout.INTERNAL_TOPIC:
         raise refuse("internal_topic_write_forbidden", topic=topic)
-    if producer.startswith(_RESERVED):
+    if producer.startswith(_MARKER_PRODUCER_PREFIX):
         raise refuse("invalid_producer_id", reason="reserved")
 
 
@@ -264,12 +273,13 @@ def _with_topic(services: Services, session: Session, topic: str, add: Any) -> O
 
 async def _with_late_topic(
     services: Services, session: Session, topic: str, add: Any
-) -> Answer | TwoFrames | AfterDisk:
-    for _ in range(_LOOKS):
-        await asyncio.sleep(_BETWEEN_LOOKS)
+) -> Response | TwoFrames | AfterDisk:
+    """Poll briefly for a topic that another client may be creating, then call ``add``."""
+    for _ in range(_TOPIC_POLLS):
+        await asyncio.sleep(_TOPIC_POLL_SECONDS)
         definition = services.storage.topics.definitions.get(topic)
         if definition is not None:
-            services.refuse_if_ending(topic)
+            services.refuse_if_unavailable(topic)
             require_access(definition, session, "write")
             outcome: Outcome = add(definition)
             return await outcome if isinstance(outcome, Coroutine) else outcome
@@ -291,19 +301,19 @@ def _check_replicas(services: Services, definition: TopicDefinition, acks: str) 
 
 
 def choose_partition(
-    services: Services, definition: TopicDefinition, wanted: int, key: bytes
+    services: Services, definition: TopicDefinition, requested: int, key: bytes
 ) -> int:
     """Return the requested partition, the partition for the key, or the next partition in turn."""
     count = definition.partitions
-    if wanted >= count:
-        raise refuse("partition_not_found", partition=wanted)
-    if wanted >= 0:
-        return wanted
+    if requested >= count:
+        raise refuse("partition_not_found", partition=requested)
+    if requested >= 0:
+        return requested
     if key and definition.policy.partitioner == "hash_key":
         return fnv1a64(key) % count
-    turn = services.turns[definition.name]
-    services.turns[definition.name] += 1
-    return turn % count
+    counter = services.partition_counters[definition.name]
+    services.partition_counters[definition.name] += 1
+    return counter % count
 
 
 def _check_producers(services: Services, batch: PublishedBatch | Sequence[Record]) -> None:
@@ -314,13 +324,13 @@ def _check_producers(services: Services, batch: PublishedBatch | Sequence[Record
         else {r.producer_id for r in batch}
     )
     for name in names:
-        if name.startswith(_OF_TRANSACTIONS):
+        if name.startswith(_TRANSACTION_PRODUCER_PREFIX):
             producer = name.decode("utf-8", "surrogateescape")
             if services.storage.transactions.journal.is_producer_under_way(producer):
                 raise refuse("invalid_producer_id", reason="an unfinished transaction uses it")
 
 
-def _added(
+def _append_records(
     services: Services,
     definition: TopicDefinition,
     partition: int,
@@ -329,6 +339,7 @@ def _added(
     idempotent: bool,
     fetched: Fetched = _NOTHING_FETCHED,
 ) -> Outcome:
+    """Append checked records to a partition, count the result, and return the outcome."""
     _check_producers(services, batch)
     forced = idempotent or services.config.enable_idempotence
     try:
@@ -338,26 +349,29 @@ def _added(
     except (StoreError, FormatError) as error:
         if isinstance(error, StoreError) and error.code == "version_conflict":
             raise refuse(error.code, **error.detail) from error
-        services.tally.acknowledged[acks, "failure"] += 1
+        services.counters.acknowledged[acks, "failure"] += 1
         if isinstance(error, StoreError) and error.code == "sequence_gap":
-            services.tally.gap(definition.name, partition, str(error.detail["producer"]))
-        return _failure(acks, error)
-    services.tally.records += len(batch)
-    if repeated := len(batch) - len(accepted.offsets):
-        services.tally.duplicates[definition.name, partition] += repeated
+            services.counters.count_sequence_gap(
+                definition.name, partition, str(error.detail["producer"])
+            )
+        return _publish_error(acks, error)
+    services.counters.records += len(batch)
+    if duplicates := len(batch) - len(accepted.offsets):
+        services.counters.duplicates[definition.name, partition] += duplicates
     # If too many records are waiting for the disk, even a client with acks 0 has to wait.
-    if acks == "0" and accepted.log.next - accepted.log.hwm <= _UNWATCHED:
-        services.tally.acknowledged[acks, "success"] += 1
-        return NO_ANSWER
+    if acks == "0" and accepted.log.next - accepted.log.hwm <= _MAX_UNSYNCED_RECORDS:
+        services.counters.acknowledged[acks, "success"] += 1
+        return NO_RESPONSE
     try:
-        answer: Answer = NO_ANSWER if acks == "0" else _answer(batch, accepted)
+        response: Response = NO_RESPONSE if acks == "0" else _answer(batch, accepted)
     except RefusalError:
-        services.tally.acknowledged[acks, "failure"] += 1
+        services.counters.acknowledged[acks, "failure"] += 1
         raise
-    return AfterDisk(accepted, answer, lambda error: _failure(acks, error), acks)
+    return AfterDisk(accepted, response, lambda error: _publish_error(acks, error), acks)
 
 
 def _answer(batch: PublishedBatch | Sequence[Record], accepted: Accepted) -> bytes:
+    """Format the JSON acknowledgement of a PUBLISH."""
     if isinstance(batch, PublishedBatch):
         sent = batch.sent
         first, last, producer, epoch = sent.first, sent.last, sent.producer, sent.epoch
@@ -377,7 +391,7 @@ def _answer(batch: PublishedBatch | Sequence[Record], accepted: Accepted) -> byt
     ).encode()
 
 
-def _failure(acks: str, error: BaseException) -> ErrorReply:
+def _publish_error(acks: str, error: BaseException) -> ErrorReply:
     """Create the error reply for records that could not be written.
 
     The client may retry if the storage caused the failure. ``outcome`` is ``unknown`` if the
@@ -385,7 +399,7 @@ def _failure(acks: str, error: BaseException) -> ErrorReply:
     """
     message = getattr(error, "message", "") or str(error)
     reason = f"acks={acks} publish failed: {message}"
-    certain = getattr(error, "code", "") in _PASSING or isinstance(error, UnwritableError)
+    certain = getattr(error, "code", "") in _TRANSIENT_CODES or isinstance(error, UnwritableError)
     if not certain and not isinstance(error, WriteFailedError | OSError):
         return refuse("broker_error", reason=reason).reply
     outcome = "not_accepted" if certain else "unknown"
@@ -393,5 +407,5 @@ def _failure(acks: str, error: BaseException) -> ErrorReply:
     return ErrorReply(reply.code, ErrorClass.AVAILABILITY, True, reply.message, reply.fields)
 
 
-def _bytes(text: str) -> bytes:
+def _encode_text(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")

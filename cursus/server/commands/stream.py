@@ -15,19 +15,19 @@ from typing import Final
 from cursus.broker.partition.partition import Partition
 from cursus.findings import FormatError
 from cursus.server.commands.consume import (
-    Wanted,
-    Watch,
-    encoded_batch,
+    FetchArguments,
+    RecordWaiter,
+    encode_records,
     fetch_page,
     find,
-    out_of_range,
-    read_wanted,
+    out_of_range_error,
+    parse_fetch_arguments,
     require_readable,
+    reserve_memory,
     start_offset,
-    take_room,
 )
 from cursus.server.context.request import Call
-from cursus.server.context.responses import Outlet, RefusalError, Streaming, refuse
+from cursus.server.context.responses import RefusalError, Streaming, StreamOutput, refuse
 from cursus.server.context.services import Services
 from cursus.server.context.session import Session
 from cursus.storage.errors import StoreError
@@ -36,28 +36,31 @@ from cursus.wire.frame import Payload
 
 #: Existing clients wait 5 seconds for a frame.
 KEEP_ALIVE_SECONDS: Final = 4.0
+#: Time limits for the client to receive a batch, and a keep-alive or the last frame.
 _DATA_SECONDS: Final = 10.0
-_SHORT_SECONDS: Final = 0.25
+_CONTROL_SECONDS: Final = 0.25
 
 
 def stream(call: Call) -> Streaming:
     """Begin a stream. If the request is refused, the connection remains unchanged."""
     services = call.services
-    wanted = read_wanted(call, "invalid_stream_syntax", ("topic", "partition", "group"))
-    partition = find(services, call.session, wanted, patterns=False)[0]
-    offset = start_offset(services, wanted, partition, 0)
+    arguments = parse_fetch_arguments(
+        call, "invalid_stream_syntax", ("topic", "partition", "group")
+    )
+    partition = find(services, call.session, arguments, patterns=False)[0]
+    offset = start_offset(services, arguments, partition, 0)
     if offset < partition.log.log_start:
-        raise out_of_range(offset, partition)
-    key = (*partition.key, wanted.group)
-    most = services.config.max_stream_connections
-    if key not in services.streams and len(services.streams) >= most:
-        raise refuse("command_failed", reason=f"maximum connections ({most}) reached")
-    found = Stream(services, call.session, wanted, partition, offset)
+        raise out_of_range_error(offset, partition)
+    key = (*partition.key, arguments.group)
+    limit = services.config.max_stream_connections
+    if key not in services.streams and len(services.streams) >= limit:
+        raise refuse("command_failed", reason=f"maximum connections ({limit}) reached")
+    new_stream = Stream(services, call.session, arguments, partition, offset)
     replaced = services.streams.get(key)
     if replaced is not None:
         replaced.stop("replaced")
-    services.streams[key] = found
-    return Streaming(found.run, found.release)
+    services.streams[key] = new_stream
+    return Streaming(new_stream.run, new_stream.release)
 
 
 class Stream:
@@ -67,7 +70,7 @@ class Stream:
         self,
         services: Services,
         session: Session,
-        wanted: Wanted,
+        arguments: FetchArguments,
         partition: Partition,
         offset: int,
     ) -> None:
@@ -75,55 +78,55 @@ class Stream:
         #: The offset of the next read. It is after any hidden records.
         self._position = offset
         self._services = services
-        self._wanted = wanted
+        self._arguments = arguments
         self._partition = partition
         self._session = session
-        self._watch = Watch(services.loop, session, [partition])
-        self._ends = ""
+        self._waiter = RecordWaiter(services.loop, session, [partition])
+        self._close_reason = ""
 
     def stop(self, reason: str) -> None:
         """End the stream, and send the client the reason."""
-        self._ends = self._ends or reason
-        self._watch.wake()
+        self._close_reason = self._close_reason or reason
+        self._waiter.wake()
 
     def release(self) -> None:
         """Remove the stream from the open streams, unless a new stream has replaced it."""
-        key = (*self._partition.key, self._wanted.group)
+        key = (*self._partition.key, self._arguments.group)
         if self._services.streams.get(key) is self:
             del self._services.streams[key]
 
-    async def run(self, outlet: Outlet) -> None:
+    async def run(self, outlet: StreamOutput) -> None:
         """Send records until the stream is stopped. Raises ``ConnectionError``."""
-        more = ""
+        details = ""
         try:
-            with self._watch:
+            with self._waiter:
                 await self._send_all(outlet)
         except RefusalError as error:
-            facts = error.reply.fields
+            fields = error.reply.fields
             if error.reply.code == "OFFSET_OUT_OF_RANGE":
-                self._ends = "offset_out_of_range"
-                more = "".join(f" {n}={facts[n]}" for n in ("requested", "earliest", "latest"))
+                self._close_reason = "offset_out_of_range"
+                details = "".join(f" {n}={fields[n]}" for n in ("requested", "earliest", "latest"))
         except (StoreError, FormatError):
             pass
         if self._partition.log.closed:
-            self._ends = self._ends or "removed"
-        reason = self._ends or "error"
-        text = f"STREAM_CONTROL type=CLOSE reason={reason} offset={self.offset}{more}"
-        await outlet.end(text.encode(), _SHORT_SECONDS)
+            self._close_reason = self._close_reason or "removed"
+        reason = self._close_reason or "error"
+        text = f"STREAM_CONTROL type=CLOSE reason={reason} offset={self.offset}{details}"
+        await outlet.end(text.encode(), _CONTROL_SECONDS)
 
-    async def _send_all(self, outlet: Outlet) -> None:
+    async def _send_all(self, outlet: StreamOutput) -> None:
         loop = self._services.loop
-        tick = loop.time() + KEEP_ALIVE_SECONDS
-        while not self._ends and not self._partition.log.closed:
-            self._watch.clear()
+        next_keep_alive = loop.time() + KEEP_ALIVE_SECONDS
+        while not self._close_reason and not self._partition.log.closed:
+            self._waiter.clear()
             if await self._send_page(outlet):
                 continue
-            if loop.time() >= tick:
-                tick = loop.time() + KEEP_ALIVE_SECONDS
-                await outlet.send(b"", _SHORT_SECONDS)
-            await self._watch.wait(tick)
+            if loop.time() >= next_keep_alive:
+                next_keep_alive = loop.time() + KEEP_ALIVE_SECONDS
+                await outlet.send(b"", _CONTROL_SECONDS)
+            await self._waiter.wait(next_keep_alive)
 
-    async def _send_page(self, outlet: Outlet) -> bool:
+    async def _send_page(self, outlet: StreamOutput) -> bool:
         """Send the next records. Return False if there are none."""
         page = await self._next_page()
         if page is None:
@@ -136,20 +139,32 @@ class Stream:
 
     async def _next_page(self) -> tuple[Payload, int] | None:
         """Return a batch and the offset after its last record, or ``None``."""
-        services, wanted, partition, least = self._services, self._wanted, self._partition, 0
+        services, arguments, partition, min_bytes = (
+            self._services,
+            self._arguments,
+            self._partition,
+            0,
+        )
         while True:
-            room = await take_room(services, wanted.bytes, least)
+            reserved = await reserve_memory(services, arguments.bytes, min_bytes)
             try:
-                found = await fetch_page(
-                    services, partition, self._position, wanted.committed, wanted.records, room
+                page = await fetch_page(
+                    services,
+                    partition,
+                    self._position,
+                    arguments.committed,
+                    arguments.records,
+                    reserved,
                 )
                 require_readable(services, self._session, partition)
-                self._position = found.next
-                if not found.records:
+                self._position = page.next
+                if not page.records:
                     return None
-                batch = await encoded_batch(services, wanted.topic, wanted.partition, found.runs)
-                return batch, found.runs[-1].last_offset + 1
+                batch = await encode_records(
+                    services, arguments.topic, arguments.partition, page.runs
+                )
+                return batch, page.runs[-1].last_offset + 1
             except LargeRecordError as error:
-                least = error.handled()
+                min_bytes = error.handled()
             finally:
-                services.responses.give_back(room)
+                services.responses.release(reserved)

@@ -23,7 +23,7 @@ from cursus.server.context.responses import RefusalError, ok, refuse
 from cursus.storage.errors import StoreError
 from cursus.wire.arguments import signed, unsigned
 
-_EXPECTED: Final = {
+_USAGE: Final = {
     "CREATE": "CREATE topic=<name> [partitions=<N>]",
     "DELETE": "DELETE topic=<name>",
     "TRUNCATE": "TRUNCATE topic=<name> expected_revision=<N>",
@@ -33,13 +33,13 @@ _EXPECTED: Final = {
 _REPLICAS: Final = 1
 
 
-# -- reading a request ---------------------------------------------------------------------
+# -- parsing a request ---------------------------------------------------------------------
 
 
-def _topic(call: Call) -> str:
+def _require_topic(call: Call) -> str:
     name = call.get("topic")
     if not name:
-        raise refuse("missing_topic", expected=_EXPECTED[call.command.name])
+        raise refuse("missing_topic", expected=_USAGE[call.command.name])
     return name
 
 
@@ -51,21 +51,21 @@ def _checked_name(name: str) -> str:
     return name
 
 
-def _positive(text: str) -> int:
+def _parse_positive(text: str) -> int:
     value = signed(text)
     if value is None or value <= 0:
         raise ValueError("must be a positive integer")
     return value
 
 
-def _boolean(text: str) -> bool:
+def _parse_boolean(text: str) -> bool:
     value = {"true": True, "false": False}.get(text.strip().lower())
     if value is None:
         raise ValueError(text)
     return value
 
 
-def _number(text: str) -> int:
+def _parse_number(text: str) -> int:
     value = signed(text)
     if value is None:
         raise ValueError(text)
@@ -82,28 +82,28 @@ def _one_of(what: str, *allowed: str) -> Callable[[str], str]:
     return read
 
 
-def _cleanup(text: str) -> str:
+def _parse_cleanup_policy(text: str) -> str:
     try:
         return tm.normalize_cleanup_policy(text)
     except FormatError:
         raise ValueError(f"invalid cleanup policy {text}") from None
 
 
-def _names(text: str) -> tuple[str, ...]:
+def _parse_names(text: str) -> tuple[str, ...]:
     return tuple(name for item in text.split(",") if (name := item.strip()))
 
 
 #: Fields of CREATE in the order in which they are checked. Each has a function that reads it, the
 #: error code for an invalid value, and the name of the error field that contains the explanation.
 _FIELDS: Final[tuple[tuple[str, Callable[[str], Any], str, str], ...]] = (
-    ("partitions", _positive, "invalid_partitions", "reason"),
-    ("replication_factor", _positive, "invalid_replication_factor", "reason"),
-    ("idempotent", _boolean, "invalid_idempotent", "value"),
-    ("event_sourcing", _boolean, "invalid_event_sourcing", "value"),
-    ("min_in_sync_replicas", _positive, "invalid_min_in_sync_replicas", "value"),
-    ("cleanup_policy", _cleanup, "invalid_topic_policy", "reason"),
-    ("retention_hours", _number, "invalid_retention_hours", "value"),
-    ("retention_bytes", _number, "invalid_retention_bytes", "value"),
+    ("partitions", _parse_positive, "invalid_partitions", "reason"),
+    ("replication_factor", _parse_positive, "invalid_replication_factor", "reason"),
+    ("idempotent", _parse_boolean, "invalid_idempotent", "value"),
+    ("event_sourcing", _parse_boolean, "invalid_event_sourcing", "value"),
+    ("min_in_sync_replicas", _parse_positive, "invalid_min_in_sync_replicas", "value"),
+    ("cleanup_policy", _parse_cleanup_policy, "invalid_topic_policy", "reason"),
+    ("retention_hours", _parse_number, "invalid_retention_hours", "value"),
+    ("retention_bytes", _parse_number, "invalid_retention_bytes", "value"),
     (
         "partitioner",
         _one_of("partitioner", "hash_key", "round_robin"),
@@ -116,32 +116,32 @@ _FIELDS: Final[tuple[tuple[str, Callable[[str], Any], str, str], ...]] = (
         "invalid_topic_policy",
         "reason",
     ),
-    ("read_acl", _names, "", ""),
-    ("write_acl", _names, "", ""),
+    ("read_acl", _parse_names, "", ""),
+    ("write_acl", _parse_names, "", ""),
 )
 
 
-def _given(arguments: Mapping[str, str]) -> dict[str, Any]:
+def _parse_settings(arguments: Mapping[str, str]) -> dict[str, Any]:
     """Return the topic settings from the request."""
-    found: dict[str, Any] = {}
-    for name, read, code, explained in _FIELDS:
+    settings: dict[str, Any] = {}
+    for name, read, code, error_field in _FIELDS:
         if name not in arguments:
             continue
         text = arguments[name]
         try:
-            found[name] = read(text)
+            settings[name] = read(text)
         except ValueError as error:
-            fields = {explained: str(error) if explained == "reason" else text}
+            fields = {error_field: str(error) if error_field == "reason" else text}
             if code == "invalid_topic_policy":
                 fields["field"] = name
             raise refuse(code, **fields) from None
-    _check_minimum(found.get("min_in_sync_replicas"))
-    return found
+    _check_min_replicas(settings.get("min_in_sync_replicas"))
+    return settings
 
 
-def _check_minimum(wanted: int | None) -> None:
-    if wanted is not None and wanted > _REPLICAS:
-        raise refuse("invalid_min_in_sync_replicas", value=wanted, replication_factor=_REPLICAS)
+def _check_min_replicas(requested: int | None) -> None:
+    if requested is not None and requested > _REPLICAS:
+        raise refuse("invalid_min_in_sync_replicas", value=requested, replication_factor=_REPLICAS)
 
 
 # -- create and alter ----------------------------------------------------------------------
@@ -149,26 +149,26 @@ def _check_minimum(wanted: int | None) -> None:
 
 async def create(call: Call) -> bytes:
     """Create a topic, or change the given settings of an existing topic."""
-    name = _checked_name(_topic(call))
-    given = _given(call.arguments)
+    name = _checked_name(_require_topic(call))
+    settings = _parse_settings(call.arguments)
     lifecycle = call.services.storage.lifecycle
     try:
-        change = await lifecycle.create_topic(name, given)
+        change = await lifecycle.create_topic(name, settings)
     except (FormatError, StoreError) as error:
-        raise _not_created(name, error) from error
+        raise _create_error(name, error) from error
     if change.created:
         # It is not an error if the default group is already registered for a different topic.
         with suppress(StoreError):
             await lifecycle.register_group(DEFAULT_GROUP, name)
     elif change.opened:
-        call.services.warnings.grown(name, change.definition.partitions)
+        call.services.warnings.report_added_partitions(name, change.definition.partitions)
     definition = change.definition
     minimum = definition.policy.min_in_sync_replicas
     return ok(
         topic=name,
         partitions=definition.partitions,
-        **_shown_policy(definition),
-        **_shown_mode(definition),
+        **_policy_fields(definition),
+        **_definition_fields(definition),
         min_in_sync_replicas=minimum or "default",
         effective_min_in_sync_replicas=minimum or call.services.config.min_insync_replicas,
     )
@@ -183,7 +183,7 @@ _POLICY_REFUSALS: Final = {
 }
 
 
-def _not_created(name: str, error: FormatError | StoreError) -> RefusalError:
+def _create_error(name: str, error: FormatError | StoreError) -> RefusalError:
     if error.code in _POLICY_REFUSALS:
         field = _POLICY_REFUSALS[error.code]
         about = {"field": field} if field else {}
@@ -195,21 +195,21 @@ async def alter(call: Call) -> bytes:
     """Set how many replicas ``acks=all`` needs, or restore the broker's default."""
     name = _checked_name(call.need("topic"))
     text = call.need("min_in_sync_replicas")
-    wanted = None
+    requested = None
     if text.strip().lower() != "default":
-        wanted = signed(text)
-        if wanted is None or wanted < 1:
+        requested = signed(text)
+        if requested is None or requested < 1:
             raise refuse("invalid_min_in_sync_replicas", value=text)
     call.services.definition(name)
-    _check_minimum(wanted)
+    _check_min_replicas(requested)
     try:
-        await call.services.storage.lifecycle.alter_topic(name, wanted)
+        await call.services.storage.lifecycle.alter_topic(name, requested)
     except (FormatError, StoreError) as error:
         raise refuse("alter_topic_config_failed", reason=error.message) from error
     return ok(
         topic=name,
-        min_in_sync_replicas=wanted or "default",
-        effective_min_in_sync_replicas=wanted or call.services.config.min_insync_replicas,
+        min_in_sync_replicas=requested or "default",
+        effective_min_in_sync_replicas=requested or call.services.config.min_insync_replicas,
     )
 
 
@@ -218,28 +218,28 @@ async def alter(call: Call) -> bytes:
 
 async def delete(call: Call) -> bytes:
     """Delete a topic with its records and its groups."""
-    name = _checked_name(_topic(call))
+    name = _checked_name(_require_topic(call))
     if name == layout.INTERNAL_TOPIC:
         raise refuse("internal_topic_delete_forbidden", topic=name)
     try:
-        if_exists = _boolean(call.arguments.get("if_exists", "false"))
+        if_exists = _parse_boolean(call.arguments.get("if_exists", "false"))
     except ValueError:
         raise refuse("invalid_if_exists", value=call.get("if_exists")) from None
     services = call.services
-    known = services.exists(name)
-    if not known and not services.storage.lifecycle.is_partly_deleted(name):
+    existed = services.exists(name)
+    if not existed and not services.storage.lifecycle.is_partly_deleted(name):
         return _nothing_to_delete(name, if_exists)
     try:
-        with services.ending(name, "delete"):
-            gone = await services.storage.lifecycle.delete_topic(name)
+        with services.lifecycle_operation(name, "delete"):
+            cleaned_up = await services.storage.lifecycle.delete_topic(name)
     except StoreError as error:
         if error.code == "topic_not_found":  # an earlier step has deleted the topic
             return _nothing_to_delete(name, if_exists)
-        if not known or services.exists(name):
+        if not existed or services.exists(name):
             code = "topic_delete_blocked" if error.code in _BLOCKED else "delete_topic_failed"
             raise refuse(code, topic=name, reason=error.message) from error
-        gone = False  # the topic is deleted, but its directory or one of its groups remains
-    return ok(topic=name, deleted=known) + (b"" if gone else b" cleanup_pending=true")
+        cleaned_up = False  # the topic is deleted, but its directory or one of its groups remains
+    return ok(topic=name, deleted=existed) + (b"" if cleaned_up else b" cleanup_pending=true")
 
 
 def _nothing_to_delete(name: str, if_exists: bool) -> bytes:
@@ -256,7 +256,7 @@ _BLOCKED: Final = frozenset(
 
 async def truncate(call: Call) -> bytes:
     """Remove every record of a topic. Its partitions start again at offset 0."""
-    name = _checked_name(_topic(call))
+    name = _checked_name(_require_topic(call))
     if name == layout.INTERNAL_TOPIC:
         raise refuse("internal_topic_truncate_forbidden", topic=name)
     text = call.need("expected_revision")
@@ -265,7 +265,7 @@ async def truncate(call: Call) -> bytes:
         raise refuse("invalid_expected_revision", value=text)
     services = call.services
     try:
-        with services.ending(name, "truncate"):
+        with services.lifecycle_operation(name, "truncate"):
             definition = await services.storage.lifecycle.truncate_topic(name, revision)
     except StoreError as error:
         if error.code == "topic_not_found":
@@ -301,7 +301,7 @@ def describe(call: Call) -> bytes:
 
     The policy of a topic guards its records, not its definition (docs/spec/README.md, decision 92).
     """
-    name = _topic(call)
+    name = _require_topic(call)
     definition = call.services.definition(name)
     partitions = [
         {"id": n, "leader": "", "replicas": None, "isr": None, "leo": log.next, "hwm": log.hwm}
@@ -328,8 +328,8 @@ def metadata(call: Call) -> bytes:
         partitions=count,
         leaders=",".join([f"{host}:{port}"] * count),
         epochs=",".join(["0"] * count),
-        **_shown_mode(definition),
-        **_shown_policy(definition),
+        **_definition_fields(definition),
+        **_policy_fields(definition),
     )
 
 
@@ -337,7 +337,7 @@ def list_offsets(call: Call) -> bytes:
     """Return the first offset, high watermark and log end offset of each partition of a topic.
 
     With ``count_from``, also count the offsets from there on that are not transaction markers, up
-    to ``count_to`` or the high watermark. The original broker ignores these two fields.
+    to ``count_to`` or the high watermark. Upstream Cursus ignores these two fields.
     """
     name = call.need("topic")
     definition = call.services.readable(name, call.session)
@@ -354,25 +354,26 @@ def list_offsets(call: Call) -> bytes:
         f"P{n}:earliest={log.log_start}:latest={log.hwm}:leo={log.next}:hwm={log.hwm}"
         for n, log in logs.items()
     ]
-    counted = {"records": _records(call, name, logs)} if call.get("count_from") else {}
+    counted = {"records": _count_records(call, name, logs)} if call.get("count_from") else {}
     return ok(topic=name, partitions=len(logs), offsets=",".join(entries), **counted)
 
 
-def _records(call: Call, topic: str, partitions: Iterable[int]) -> int:
+def _count_records(call: Call, topic: str, partitions: Iterable[int]) -> int:
+    """Count the records between ``count_from`` and ``count_to``, without transaction markers."""
     first, end = unsigned(call.get("count_from")), unsigned(call.get("count_to") or str(2**64 - 1))
     if first is None or end is None:
         raise refuse("invalid_offset", command=call.command.name)
-    topics, found = call.services.storage.topics, 0
+    topics, total = call.services.storage.topics, 0
     for partition in partitions:
         log_start, high, _ = topics.offsets((topic, partition))
         span = range(max(first, log_start), min(end, high))
         if span:
             markers = topics.markers_between((topic, partition), span.start, span.stop)
-            found += span.stop - span.start - markers
-    return found
+            total += span.stop - span.start - markers
+    return total
 
 
-def _shown_policy(definition: TopicDefinition) -> dict[str, object]:
+def _policy_fields(definition: TopicDefinition) -> dict[str, object]:
     policy = definition.policy
     return {
         "cleanup_policy": policy.cleanup_policy,
@@ -385,7 +386,7 @@ def _shown_policy(definition: TopicDefinition) -> dict[str, object]:
     }
 
 
-def _shown_mode(definition: TopicDefinition) -> dict[str, object]:
+def _definition_fields(definition: TopicDefinition) -> dict[str, object]:
     return {
         "revision": definition.revision,
         "replication_factor": definition.replication_factor,

@@ -1,6 +1,8 @@
-"""Commands about transactions.
+"""Handle the transaction commands, from INIT_PRODUCER_ID to END_TXN.
 
-An answer is sent when the state of the transactional ID that it is based on is on disk.
+An open transaction only *stages* its records and offsets in the transaction journal. They reach
+the partitions after the commit is *decided*, that is, recorded in the journal. Each response waits
+until the journal state on which it is based is on disk.
 
 Source: docs/spec/wire-v2.md, section 8.6; docs/spec/README.md, decisions 37, 50, 58, 69, 72 and 73.
 """
@@ -14,10 +16,10 @@ from cursus.broker.coordinator.group_membership import FencedError
 from cursus.broker.coordinator.transaction_coordinator import Owner, Published
 from cursus.findings import FormatError
 from cursus.formats.metadata.journal import Transaction
-from cursus.server.commands.groups import offset_list, topic_of
-from cursus.server.commands.publish import choose_partition, partition_number
+from cursus.server.commands.groups import offset_list, resolve_group_topic
+from cursus.server.commands.publish import choose_partition, parse_partition
 from cursus.server.context.request import Call
-from cursus.server.context.responses import AfterDisk, Answer, Outcome, RefusalError, ok, refuse
+from cursus.server.context.responses import AfterDisk, Outcome, RefusalError, Response, ok, refuse
 from cursus.server.context.services import require_access
 from cursus.storage.errors import StoreError
 from cursus.wire import reasons
@@ -25,18 +27,18 @@ from cursus.wire.arguments import parse_offsets, signed, unsigned
 from cursus.wire.error_reply import ErrorReply, refusal
 from cursus.wire.errors import WireError
 
-_REFUSALS: Final = (StoreError, FormatError)
+_STORAGE_ERRORS: Final = (StoreError, FormatError)
 _NO_ID: Final = "missing_transactional_id"
 
 
 # -- shared functions ----------------------------------------------------------------------
 
 
-def _id(call: Call) -> str:
+def _transactional_id(call: Call) -> str:
     return call.get("transactional_id") or call.get("txn") or call.need("transaction", _NO_ID)
 
 
-def _owner(call: Call, name: str) -> Owner:
+def _parse_owner(call: Call, name: str) -> Owner:
     producer = call.get("producerId") or call.need("producer_id")
     epoch = signed(call.get("epoch") or "0")
     if epoch is None:
@@ -44,25 +46,27 @@ def _owner(call: Call, name: str) -> Owner:
     return Owner(name, producer, epoch)
 
 
-def _durably(call: Call, name: str, answer: Answer) -> AfterDisk:
-    """Send ``answer`` when the latest state of the transactional ID is on disk."""
-    return AfterDisk(call.services.storage.coordinator.pending(name), answer, _sync_failed)
+def _durably(call: Call, name: str, response: Response) -> AfterDisk:
+    """Send ``response`` when the latest state of the transactional ID is on disk."""
+    return AfterDisk(call.services.storage.coordinator.pending(name), response, _sync_failed)
 
 
 def _sync_failed(error: BaseException) -> ErrorReply:
     return refusal("transaction_sync_failed", reason=str(error))
 
 
-def _refused(call: Call, name: str, code: str, error: StoreError | FormatError) -> AfterDisk:
+def _refuse_when_durable(
+    call: Call, name: str, code: str, error: StoreError | FormatError
+) -> AfterDisk:
     """Refuse a request with the error code of its command."""
     if error.code == "transaction_limit_exceeded":
         code = error.code
-    why = _timeout(call, name) if error.code == "transaction_not_open" else {}
-    return _durably(call, name, refusal(code, reason=error.message, **why))
+    timeout_field = _timeout_field(call, name) if error.code == "transaction_not_open" else {}
+    return _durably(call, name, refusal(code, reason=error.message, **timeout_field))
 
 
-def _timeout(call: Call, name: str) -> dict[str, Any]:
-    """Return the field that names the time-out, if the broker has aborted the ID because of it."""
+def _timeout_field(call: Call, name: str) -> dict[str, Any]:
+    """Return the extra response field for a transaction that was aborted by its timeout."""
     timeout_ms = call.services.storage.coordinator.exceeded_timeout_ms(name)
     return {} if timeout_ms is None else {reasons.TIMEOUT_FIELD: timeout_ms}
 
@@ -72,18 +76,18 @@ def _timeout(call: Call, name: str) -> dict[str, Any]:
 
 def initialise(call: Call) -> Outcome:
     """Give a transactional ID its producer ID and its next epoch."""
-    name = _id(call)
+    name = _transactional_id(call)
     known = call.services.storage.transactions.journal.latest(name)
     if known is not None and known.state == "committing" and not known.expired:
         return _initialise_after_commit(call, name)
     return _initialise(call, name)
 
 
-async def _initialise_after_commit(call: Call, name: str) -> Answer | AfterDisk:
+async def _initialise_after_commit(call: Call, name: str) -> Response | AfterDisk:
     """Complete the commit of the previous producer, which may have crashed, and then go on."""
     try:
         await call.services.storage.transactions.finish_all([name])
-    except _REFUSALS as error:
+    except _STORAGE_ERRORS as error:
         text = f"transaction {name} {reasons.STILL_COMMITTING}: {error.message}"
         return refusal("init_producer_failed", reason=text)
     return _initialise(call, name)
@@ -92,23 +96,23 @@ async def _initialise_after_commit(call: Call, name: str) -> Answer | AfterDisk:
 def _initialise(call: Call, name: str) -> AfterDisk:
     try:
         state = call.services.storage.coordinator.initialise(name)
-    except _REFUSALS as error:
-        return _refused(call, name, "init_producer_failed", error)
-    answer = ok(transactional_id=name, producerId=state.producer, epoch=state.epoch)
-    return _durably(call, name, answer)
+    except _STORAGE_ERRORS as error:
+        return _refuse_when_durable(call, name, "init_producer_failed", error)
+    response = ok(transactional_id=name, producerId=state.producer, epoch=state.epoch)
+    return _durably(call, name, response)
 
 
 def begin(call: Call) -> Outcome:
     """Open a transaction."""
-    name, producer, epoch = owner = _owner(call, _id(call))
+    name, producer, epoch = owner = _parse_owner(call, _transactional_id(call))
     try:
         call.services.storage.coordinator.begin(owner)
-    except _REFUSALS as error:
+    except _STORAGE_ERRORS as error:
         if error.code == "producer_reinitialization_required":
             return _durably(call, name, refusal(error.code, transactional_id=name, epoch=epoch))
-        return _refused(call, name, "transaction_begin_failed", error)
-    answer = ok(transactional_id=name, state="open", producerId=producer, epoch=epoch)
-    return _durably(call, name, answer)
+        return _refuse_when_durable(call, name, "transaction_begin_failed", error)
+    response = ok(transactional_id=name, state="open", producerId=producer, epoch=epoch)
+    return _durably(call, name, response)
 
 
 # -- staging -------------------------------------------------------------------------------
@@ -116,10 +120,10 @@ def begin(call: Call) -> Outcome:
 
 def publish(call: Call) -> Outcome:
     """Add a record to an open transaction."""
-    services, name = call.services, _id(call)
+    services, name = call.services, _transactional_id(call)
     topic, message = call.need("topic"), call.need("message")
-    owner, key = _owner(call, name), call.get("key")
-    wanted = max(partition_number(text), -1) if (text := call.get("partition")) else -1
+    owner, key = _parse_owner(call, name), call.get("key")
+    requested = max(parse_partition(text), -1) if (text := call.get("partition")) else -1
     sequence = unsigned(call.get("seqNum"))
     if not sequence:
         text = "seqNum must be a number from 1 upwards"
@@ -128,25 +132,27 @@ def publish(call: Call) -> Outcome:
         raise refuse("internal_topic_write_forbidden", topic=topic)
     definition = services.definition(topic)
     require_access(definition, call.session, "write")
-    chosen = choose_partition(services, definition, wanted, key.encode("utf-8", "surrogateescape"))
-    request = Published(sequence, topic, wanted, key, message)
+    chosen = choose_partition(
+        services, definition, requested, key.encode("utf-8", "surrogateescape")
+    )
+    request = Published(sequence, topic, requested, key, message)
     try:
         partition = services.storage.coordinator.stage_record(owner, request, chosen)
-    except _REFUSALS as error:
-        return _refused(call, name, "transaction_publish_failed", error)
-    answer = ok(transactional_id=name, staged_messages=1, topic=topic, partition=partition)
-    return _durably(call, name, answer)
+    except _STORAGE_ERRORS as error:
+        return _refuse_when_durable(call, name, "transaction_publish_failed", error)
+    response = ok(transactional_id=name, staged_messages=1, topic=topic, partition=partition)
+    return _durably(call, name, response)
 
 
 def send_offsets(call: Call) -> Outcome:
     """Add offsets of a group member to an open transaction."""
-    services, name = call.services, _id(call)
+    services, name = call.services, _transactional_id(call)
     topic, group = call.need("topic"), call.need("group")
-    owner, member = _owner(call, name), call.need("member")
+    owner, member = _parse_owner(call, name), call.need("member")
     if not call.get("generation"):
         raise refuse("invalid_generation", command=call.command.name)
     generation = call.generation()
-    topic = topic_of(call, services.storage.groups.get(group), topic)
+    topic = resolve_group_topic(call, services.storage.groups.get(group), topic)
     try:
         offsets = parse_offsets(offset_list(call) or "")
         services.members.require_owner(group, member, generation, offsets)
@@ -156,21 +162,21 @@ def send_offsets(call: Call) -> Outcome:
         raise refuse("invalid_txn_offsets", reason=error.message) from error
     except FencedError as error:
         raise refuse(error.code, **error.facts) from None
-    except _REFUSALS as error:
-        return _refused(call, name, "transaction_offsets_failed", error)
+    except _STORAGE_ERRORS as error:
+        return _refuse_when_durable(call, name, "transaction_offsets_failed", error)
     return _durably(call, name, ok(transactional_id=name, staged_offsets=len(offsets)))
 
 
 # -- ending --------------------------------------------------------------------------------
 
 
-async def end(call: Call) -> Answer | AfterDisk:
-    """Commit or abort a transaction. A repeated request gets the same answer."""
-    owner = _owner(call, _id(call))
+async def end(call: Call) -> Response | AfterDisk:
+    """Commit or abort a transaction. A repeated request gets the same response."""
+    owner = _parse_owner(call, _transactional_id(call))
     try:
         state = call.services.storage.coordinator.owned(owner)
     except StoreError as error:
-        return _refused(call, owner.id, "transaction_not_found", error)
+        return _refuse_when_durable(call, owner.id, "transaction_not_found", error)
     result = call.get("result") or call.get("action") or call.get("state") or "commit"
     if result.lower() == "abort":
         return _durably(call, owner.id, _abort(call, owner, state))
@@ -179,7 +185,7 @@ async def end(call: Call) -> Answer | AfterDisk:
     return await _commit(call, owner, state)
 
 
-def _abort(call: Call, owner: Owner, state: Transaction) -> Answer:
+def _abort(call: Call, owner: Owner, state: Transaction) -> Response:
     if state.state == "committed":
         return refusal("transaction_already_committed", transactional_id=owner.id)
     if state.state == "committing":
@@ -187,30 +193,34 @@ def _abort(call: Call, owner: Owner, state: Transaction) -> Answer:
     try:
         if state.state == "open":
             call.services.storage.coordinator.abort(owner)
-    except _REFUSALS as error:
+    except _STORAGE_ERRORS as error:
         return refusal("transaction_abort_failed", reason=error.message)
     return ok(transactional_id=owner.id, state="aborted")
 
 
-async def _commit(call: Call, owner: Owner, state: Transaction) -> Answer | AfterDisk:
+async def _commit(call: Call, owner: Owner, state: Transaction) -> Response | AfterDisk:
     storage, name = call.services.storage, owner.id
     if state.state == "aborted":
-        aborted = refusal("transaction_aborted", transactional_id=name, **_timeout(call, name))
+        aborted = refusal(
+            "transaction_aborted", transactional_id=name, **_timeout_field(call, name)
+        )
         return _durably(call, name, aborted)
     if state.state == "committed":
-        return _durably(call, name, _shown(state))
-    if state.state == "open" and (why := _decide(call, owner, state)):
-        return _durably(call, name, refusal("transaction_commit_failed", state="open", reason=why))
+        return _durably(call, name, _status_response(state))
+    if state.state == "open" and (obstacle := _decide_commit(call, owner, state)):
+        return _durably(
+            call, name, refusal("transaction_commit_failed", state="open", reason=obstacle)
+        )
     try:
-        return _shown(await storage.transactions.finish(name))
-    except _REFUSALS as error:
+        return _status_response(await storage.transactions.finish(name))
+    except _STORAGE_ERRORS as error:
         durable = storage.transactions.journal.states.get(name)
         if durable is None or durable.state != "committing":
             return _sync_failed(error)
         return refusal("transaction_commit_failed", state="committing", reason=error.message)
 
 
-def _decide(call: Call, owner: Owner, state: Transaction) -> str:
+def _decide_commit(call: Call, owner: Owner, state: Transaction) -> str:
     """Decide the commit, or return the reason why the transaction stays open.
 
     Policies and the members of the group may have changed since the requests that staged the data.
@@ -225,29 +235,29 @@ def _decide(call: Call, owner: Owner, state: Transaction) -> str:
             services.members.require_owner(first.group, first.member, first.generation, partitions)
         services.storage.coordinator.decide(owner)
     except RefusalError as error:
-        return _line(error.reply.code, **error.reply.fields)
+        return _format_reason(error.reply.code, **error.reply.fields)
     except FencedError as error:
-        return _line(error.code, **error.facts)
-    except _REFUSALS as error:
+        return _format_reason(error.code, **error.facts)
+    except _STORAGE_ERRORS as error:
         return error.message
-    services.tally.records += len(state.messages)
+    services.counters.records += len(state.messages)
     return ""
 
 
-def _line(code: str, /, **fields: object) -> str:
+def _format_reason(code: str, /, **fields: object) -> str:
     return " ".join([code, *(f"{name}={value}" for name, value in fields.items())])
 
 
 def status(call: Call) -> Outcome:
     """Return the state of a transactional ID, and how many records and offsets it has."""
-    name = _id(call)
+    name = _transactional_id(call)
     try:
         state = call.services.storage.coordinator.state(name)
-        return _durably(call, name, _shown(state, **_timeout(call, name)))
+        return _durably(call, name, _status_response(state, **_timeout_field(call, name)))
     except StoreError as error:
-        return _refused(call, name, "transaction_not_found", error)
+        return _refuse_when_durable(call, name, "transaction_not_found", error)
 
 
-def _shown(state: Transaction, **more: object) -> bytes:
+def _status_response(state: Transaction, **extra_fields: object) -> bytes:
     counts = {"messages": len(state.messages), "offsets": len(state.offsets)}
-    return ok(transactional_id=state.id, state=state.state, **counts, **more)
+    return ok(transactional_id=state.id, state=state.state, **counts, **extra_fields)

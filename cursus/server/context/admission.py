@@ -1,4 +1,6 @@
-"""Limits on the memory for requests and answers.
+"""Limit the memory that requests and responses occupy, across all connections.
+
+:class:`Admission` counts large requests, and :class:`ResponseBudget` counts unsent responses.
 
 A large request has two stages::
 
@@ -10,8 +12,8 @@ last can therefore always be completed, and requests cannot block each other for
 request waits in a queue if it would exceed a limit. It counts towards the maximum number of
 requests until its handler has checked it.
 
-Only the arriving stage and an unsent answer depend on the speed of a client. If other clients are
-waiting for that memory, the broker disconnects a slow client (:class:`Pace`).
+Only the arriving stage and an unsent response depend on the speed of a client. If other clients are
+waiting for that memory, the broker disconnects a slow client (:class:`SlowClientDetector`).
 
 Source: docs/spec/wire-v2.md, section 2.2; docs/spec/README.md, decision 48.
 """
@@ -23,21 +25,21 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-#: Answers up to this size in bytes can use the whole limit. Larger ones can use only half of it.
-SMALL_ANSWER: Final = 2 << 20
+#: Responses up to this size in bytes can use the whole limit. Larger ones can use only half of it.
+SMALL_RESPONSE_BYTES: Final = 2 << 20
 #: In each period, a client must transfer this share of the memory that it occupies.
 _PACE_SECONDS: Final = 1.0
 _PACE_SHARE: Final = 1 / 16
 #: A client that occupies at most this number of bytes can be as slow as it likes.
-_HARMLESS: Final = 32 << 10
+_EXEMPT_BYTES: Final = 32 << 10
 
 
 class Admission:
-    """Counts requests and their bytes. ``most`` and ``most_bytes`` are the limits."""
+    """Counts large requests and their bytes, and queues those that would exceed a limit."""
 
-    def __init__(self, most: int, most_bytes: int) -> None:
-        self.most = most
-        self.most_bytes = most_bytes
+    def __init__(self, max_requests: int, max_bytes: int) -> None:
+        self.max_requests = max_requests
+        self.max_bytes = max_bytes
         self.requests = 0
         #: The bytes of admitted requests, and the bytes of arriving requests.
         self.bytes = self.arriving = 0
@@ -53,46 +55,47 @@ class Admission:
         return len(self._waiting) + len(self.paused)
 
     def has_room_for(self, missing: int) -> bool:
-        """Can this number of bytes arrive?"""
-        return self.bytes + self.arriving + missing <= self.most_bytes
+        """Check whether ``missing`` more bytes of a payload fit within the limit."""
+        return self.bytes + self.arriving + missing <= self.max_bytes
 
-    def dropped(self, size: int) -> None:
+    def discard_arriving(self, size: int) -> None:
         """Subtract the bytes of an arriving request whose client has disconnected."""
         self.arriving -= size
-        self._let_in()
+        self._wake_waiters()
 
-    def enter(self, size: int, admitted: Callable[[], bool]) -> bool:
-        """Admit a complete request of ``size`` bytes, or return False if it has to wait.
+    def enter(self, size: int, on_admitted: Callable[[], bool]) -> bool:
+        """Admit a complete request of ``size`` bytes, or queue it and return False.
 
-        ``admitted`` is called when there is room for a waiting request. ``admitted`` returns False
-        if the request no longer needs the room.
+        ``on_admitted`` is called when a queued request fits. It returns False if the request has
+        been abandoned meanwhile.
         """
         if not self._waiting and self._fits(size):
             self.requests += 1
             self.bytes += size
             return True
-        self._waiting.append((size, admitted))
+        self._waiting.append((size, on_admitted))
         return False
 
     def _fits(self, size: int) -> bool:
-        return self.requests < self.most and self.bytes + size <= self.most_bytes
+        return self.requests < self.max_requests and self.bytes + size <= self.max_bytes
 
     def judged(self) -> None:
         """Stop counting a request whose handler has checked it. Its bytes still count."""
         self.requests -= 1
-        self._let_in()
+        self._wake_waiters()
 
     def release(self, size: int) -> None:
         """Subtract the bytes of an admitted request that was answered or abandoned."""
         self.bytes -= size
-        self._let_in()
+        self._wake_waiters()
 
-    def _let_in(self) -> None:
+    def _wake_waiters(self) -> None:
+        """Admit the queued requests that now fit, and resume the paused connections that do."""
         while self._waiting and self._fits(self._waiting[0][0]):
-            size, admitted = self._waiting.popleft()
+            size, on_admitted = self._waiting.popleft()
             self.requests += 1
             self.bytes += size
-            if not admitted():
+            if not on_admitted():
                 self.requests -= 1
                 self.bytes -= size
         for resume, missing in list(self.paused.items()):
@@ -102,26 +105,26 @@ class Admission:
 
 
 class ResponseBudget:
-    """Counts the bytes of unsent answers. ``most`` is the limit.
+    """Counts the bytes of unsent responses, up to ``max_bytes``.
 
-    Large answers get only half of the limit. The other half keeps small answers going, and covers
-    the second copy that exists while an answer is encoded or passed to the transport.
+    Large responses get only half of the limit. The other half keeps small responses going, and
+    covers the second copy that exists while a response is encoded or passed to the transport.
     """
 
-    def __init__(self, most: int) -> None:
-        self.most = most
+    def __init__(self, max_bytes: int) -> None:
+        self.max_bytes = max_bytes
         self.bytes = 0
         self._waiting: dict[asyncio.Future[None], int] = {}
 
     @property
     def waiting(self) -> int:
-        """Number of answers that are waiting for memory."""
+        """Number of responses that are waiting for memory."""
         return len(self._waiting)
 
     def has_room_for(self, size: int) -> bool:
         """Can ``size`` bytes be reserved now?"""
-        most = self.most if size <= SMALL_ANSWER else self.most // 2
-        return not self.bytes or self.bytes + size <= most
+        limit = self.max_bytes if size <= SMALL_RESPONSE_BYTES else self.max_bytes // 2
+        return not self.bytes or self.bytes + size <= limit
 
     def take(self, size: int) -> bool:
         """Reserve ``size`` bytes, or return False if they are not available now."""
@@ -141,30 +144,30 @@ class ResponseBudget:
         except asyncio.CancelledError:
             self._waiting.pop(reserved, None)
             if not reserved.cancelled():
-                self.give_back(size)
+                self.release(size)
             raise
 
     def add(self, size: int) -> None:
         """Count ``size`` more bytes, even if they exceed the limit."""
         self.bytes += size
 
-    def give_back(self, size: int) -> None:
+    def release(self, size: int) -> None:
         """Release bytes that :meth:`take`, :meth:`wait_for` or :meth:`add` counted."""
         self.bytes -= size
         if self._waiting:
-            # The next turn of the loop, because a handler first returns its reservation, and its
-            # connection then counts the answer.
-            next(iter(self._waiting)).get_loop().call_soon(self._let_in)
+            # Wake the waiters only in the next iteration of the loop: a handler first releases its
+            # reservation, and its connection then counts the actual response.
+            next(iter(self._waiting)).get_loop().call_soon(self._wake_waiters)
 
-    def _let_in(self) -> None:
+    def _wake_waiters(self) -> None:
         for reserved, wanted in list(self._waiting.items()):
             if not reserved.cancelled() and self.take(wanted):
                 del self._waiting[reserved]
                 reserved.set_result(None)
 
 
-class Pace:
-    """Finds out whether a client is too slow for the memory that it occupies."""
+class SlowClientDetector:
+    """Detects a client that transfers too slowly for the memory that it occupies."""
 
     __slots__ = ("_since", "_transferred")
 
@@ -173,11 +176,13 @@ class Pace:
         self._transferred = 0
 
     def is_slow(self, now: float, occupied: int, transferred: int) -> bool:
-        """Take a sample. ``occupied`` is 0 if no other client needs the memory.
+        """Take a sample, and return whether the client was too slow in the last period.
+
+        ``occupied`` is its memory in bytes, or 0 if no other client needs that memory.
 
         ``transferred`` counts all bytes of the connection.
         """
-        if occupied <= _HARMLESS:
+        if occupied <= _EXEMPT_BYTES:
             self._since = None
             return False
         if self._since is not None:

@@ -25,15 +25,15 @@ log = logging.getLogger("cursus.server.security")
 
 Access = Literal["read", "write"]
 EVERYTHING: Final = "*"
-_WRONG: Final = "authentication_failed"
+_AUTHENTICATION_FAILED: Final = "authentication_failed"
 #: Number of failed logins per host that are answered without delay.
 _FREE_FAILURES: Final = 10
 #: Seconds to wait after each failed login of a host. The last value applies to all later failures.
 _DELAYS: Final = (0.0,) * _FREE_FAILURES + (0.1, 0.2, 0.4, 0.8, 1.6, 3.0)
 #: If a host has no failed login for this number of seconds, the broker forgets all earlier failed
 #: logins from this host.
-_FORGIVEN_SECONDS: Final = 60.0
-_MOST_PEERS: Final = 10_000
+_RESET_SECONDS: Final = 60.0
+_MAX_HOSTS: Final = 10_000
 
 
 class Security:
@@ -54,34 +54,34 @@ class Security:
         old, self._users = self._users, {user.principal: user for user in users}
         return {
             name
-            for name, was in old.items()
-            if (now := self._users.get(name)) is None
-            or now.token != was.token
-            or not all(allows(now, permission) for permission in was.permissions)
+            for name, before in old.items()
+            if (after := self._users.get(name)) is None
+            or after.token != before.token
+            or not all(allows(after, permission) for permission in before.permissions)
         }
 
     def log_in(self, session: Session, principal: str, token: str) -> None:
         """Log in a client, or refuse the login with ``authentication_failed``."""
         user = self._users.get(principal) if self.enabled else None
-        wanted = user.token if user is not None else ""
+        expected = user.token if user is not None else ""
         # Compare the token even if the name is unknown, so that the response time does not reveal
         # names.
-        same = hmac.compare_digest(_bytes(wanted), _bytes(token))
+        same = hmac.compare_digest(_bytes(expected), _bytes(token))
         if user is None or not same:
-            raise refuse(_WRONG, mechanism="PLAIN")
+            raise refuse(_AUTHENTICATION_FAILED, mechanism="PLAIN")
         session.principal, session.authenticated = principal, True
 
-    def failed(self, session: Session, now: float) -> float:
+    def count_failed_login(self, session: Session, now: float) -> float:
         """Count a failed login, and return how many seconds to wait before answering.
 
         The first failed logins from a host are answered without delay. The delay then doubles with
         each failure, up to a limit.
         """
         host = session.peer.rpartition(":")[0]
-        if len(self._failures) >= _MOST_PEERS:
+        if len(self._failures) >= _MAX_HOSTS:
             self._failures.clear()
         count, since = self._failures.get(host, (0, now))
-        if now - since > _FORGIVEN_SECONDS:
+        if now - since > _RESET_SECONDS:
             count = 0
         self._failures[host] = count + 1, now
         if count in {0, _FREE_FAILURES}:
@@ -96,21 +96,21 @@ class Security:
         permissions: Iterable[str],
     ) -> None:
         """Refuse a command if its sender may not use it. ``arguments`` can contain a login."""
-        self._log_in_within(session, arguments)
+        self._log_in_from_arguments(session, arguments)
         if not self.enabled:
             return
         if not session.authenticated:
             raise refuse("authentication_required", command=command.name)
         user = self._users.get(session.principal)
         if user is None:
-            raise refuse(_WRONG, principal=session.principal)
+            raise refuse(_AUTHENTICATION_FAILED, principal=session.principal)
         for permission in permissions:
             if not allows(user, permission):
                 raise refuse(
                     "NOT_AUTHORIZED_FOR_OPERATION", command=command.name, permission=permission
                 )
 
-    def _log_in_within(self, session: Session, arguments: Mapping[str, str]) -> None:
+    def _log_in_from_arguments(self, session: Session, arguments: Mapping[str, str]) -> None:
         principal, token = arguments.get("principal"), arguments.get("auth_token")
         if not principal and not token:
             return

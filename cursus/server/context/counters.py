@@ -20,7 +20,7 @@ from cursus.wire.frame import Command
 #: Upper limits of the histogram buckets, in seconds.
 BUCKETS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 #: Number of producer IDs that appear in labels. All later ones count as ``other``.
-_MOST_PRODUCERS: Final = 100
+_MAX_PRODUCERS: Final = 100
 
 
 class Durations:
@@ -38,12 +38,12 @@ class Durations:
         self.sum += seconds
 
 
-class Tally:
+class Counters:
     """All counters since startup."""
 
     def __init__(self) -> None:
         self.connections = 0
-        #: Number of answers by command and error code. The code is ``""`` for a success.
+        #: Number of responses by command and error code. The code is ``""`` for a success.
         self.commands: Counter[tuple[Command, str]] = Counter()
         self.durations: defaultdict[Command, Durations] = defaultdict(Durations)
         self.acknowledged: Counter[tuple[str, str]] = Counter()
@@ -56,10 +56,10 @@ class Tally:
         self.gaps: Counter[tuple[str, int, str]] = Counter()
         self._producers: set[str] = set()
 
-    def gap(self, topic: str, partition: int, producer: str) -> None:
+    def count_sequence_gap(self, topic: str, partition: int, producer: str) -> None:
         """Count a request that was refused, because it skipped a sequence number."""
         name = producer[:100].encode(errors="replace").decode()
-        if len(self._producers) < _MOST_PRODUCERS:
+        if len(self._producers) < _MAX_PRODUCERS:
             self._producers.add(name)
         self.gaps[topic, partition, name if name in self._producers else "other"] += 1
 
@@ -70,7 +70,7 @@ class Tally:
             {key: n for key, n in self.duplicates.items() if key[0] in topics}
         )
 
-    def command(self, command: Command, code: str, seconds: float) -> None:
+    def count_command(self, command: Command, code: str, seconds: float) -> None:
         """Count an answered command.
 
         Error codes that are not in the registry count as ``other``.

@@ -1,4 +1,4 @@
-"""A command with its arguments and its sender."""
+"""The argument of every command handler: a command with its fields, its sender and the services."""
 
 from __future__ import annotations
 

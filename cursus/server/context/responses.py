@@ -2,12 +2,12 @@
 
 A handler checks its request and returns one of these results immediately::
 
-    bytes            the answer
+    bytes            the response
     ErrorReply       a refusal; the handler can also raise :class:`RefusalError`
-    NO_ANSWER        no answer, for a PUBLISH with acks 0
-    AfterDisk        an answer that is sent when the added records are on disk
+    NO_RESPONSE      no response, for a PUBLISH with acks 0
+    AfterDisk        a response that is sent when the added records are on disk
     Streaming        a stream that takes over the connection
-    a coroutine      an answer that takes more time; it can also return ``TwoFrames``
+    a coroutine      a response that takes more time; it can also return ``TwoFrames``
 
 Frequent commands therefore need neither a task nor a coroutine.
 """
@@ -39,19 +39,19 @@ def refuse(code: str, /, **fields: object) -> RefusalError:
     return RefusalError(refusal(code, "", **fields))
 
 
-class _NoAnswer(Enum):
-    NO_ANSWER = auto()
+class _NoResponse(Enum):
+    NO_RESPONSE = auto()
 
 
-NO_ANSWER: Final = _NoAnswer.NO_ANSWER
+NO_RESPONSE: Final = _NoResponse.NO_RESPONSE
 
 
-#: The final answer to a client.
-Answer: TypeAlias = Payload | ErrorReply | Literal[_NoAnswer.NO_ANSWER]
+#: The final response to a client.
+Response: TypeAlias = Payload | ErrorReply | Literal[_NoResponse.NO_RESPONSE]
 
 
 class TwoFrames(msgspec.Struct, frozen=True):
-    """The answer to READ_STREAM: a description, and then a batch."""
+    """The response to READ_STREAM: a description, and then a batch."""
 
     head: bytes
     batch: Payload
@@ -60,25 +60,25 @@ class TwoFrames(msgspec.Struct, frozen=True):
 class Pending(Protocol):
     """Records or a transaction state that may not be on disk yet."""
 
-    def when_durable(self, told: Told) -> None:
-        """Call ``told(None)`` when the data is on disk, or ``told(error)`` after a failure."""
+    def when_durable(self, callback: Told) -> None:
+        """Call ``callback(None)`` once the data is on disk, or ``callback(error)`` on failure."""
 
 
 class AfterDisk(msgspec.Struct, frozen=True):
-    """An answer that is sent when the added records are on disk.
+    """A response that is sent when the added records are on disk.
 
     ``failed`` creates the error reply if the records cannot be written. ``acks`` is the mode
     under which the result of a PUBLISH is counted.
     """
 
     accepted: Pending
-    answer: Answer
+    answer: Response
     failed: Callable[[BaseException], ErrorReply]
     acks: str = ""
 
 
-class Outlet(Protocol):
-    """The connection to which a stream writes."""
+class StreamOutput(Protocol):
+    """The interface through which a stream writes to its connection."""
 
     async def send(self, payload: Payload, seconds: float) -> None:
         """Send a frame and wait until the client has received it.
@@ -97,15 +97,15 @@ class Streaming:
     The connection calls ``release`` at the end, even if the client has left before ``run`` began.
     """
 
-    run: Callable[[Outlet], Coroutine[Any, Any, None]]
+    run: Callable[[StreamOutput], Coroutine[Any, Any, None]]
     release: Callable[[], None]
 
 
-Outcome: TypeAlias = Answer | AfterDisk | Coroutine[Any, Any, Answer | TwoFrames | AfterDisk]
+Outcome: TypeAlias = Response | AfterDisk | Coroutine[Any, Any, Response | TwoFrames | AfterDisk]
 
 
 def ok(**fields: object) -> bytes:
-    """Format the answer to a successful command: ``OK name=value …``."""
+    """Format the response to a successful command: ``OK name=value …``."""
     parts = ["OK"]
     for name, value in fields.items():
         shown = str(value).lower() if isinstance(value, bool) else value

@@ -14,7 +14,7 @@ from cursus.broker.storage import Storage
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.server.context.admission import ResponseBudget
 from cursus.server.context.auth import Access, Security, may_use
-from cursus.server.context.counters import Tally
+from cursus.server.context.counters import Counters
 from cursus.server.context.responses import refuse
 from cursus.server.context.session import Session
 from cursus.server.context.warnings import GroupWarnings, RequestWarnings
@@ -44,18 +44,18 @@ class Services:
         config: Config,
         storage: Storage,
         loop: asyncio.AbstractEventLoop,
-        door: Door,
+        executor: Door,
         random: Random,
     ) -> None:
         self.config = config
         self.storage = storage
         self.loop = loop
-        self._door = door
+        self._executor = executor
         self.security = Security(config)
         self.responses = ResponseBudget(config.max_inflight_response_bytes)
         #: Host and port that clients use to connect to this broker.
         self.address = config.advertised_address
-        self.tally = Tally()
+        self.counters = Counters()
         self.warnings = GroupWarnings(storage, loop.time)
         self.request_warnings = RequestWarnings(loop.time)
         machine = storage.machine
@@ -65,18 +65,18 @@ class Services:
         )
         storage.lifecycle.members = self.members.count
         #: Round-robin counters by topic name. They select the partition for the next record.
-        self.turns: Counter[str] = Counter()
+        self.partition_counters: Counter[str] = Counter()
         #: Round-robin counters by pattern, partition and group. They select the topic that a
         #: CONSUME reads first.
-        self.pattern_turns: dict[tuple[str, int, str], int] = {}
+        self.pattern_counters: dict[tuple[str, int, str], int] = {}
         #: Open streams by topic, partition and group.
         self.streams: dict[tuple[str, int, str], OpenStream] = {}
-        self._ending: dict[str, Literal["delete", "truncate"]] = {}
+        self._lifecycle_operations: dict[str, Literal["delete", "truncate"]] = {}
 
-    async def beside(self, job: Callable[[], T]) -> T:
+    async def run_in_thread(self, job: Callable[[], T]) -> T:
         """Run a function in a thread, so that it does not block the event loop."""
-        found: T = await through(self._door, self.loop, job)
-        return found
+        result: T = await through(self._executor, self.loop, job)
+        return result
 
     # -- topics ----------------------------------------------------------------------------
 
@@ -84,31 +84,31 @@ class Services:
         """Does a topic have a definition, even if it cannot be used now?"""
         return topic in self.storage.topics.definitions
 
-    def refuse_if_ending(self, topic: str) -> None:
+    def refuse_if_unavailable(self, topic: str) -> None:
         """Refuse a command if its topic is being deleted or truncated."""
         try:
             self.storage.topics.refuse_if_marked(topic)
         except StoreError as error:
             if error.code == "storage_closed":
                 raise
-            operation = self._ending.get(topic, "truncate")
+            operation = self._lifecycle_operations.get(topic, "truncate")
             raise refuse("topic_lifecycle_pending", topic=topic, operation=operation) from error
 
     def definition(self, topic: str) -> TopicDefinition:
         """Return the definition of a topic, or refuse the command with ``topic_not_found``."""
-        found = self.storage.topics.definitions.get(topic)
-        if found is None:
+        definition = self.storage.topics.definitions.get(topic)
+        if definition is None:
             raise refuse("topic_not_found", topic=topic)
-        return found
+        return definition
 
     def readable(self, topic: str, session: Session) -> TopicDefinition:
         """Return the definition of a topic.
 
         Refuse the command if the sender may not read the topic.
         """
-        found = self.definition(topic)
-        require_access(found, session, "read")
-        return found
+        definition = self.definition(topic)
+        require_access(definition, session, "read")
+        return definition
 
     def logs(self, definition: TopicDefinition) -> Iterator[PartitionLog]:
         """The logs of a topic, by partition."""
@@ -116,13 +116,15 @@ class Services:
             yield self.storage.topics.partition(definition.name, partition).log
 
     @contextmanager
-    def ending(self, topic: str, operation: Literal["delete", "truncate"]) -> Iterator[None]:
+    def lifecycle_operation(
+        self, topic: str, operation: Literal["delete", "truncate"]
+    ) -> Iterator[None]:
         """Record which operation makes a topic unavailable. Refusals mention this operation."""
-        self._ending[topic] = operation
+        self._lifecycle_operations[topic] = operation
         try:
             yield
         finally:
-            self._ending.pop(topic, None)
+            self._lifecycle_operations.pop(topic, None)
 
 
 def require_access(definition: TopicDefinition, session: Session, access: Access) -> None:

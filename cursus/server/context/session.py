@@ -29,19 +29,19 @@ class Session:
     ``principal`` is empty before a login. ``cursors`` contains the next offset to read for each
     consumer on the connection.
 
-    ``gone`` is true if the client has closed its side and no longer waits for new records.
-    ``on_gone`` is called at that moment.
+    ``input_closed`` is true if the client has closed its side and no longer waits for new records.
+    ``on_input_closed`` is called at that moment.
     """
 
     peer: str
     principal: str = ""
     authenticated: bool = False
     cursors: dict[CursorKey, int] = field(default_factory=dict)
-    gone: bool = False
-    on_gone: Callable[[], None] | None = None
+    input_closed: bool = False
+    on_input_closed: Callable[[], None] | None = None
 
-    def left(self) -> None:
+    def mark_input_closed(self) -> None:
         """Record that the client has closed its side."""
-        self.gone = True
-        if self.on_gone is not None:
-            self.on_gone()
+        self.input_closed = True
+        if self.on_input_closed is not None:
+            self.on_input_closed()

@@ -1,4 +1,8 @@
-"""Log what a client does not notice: groups that miss records, and ignored parts of requests."""
+"""Log problems that the affected client cannot notice, for the broker's operator.
+
+These are groups that will miss records, rejected writes with ``acks=0``, and ignored request
+fields.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +14,14 @@ from typing import Final
 from cursus.broker.storage import Storage
 from cursus.console.display import safe_text
 from cursus.console.terminal import counted
-from cursus.server.logs import Rarely
+from cursus.server.logs import LogThrottle
 from cursus.wire.error_reply import ErrorReply
 from cursus.wire.frame import Command
 
 _request_log = logging.getLogger("cursus.server.request_warnings")
 _group_log = logging.getLogger("cursus.server.group_warnings")
 
-#: Fields of later clients, and what their senders must not rely on.
+#: Request fields of later upstream releases, each with the consequence of ignoring it.
 _IGNORED: Final = {
     "event_id": "the ID is not stored, and a repeated event is not recognised by it",
     "aggregate_replay": "the topic gives no guarantee that its aggregates can be replayed",
@@ -28,14 +32,14 @@ class RequestWarnings:
     """Logs each kind of problem at most once a minute, whatever names the clients send."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        self._rarely = Rarely(clock)
+        self._throttle = LogThrottle(clock)
         #: The number of dropped requests since startup, by error code.
         self._dropped: Counter[str] = Counter()
 
     def report_dropped(self, peer: str, topic: str, reply: ErrorReply) -> None:
-        """Warn about a refused PUBLISH with acks 0, whose sender reads no answer."""
+        """Warn about a refused PUBLISH with acks 0, whose sender reads no response."""
         self._dropped[reply.code] += 1
-        if self._rarely.is_due(reply.code):
+        if self._throttle.is_due(reply.code):
             reason = reply.fields.get("reason")
             _request_log.warning(
                 "dropped records for topic %s from %s, which uses acks=0 and is not told: %s "
@@ -51,7 +55,7 @@ class RequestWarnings:
         for name in _IGNORED:
             if name not in fields or fields[name].lower() in {"", "false"}:
                 continue
-            if self._rarely.is_due(name):
+            if self._throttle.is_due(name):
                 _request_log.warning(
                     "ignored %s in %s for topic %s from %s, because only later releases of the "
                     "original broker have this field; %s",
@@ -64,7 +68,7 @@ class RequestWarnings:
 
 
 #: Maximum number of warnings about offsets at startup.
-_MOST_AT_STARTUP = 10
+_MAX_AT_STARTUP = 10
 
 
 class GroupWarnings:
@@ -72,12 +76,12 @@ class GroupWarnings:
 
     def __init__(self, storage: Storage, clock: Callable[[], float]) -> None:
         self._storage = storage
-        self._rarely = Rarely(clock, 600)
+        self._throttle = LogThrottle(clock, 600)
 
     def check_offset(self, group: str, topic: str, partition: int, offset: int) -> None:
         """Warn if a committed offset is beyond the end of its log."""
-        end = self._end(topic, partition)
-        if end is not None and offset > end and self._rarely.is_due((group, topic, partition)):
+        end = self._log_end_offset(topic, partition)
+        if end is not None and offset > end and self._throttle.is_due((group, topic, partition)):
             _group_log.warning(
                 "group %s has committed offset %d for topic %s, partition %d, but the log ends at "
                 "%d; the group will skip the next %s",
@@ -91,30 +95,30 @@ class GroupWarnings:
 
     def check_all_offsets(self) -> None:
         """Warn about the offsets that were restored at startup."""
-        beyond = list(self._beyond())
-        for found in beyond[:_MOST_AT_STARTUP]:
-            self.check_offset(*found)
-        if len(beyond) > _MOST_AT_STARTUP:
+        beyond = list(self._offsets_beyond_log_end())
+        for commit in beyond[:_MAX_AT_STARTUP]:
+            self.check_offset(*commit)
+        if len(beyond) > _MAX_AT_STARTUP:
             _group_log.warning(
                 "%d committed offsets in all are beyond the end of their log", len(beyond)
             )
 
-    def _beyond(self) -> Iterator[tuple[str, str, int, int]]:
+    def _offsets_beyond_log_end(self) -> Iterator[tuple[str, str, int, int]]:
         for name, group in self._storage.groups.states.items():
             for topic, offsets in group.offsets.items():
                 for partition, offset in offsets.items():
-                    end = self._end(topic, partition)
+                    end = self._log_end_offset(topic, partition)
                     if end is not None and offset > end:
                         yield name, topic, partition, offset
 
-    def _end(self, topic: str, partition: int) -> int | None:
+    def _log_end_offset(self, topic: str, partition: int) -> int | None:
         topics = self._storage.topics
         definition = topics.definitions.get(topic)
         if definition is None or partition >= definition.partitions:
             return None
         return topics.offsets((topic, partition))[2]
 
-    def grown(self, topic: str, partitions: int) -> None:
+    def report_added_partitions(self, topic: str, partitions: int) -> None:
         """Warn about the groups that do not get the new partitions of a topic."""
         groups = self._storage.groups
         states = (groups.get(name) for name in sorted(groups.may_refer(topic)))

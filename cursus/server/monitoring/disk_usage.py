@@ -1,7 +1,7 @@
 """The number and size of all segments, for the metrics.
 
 The size of an active log is known. The other files change their size only when the segments of a
-partition change, so only then are they looked at again.
+partition change, so their sizes are cached until then.
 
 Source: docs/spec/broker.md, section 5.2.
 """
@@ -15,11 +15,11 @@ from typing import Final
 
 from cursus.broker.partition.partition import Key
 from cursus.broker.storage import Storage
-from cursus.server.monitoring.metric_rows import Steps
+from cursus.server.monitoring.metric_rows import LoopYielder
 from cursus.storage.log.segment_files import PartitionPaths
 
-#: Number of partitions that one job looks at.
-_AT_ONCE: Final = 500
+#: Number of partitions whose files one job in a disk thread measures.
+_PARTITIONS_PER_JOB: Final = 500
 
 
 @dataclass(slots=True)
@@ -39,13 +39,13 @@ class DiskUsage:
 
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
-        #: The state of the segments at the time of the measurement, and their size.
-        self._known: dict[Key, tuple[object, int]] = {}
+        #: For each partition, a value that changes with its segments, and their size at that time.
+        self._cache: dict[Key, tuple[object, int]] = {}
 
     async def measure(self) -> Usage:
         """Return the current totals."""
-        topics, usage, steps = self._storage.topics, Usage(), Steps()
-        known: dict[Key, tuple[object, int]] = {}
+        topics, usage, yielder = self._storage.topics, Usage(), LoopYielder()
+        cache: dict[Key, tuple[object, int]] = {}
         changed: list[tuple[Key, tuple[int, ...], object]] = []
         for definition in list(topics.definitions.values()):
             topic = definition.name
@@ -59,29 +59,31 @@ class DiskUsage:
                     usage.active_readers += log.readers
                     usage.unwritable_partitions += not log.writable or log.stalled is not None
                 if active_bytes or bases != (0,):
-                    state, old = (bases, log, log and log.compacted), self._known.get(key)
-                    if old is not None and old[0] == state:
-                        known[key] = old
-                        usage.bytes += old[1]
+                    version, cached = (bases, log, log and log.compacted), self._cache.get(key)
+                    if cached is not None and cached[0] == version:
+                        cache[key] = cached
+                        usage.bytes += cached[1]
                     else:
-                        changed.append((key, bases, state))
-            if steps.due:
-                await steps.pause()
-        for at in range(0, len(changed), _AT_ONCE):
+                        changed.append((key, bases, version))
+            if yielder.should_pause:
+                await yielder.pause()
+        for start in range(0, len(changed), _PARTITIONS_PER_JOB):
             await self._storage.beside(
-                partial(self._add, changed[at : at + _AT_ONCE], usage, known)
+                partial(
+                    self._measure_files, changed[start : start + _PARTITIONS_PER_JOB], usage, cache
+                )
             )
-        self._known = known
+        self._cache = cache
         return usage
 
-    def _add(
+    def _measure_files(
         self,
         changed: Sequence[tuple[Key, tuple[int, ...], object]],
         usage: Usage,
-        known: dict[Key, tuple[object, int]],
+        cache: dict[Key, tuple[object, int]],
     ) -> None:
         """Read the sizes of files. This runs as a file job."""
-        for key, bases, state in changed:
+        for key, bases, version in changed:
             paths, size, failures = PartitionPaths(self._storage.log_dir, *key), 0, 0
             for path in (*map(paths.log, bases[:-1]), *map(paths.index, bases)):
                 try:
@@ -93,4 +95,4 @@ class DiskUsage:
             usage.bytes += size
             usage.stat_failures += failures
             if not failures:
-                known[key] = state, size
+                cache[key] = version, size

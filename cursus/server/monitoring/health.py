@@ -41,16 +41,16 @@ def ready_body(checks: Mapping[str, str]) -> tuple[bool, bytes]:
     return ready, canonical_json.compact(document) + b"\n"
 
 
-class _Anyhow:
+class _ReadOnlyEndpoint:
     """An endpoint that answers GET and HEAD, and refuses every other method with status 405."""
 
-    def __init__(self, answer: Callable[[], Response]) -> None:
-        self._answer = answer
+    def __init__(self, respond: Callable[[], Response]) -> None:
+        self._respond = respond
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         response: Response
         if Request(scope).method in _ALLOWED:
-            response = self._answer()
+            response = self._respond()
         else:
             allow = {"Allow": ", ".join(_ALLOWED)}
             response = PlainTextResponse("method not allowed\n", 405, allow)
@@ -67,6 +67,8 @@ def application(checks: Checks) -> Starlette:
         good, body = ready_body(checks())
         return Response(body, 200 if good else 503, media_type="application/json")
 
-    found = Starlette(routes=[Route("/live", _Anyhow(live)), Route("/ready", _Anyhow(ready))])
-    found.router.redirect_slashes = False
-    return found
+    app = Starlette(
+        routes=[Route("/live", _ReadOnlyEndpoint(live)), Route("/ready", _ReadOnlyEndpoint(ready))]
+    )
+    app.router.redirect_slashes = False
+    return app

@@ -22,12 +22,12 @@ from cursus.server.network.listener import Listener
 from cursus.storage.disk.descriptors import HTTP_CONNECTIONS
 
 #: Time limit in seconds for finishing the requests in progress during a shutdown.
-_GRACE = 5
+_SHUTDOWN_SECONDS = 5
 #: Time limits in seconds for a request to arrive: usually, and while all connections are in use.
 SILENT_SECONDS: Final = 5.0
 _CROWDED_SECONDS: Final = 0.05
 #: Time limit in seconds for a request and its response.
-_ANSWER_SECONDS: Final = 30.0
+_RESPONSE_SECONDS: Final = 30.0
 
 
 class _Server(uvicorn.Server):
@@ -38,30 +38,33 @@ class _Server(uvicorn.Server):
 
 
 class _Connection(H11Protocol):
-    """A connection of uvicorn, which itself has no time limit for the first request."""
+    """A uvicorn connection with a time limit for the first request, which uvicorn does not have.
 
-    def __init__(self, server: _Server, changed: Callable[[bool], None]) -> None:
+    ``on_change`` is called with False when the connection opens, and with True when it closes.
+    """
+
+    def __init__(self, server: _Server, on_change: Callable[[bool], None]) -> None:
         super().__init__(server.config, server.server_state, {})
-        self._changed = changed
+        self._on_connection_change = on_change
         self._since = self.loop.time()
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
-        self._changed(False)
+        self._on_connection_change(False)
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self._changed(True)
+        self._on_connection_change(True)
 
     def on_response_complete(self) -> None:
         self._since = self.loop.time()
         super().on_response_complete()
 
-    def look(self, now: float, silent_seconds: float) -> None:
+    def check_timeouts(self, now: float, silent_seconds: float) -> None:
         """Close the connection if it exceeds a time limit."""
-        answering = self.cycle is not None and not self.cycle.response_complete
-        busy = answering or self.transport.get_write_buffer_size()
-        if now - self._since >= (_ANSWER_SECONDS if busy else silent_seconds):
+        responding = self.cycle is not None and not self.cycle.response_complete
+        busy = responding or self.transport.get_write_buffer_size()
+        if now - self._since >= (_RESPONSE_SECONDS if busy else silent_seconds):
             self.transport.abort()
 
 
@@ -77,7 +80,7 @@ class HttpServer:
             ws="none",
             server_header=False,
             timeout_keep_alive=60,
-            timeout_graceful_shutdown=_GRACE,
+            timeout_graceful_shutdown=_SHUTDOWN_SECONDS,
         )
         self._server = _Server(config)
         self._socket = listener
@@ -96,25 +99,29 @@ class HttpServer:
             await self._task
         self._listener = Listener(
             self._socket,
-            lambda: _Connection(self._server, self._changed),
+            lambda: _Connection(self._server, self._on_connection_change),
             HTTP_CONNECTIONS,
             lambda: None,
             "HTTP clients",
         )
 
-    def _changed(self, left: bool) -> None:
-        if left and self._listener is not None:
-            self._listener.left()
+    def _on_connection_change(self, closed: bool) -> None:
+        if closed and self._listener is not None:
+            self._listener.on_disconnect()
         elif self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_CROWDED_SECONDS, self._look)
+            self._timer = asyncio.get_running_loop().call_later(
+                _CROWDED_SECONDS, self._check_timeouts
+            )
 
-    def _look(self) -> None:
+    def _check_timeouts(self) -> None:
         loop, connections = asyncio.get_running_loop(), list(self._server.server_state.connections)
         seconds = _CROWDED_SECONDS if len(connections) >= HTTP_CONNECTIONS else SILENT_SECONDS
         for connection in connections:
             assert isinstance(connection, _Connection)
-            connection.look(loop.time(), seconds)
-        self._timer = loop.call_later(_CROWDED_SECONDS, self._look) if connections else None
+            connection.check_timeouts(loop.time(), seconds)
+        self._timer = (
+            loop.call_later(_CROWDED_SECONDS, self._check_timeouts) if connections else None
+        )
 
     async def stop(self) -> None:
         """Answer the requests in progress, then close the socket."""

@@ -1,4 +1,4 @@
-"""The metrics of each partition and each group, which can be millions of lines.
+"""Format the metrics of each partition and each group for ``/metrics``: up to millions of lines.
 
 The Prometheus library creates several objects for each line, and a thread that runs it competes
 with the event loop. This module writes these gauges itself, in short steps on the event loop. Their
@@ -24,8 +24,8 @@ from cursus.server.context.services import Services
 #: The labels as text, followed by one value for each metric of a table.
 Row = tuple[Any, ...]
 
-_OF_PARTITIONS: Final = ("log_start_offset", "high_watermark", "log_end_offset")
-_OF_GROUPS: Final = (
+_PARTITION_GAUGES: Final = ("log_start_offset", "high_watermark", "log_end_offset")
+_GROUP_GAUGES: Final = (
     "members",
     "generation",
     "assigned_partitions",
@@ -39,14 +39,14 @@ _STEP_LINES: Final = 2000
 _UNIX_EPOCH: Final = timestamps.from_unix_ns(0)
 
 
-class Steps:
-    """Lets the event loop serve clients during long work."""
+class LoopYielder:
+    """Splits long work on the event loop into short slices, so that clients are still served."""
 
     def __init__(self) -> None:
         self._end = time.monotonic() + _STEP_SECONDS
 
     @property
-    def due(self) -> bool:
+    def should_pause(self) -> bool:
         """Is it time for :meth:`pause`?"""
         return time.monotonic() > self._end
 
@@ -66,76 +66,85 @@ class Rows:
     #: The committed offset, the lag with and without markers, and 1 if it is outside the log.
     offsets: list[Row] = field(default_factory=list)
     #: Committed offsets for partitions that do not exist.
-    strays: list[Row] = field(default_factory=list)
+    offsets_without_partition: list[Row] = field(default_factory=list)
     #: Topic and name of the groups whose topic does not exist.
     without_topic: list[tuple[str, str]] = field(default_factory=list)
 
     def _gauges(self) -> Iterator[tuple[str, Sequence[Row], int]]:
         """Yield the name of each gauge, its rows and its column."""
-        for column, name in enumerate(_OF_PARTITIONS, 1):
+        for column, name in enumerate(_PARTITION_GAUGES, 1):
             yield f"cursus_partition_{name}", self.partitions, column
-        for column, name in enumerate(_OF_GROUPS, 1):
+        for column, name in enumerate(_GROUP_GAUGES, 1):
             yield f"cursus_consumer_group_{name}", self.groups, column
         yield "cursus_consumer_group_state", self.states, 1
-        yield "cursus_consumer_group_committed_offset", self.offsets + self.strays, 1
+        yield (
+            "cursus_consumer_group_committed_offset",
+            self.offsets + self.offsets_without_partition,
+            1,
+        )
         yield "cursus_consumer_group_lag", self.offsets, 2
         yield "cursus_consumer_group_record_lag", self.offsets, 3
         yield "cursus_consumer_group_offset_out_of_range", self.offsets, 4
 
     async def text(self, meanings: Mapping[str, str]) -> AsyncIterator[bytes]:
         """Yield the lines in pieces."""
-        steps = Steps()
+        yielder = LoopYielder()
         for name, rows, column in self._gauges():
             yield f"# HELP {name} {meanings[name]}\n# TYPE {name} gauge\n".encode()
             # Values are floats, as the library writes them. Only the times are no integers.
             end = "\n" if name.endswith("_seconds") else ".0\n"
-            for at in range(0, len(rows), _STEP_LINES):
-                lines = [f"{row[0]}{row[column]}" for row in rows[at : at + _STEP_LINES]]
+            for start in range(0, len(rows), _STEP_LINES):
+                lines = [f"{row[0]}{row[column]}" for row in rows[start : start + _STEP_LINES]]
                 yield f"{name}{(end + name).join(lines)}{end}".encode(errors="replace")
-                if steps.due:
-                    await steps.pause()
+                if yielder.should_pause:
+                    await yielder.pause()
 
 
-async def rows_of(storage: Storage, services: Services | None) -> Rows:
+async def collect_rows(storage: Storage, services: Services | None) -> Rows:
     """Copy the current values. ``services`` is ``None`` until clients are served."""
-    rows, steps, topics = Rows(), Steps(), storage.topics
+    rows, yielder, topics = Rows(), LoopYielder(), storage.topics
     for definition in list(topics.definitions.values()):
         topic = definition.name
         for number in range(definition.partitions):
             labels = f'{{partition="{number}",topic="{topic}"}} '
             rows.partitions.append((labels, *topics.offsets((topic, number))))
-        if steps.due:
-            await steps.pause()
+        if yielder.should_pause:
+            await yielder.pause()
     for group in storage.groups.states.values():
         _add_offsets(rows, storage, group)
         if services is not None and storage.groups.get(group.name) is group:
             _add_members(rows, services, group)
-        if steps.due:
-            await steps.pause()
+        if yielder.should_pause:
+            await yielder.pause()
     return rows
 
 
 def _add_offsets(rows: Rows, storage: Storage, group: GroupState) -> None:
-    name, topics = _escaped(group.name), storage.topics
+    name, topics = _escape_label(group.name), storage.topics
     for topic, offsets in {group.topic: {}, **group.offsets}.items():
-        definition, rest = topics.definitions.get(topic), f'",topic="{_escaped(topic)}"}} '
+        definition, labels_end = (
+            topics.definitions.get(topic),
+            f'",topic="{_escape_label(topic)}"}} ',
+        )
         partitions = definition.partitions if definition is not None else 0
         # A partition without a commit has a lag too, if it belongs to the group's own topic.
-        wanted = dict.fromkeys(range(partitions), 0) | offsets if topic == group.topic else offsets
-        for number, offset in wanted.items():
-            labels = f'{{group="{name}",partition="{number}{rest}'
+        by_partition = (
+            dict.fromkeys(range(partitions), 0) | offsets if topic == group.topic else offsets
+        )
+        for number, offset in by_partition.items():
+            labels = f'{{group="{name}",partition="{number}{labels_end}'
             if number < partitions:
                 rows.offsets.append((labels, offset, *_lag(storage, (topic, number), offset)))
             else:
-                rows.strays.append((labels, offset))
+                rows.offsets_without_partition.append((labels, offset))
 
 
 def _lag(storage: Storage, key: Key, offset: int) -> tuple[int, int, int]:
     """Return the lag with and without markers, and 1 if the offset is outside the log."""
-    first, durable, _ = storage.topics.offsets(key)
-    start = min(max(offset, first), durable)
-    lag = durable - start
-    markers = lag and storage.topics.markers_between(key, start, durable)
+    log_start, high_watermark, _ = storage.topics.offsets(key)
+    start = min(max(offset, log_start), high_watermark)
+    lag = high_watermark - start
+    markers = lag and storage.topics.markers_between(key, start, high_watermark)
     return lag, lag - markers, int(start != offset)
 
 
@@ -144,7 +153,7 @@ def _add_members(rows: Rows, services: Services, group: GroupState) -> None:
     definition = services.storage.topics.definitions.get(group.topic)
     if definition is None and "*" not in group.topic and "?" not in group.topic:
         rows.without_topic.append((group.topic, group.name))
-    name, topic, count = _escaped(group.name), _escaped(group.topic), len(members.by_id)
+    name, topic, count = _escape_label(group.name), _escape_label(group.topic), len(members.by_id)
     rows.groups.append(
         (
             f'{{group="{name}",topic="{topic}"}} ',
@@ -161,11 +170,11 @@ def _add_members(rows: Rows, services: Services, group: GroupState) -> None:
     rows.states.append((f'{{group="{name}",state="empty",topic="{topic}"}} ', int(not count)))
 
 
-def _unix_seconds(moment: int) -> str:
-    return repr((moment - _UNIX_EPOCH) / 1e9) if moment else "0.0"
+def _unix_seconds(timestamp: int) -> str:
+    return repr((timestamp - _UNIX_EPOCH) / 1e9) if timestamp else "0.0"
 
 
-def _escaped(label: str) -> str:
+def _escape_label(label: str) -> str:
     if "\\" not in label and "\n" not in label and '"' not in label:
         return label
     return label.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")

@@ -30,9 +30,9 @@ from starlette.routing import Route
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
 from cursus.broker.upkeep import Upkeep, Work
-from cursus.server.context.counters import BUCKETS, Durations, Tally
+from cursus.server.context.counters import BUCKETS, Counters, Durations
 from cursus.server.monitoring.disk_usage import DiskUsage, Usage
-from cursus.server.monitoring.metric_rows import rows_of
+from cursus.server.monitoring.metric_rows import collect_rows
 from cursus.server.monitoring.readiness import Phase, Readiness
 from cursus.server.network.connections import Clients
 from cursus.wire.frame import Command
@@ -137,44 +137,44 @@ def _counter(name: str, labels: Iterable[str] = ()) -> CounterMetricFamily:
     return CounterMetricFamily(name, METRICS[name], labels=list(labels))
 
 
-def _number(name: str, value: float) -> GaugeMetricFamily:
-    found = _gauge(name)
-    found.add_metric([], value)
-    return found
+def _single_gauge(name: str, value: float) -> GaugeMetricFamily:
+    family = _gauge(name)
+    family.add_metric([], value)
+    return family
 
 
-def _total(name: str, value: float) -> CounterMetricFamily:
-    found = _counter(name)
-    found.add_metric([], value)
-    return found
+def _single_counter(name: str, value: float) -> CounterMetricFamily:
+    family = _counter(name)
+    family.add_metric([], value)
+    return family
 
 
 def collect(readiness: Readiness, runtime: Runtime, clients: Clients | None) -> Iterator[Metric]:
     """Yield the metrics whose number does not depend on the number of partitions and groups."""
-    yield _number("cursus_broker_ready", readiness.ready)
-    yield from _recovery(readiness, runtime)
-    yield _number("cursus_distribution_enabled", 0)
+    yield _single_gauge("cursus_broker_ready", readiness.ready)
+    yield from _recovery_metrics(readiness, runtime)
+    yield _single_gauge("cursus_distribution_enabled", 0)
     if runtime.storage is not None:
-        yield from _storage(runtime.storage)
+        yield from _storage_metrics(runtime.storage)
     if runtime.upkeep is not None:
         yield from _upkeep(runtime.upkeep)
     if clients is not None:
-        yield _number("cursus_streams_active", len(clients.services.streams))
-        yield from _traffic(clients.tally, clients)
-        yield from _sequences(clients.tally, clients.services.storage)
+        yield _single_gauge("cursus_streams_active", len(clients.services.streams))
+        yield from _traffic_metrics(clients.counters, clients)
+        yield from _sequence_metrics(clients.counters, clients.services.storage)
 
 
-def _recovery(readiness: Readiness, runtime: Runtime) -> Iterator[Metric]:
-    plan, found = runtime.plan, readiness.diagnostics
-    failed_at = found.step if found is not None else 0
-    topics = failed_at in {1, 2}
-    restored = 0 if topics else len(plan.manifest.definitions or ())
-    yield _number("cursus_topic_metadata_restored_topics", restored)
-    yield _number("cursus_topic_metadata_manifest_load_failure", topics)
+def _recovery_metrics(readiness: Readiness, runtime: Runtime) -> Iterator[Metric]:
+    plan, diagnostics = runtime.plan, readiness.diagnostics
+    failed_at = diagnostics.step if diagnostics is not None else 0
+    topics_failed = failed_at in {1, 2}
+    restored = 0 if topics_failed else len(plan.manifest.definitions or ())
+    yield _single_gauge("cursus_topic_metadata_restored_topics", restored)
+    yield _single_gauge("cursus_topic_metadata_manifest_load_failure", topics_failed)
     readable = plan.manifest.definitions is not None
     orphans = len(plan.topics.undeclared) if readable else 0
-    yield _number("cursus_topic_metadata_orphan_topics", orphans)
-    if topics:
+    yield _single_gauge("cursus_topic_metadata_orphan_topics", orphans)
+    if topics_failed:
         return
     status = plan.consumers.status
     phase = status.phase if failed_at == 3 or not failed_at else "ready"
@@ -188,30 +188,32 @@ def _recovery(readiness: Readiness, runtime: Runtime) -> Iterator[Metric]:
         "orphan_records",
         "corrupt_records",
     ):
-        yield _number(f"cursus_consumer_metadata_{name}", getattr(status, name))
-    yield _number("cursus_transaction_recovery_ready", readiness.phase is Phase.SERVING)
+        yield _single_gauge(f"cursus_consumer_metadata_{name}", getattr(status, name))
+    yield _single_gauge("cursus_transaction_recovery_ready", readiness.phase is Phase.SERVING)
 
 
-def _storage(storage: Storage) -> Iterator[Metric]:
+def _storage_metrics(storage: Storage) -> Iterator[Metric]:
     definitions, manifest = storage.topics.definitions, storage.lifecycle.manifest
-    yield _number("cursus_broker_topics", len(definitions))
-    yield _number("cursus_broker_partitions", sum(d.partitions for d in definitions.values()))
+    yield _single_gauge("cursus_broker_topics", len(definitions))
+    yield _single_gauge("cursus_broker_partitions", sum(d.partitions for d in definitions.values()))
     warning = manifest.durability_warning is not None
-    yield _number("cursus_topic_metadata_durability_warning", warning)
-    yield _total("cursus_topic_metadata_durability_warnings", manifest.durability_warnings)
-    yield _number("cursus_storage_handlers", len(storage.open_logs.holding))
+    yield _single_gauge("cursus_topic_metadata_durability_warning", warning)
+    yield _single_counter("cursus_topic_metadata_durability_warnings", manifest.durability_warnings)
+    yield _single_gauge("cursus_storage_handlers", len(storage.open_logs.holding))
     with suppress(OSError):  # the next metric reports that the free space cannot be read
         files, log_dir = storage.machine.files, storage.log_dir
-        yield _number("cursus_storage_filesystem_free_bytes", files.free_bytes(log_dir))
-        yield _number("cursus_storage_filesystem_total_bytes", files.total_bytes(log_dir))
-    yield _number("cursus_storage_filesystem_headroom_ready", storage.space.shortage() is None)
-    yield _total("cursus_storage_filesystem_refused_writes", storage.space.refusals)
-    yield from _transactions(storage)
+        yield _single_gauge("cursus_storage_filesystem_free_bytes", files.free_bytes(log_dir))
+        yield _single_gauge("cursus_storage_filesystem_total_bytes", files.total_bytes(log_dir))
+    yield _single_gauge(
+        "cursus_storage_filesystem_headroom_ready", storage.space.shortage() is None
+    )
+    yield _single_counter("cursus_storage_filesystem_refused_writes", storage.space.refusals)
+    yield from _transaction_metrics(storage)
 
 
-def _usage(usage: Usage) -> Iterator[Metric]:
+def _usage_metrics(usage: Usage) -> Iterator[Metric]:
     for name, value in asdict(usage).items():
-        yield _number(f"cursus_storage_{name}", value)
+        yield _single_gauge(f"cursus_storage_{name}", value)
 
 
 def _upkeep(upkeep: Upkeep) -> Iterator[Metric]:
@@ -220,8 +222,8 @@ def _upkeep(upkeep: Upkeep) -> Iterator[Metric]:
     for work in get_args(Work):
         failures.add_metric([work], failing[work])
     yield failures
-    yield _total("cursus_storage_retention_deleted_segments", upkeep.deleted_segments)
-    yield _total("cursus_storage_retention_deleted_bytes", upkeep.deleted_bytes)
+    yield _single_counter("cursus_storage_retention_deleted_segments", upkeep.deleted_segments)
+    yield _single_counter("cursus_storage_retention_deleted_bytes", upkeep.deleted_bytes)
     runs = _counter("cursus_broker_log_compaction_runs", ["result", "reason"])
     runs.add_metric(["completed", "none"], upkeep.counts["compaction", "rewritten"])
     runs.add_metric(["error", "none"], upkeep.counts["compaction", "failed"])
@@ -231,64 +233,72 @@ def _upkeep(upkeep: Upkeep) -> Iterator[Metric]:
     yield runs
 
 
-def _transactions(storage: Storage) -> Iterator[Metric]:
+def _transaction_metrics(storage: Storage) -> Iterator[Metric]:
     journal, now = storage.transactions.journal, storage.machine.moment()
     transactions = _gauge("cursus_transactions", ["state"])
     states = [s.state for s in journal.states.values() if not s.expired]
     for state in _STATES:
         transactions.add_metric([state], states.count(state))
     yield transactions
-    yield _number("cursus_transactions_expired", len(journal.states) - len(states))
-    yield _total("cursus_transactions_timed_out", storage.coordinator.timed_out)
+    yield _single_gauge("cursus_transactions_expired", len(journal.states) - len(states))
+    yield _single_counter("cursus_transactions_timed_out", storage.coordinator.timed_out)
     oldest = min([now, *(state.created_at for state in journal.unfinished())])
-    yield _number("cursus_transaction_oldest_active_seconds", (now - oldest) / 1e9)
-    yield _number("cursus_transaction_retained_bytes", journal.live_bytes)
+    yield _single_gauge("cursus_transaction_oldest_active_seconds", (now - oldest) / 1e9)
+    yield _single_gauge("cursus_transaction_retained_bytes", journal.live_bytes)
 
 
-def _traffic(tally: Tally, clients: Clients) -> Iterator[Metric]:
-    yield _total("cursus_broker_client_connections", tally.connections)
-    yield _number("cursus_broker_client_connections_active", len(clients))
+def _traffic_metrics(counters: Counters, clients: Clients) -> Iterator[Metric]:
+    yield _single_counter("cursus_broker_client_connections", counters.connections)
+    yield _single_gauge("cursus_broker_client_connections_active", len(clients))
     limit = clients.services.config.max_client_connections
-    yield _number("cursus_broker_client_connections_limit", limit)
-    yield _by_label("cursus_broker_slow_client_disconnects", "during", tally.too_slow)
+    yield _single_gauge("cursus_broker_client_connections_limit", limit)
+    yield _counter_by_label("cursus_broker_slow_client_disconnects", "during", counters.too_slow)
     commands = _counter("cursus_broker_commands", ["command", "result"])
     errors = _counter("cursus_broker_command_errors", ["command", "code"])
-    for (command, code), count in sorted(tally.commands.items()):
+    for (command, code), count in sorted(counters.commands.items()):
         if code:
             errors.add_metric([command.name, code], count)
-    for command, found in sorted(tally.durations.items()):
-        good = tally.commands[command, ""]
+    for command, durations in sorted(counters.durations.items()):
+        good = counters.commands[command, ""]
         commands.add_metric([command.name, "ok"], good)
-        commands.add_metric([command.name, "error"], sum(found.counts) - good)
+        commands.add_metric([command.name, "error"], sum(durations.counts) - good)
     yield from (commands, errors)
-    by_command = [([command.name], found) for command, found in sorted(tally.durations.items())]
+    by_command = [
+        ([command.name], durations) for command, durations in sorted(counters.durations.items())
+    ]
     yield _histogram("cursus_broker_command_duration_seconds", ["command"], by_command)
-    published = tally.durations.get(Command.PUBLISH, Durations())
+    published = counters.durations.get(Command.PUBLISH, Durations())
     yield _histogram("broker_message_latency_seconds", [], [([], published)])
-    yield _by_label("cursus_broker_client_response_write_failures", "reason", tally.write_failures)
-    yield _by_label("cursus_wire_protocol_failures", "reason", tally.protocol_failures)
-    rejected = tally.protocol_failures["decompression_rejected"]
-    yield _by_label("cursus_wire_decompression_rejections", "reason", {"invalid_payload": rejected})
+    yield _counter_by_label(
+        "cursus_broker_client_response_write_failures", "reason", counters.write_failures
+    )
+    yield _counter_by_label("cursus_wire_protocol_failures", "reason", counters.protocol_failures)
+    rejected = counters.protocol_failures["decompression_rejected"]
+    yield _counter_by_label(
+        "cursus_wire_decompression_rejections", "reason", {"invalid_payload": rejected}
+    )
     acknowledged = _counter("cursus_broker_publish_acknowledgements", ["ack_mode", "result"])
-    for values, count in sorted(tally.acknowledged.items()):
+    for values, count in sorted(counters.acknowledged.items()):
         acknowledged.add_metric(list(values), count)
     yield acknowledged
-    yield _total("broker_messages_processed", tally.records)
+    yield _single_counter("broker_messages_processed", counters.records)
     admission = clients.admission
-    yield _number("cursus_broker_requests_inflight", admission.requests)
-    yield _number("cursus_broker_request_bytes_inflight", admission.bytes + admission.arriving)
-    yield _number("cursus_broker_request_admission_waiters", admission.waiting)
+    yield _single_gauge("cursus_broker_requests_inflight", admission.requests)
+    yield _single_gauge(
+        "cursus_broker_request_bytes_inflight", admission.bytes + admission.arriving
+    )
+    yield _single_gauge("cursus_broker_request_admission_waiters", admission.waiting)
     rejections = {"bytes": admission.rejected, "context": admission.abandoned}
-    yield _by_label("cursus_broker_request_admission_rejections", "reason", rejections)
+    yield _counter_by_label("cursus_broker_request_admission_rejections", "reason", rejections)
 
 
-def _sequences(tally: Tally, storage: Storage) -> Iterator[Metric]:
-    tally.keep_topics(storage.topics.definitions)
+def _sequence_metrics(counters: Counters, storage: Storage) -> Iterator[Metric]:
+    counters.keep_topics(storage.topics.definitions)
     gaps = _counter("broker_seqnum_gap", ["topic", "partition", "producer_id"])
-    for (topic, partition, producer), count in tally.gaps.items():
+    for (topic, partition, producer), count in counters.gaps.items():
         gaps.add_metric([topic, str(partition), producer], count)
     duplicates = _counter("broker_seqnum_duplicate", ["topic", "partition"])
-    for (topic, partition), count in tally.duplicates.items():
+    for (topic, partition), count in counters.duplicates.items():
         duplicates.add_metric([topic, str(partition)], count)
     yield from (gaps, duplicates)
 
@@ -297,20 +307,20 @@ def _histogram(
     name: str, labels: Sequence[str], series: Iterable[tuple[list[str], Durations]]
 ) -> HistogramMetricFamily:
     histogram = HistogramMetricFamily(name, METRICS[name], labels=labels)
-    for values, found in series:
-        seen, buckets = 0, []
-        for end, count in zip((*map(str, BUCKETS), "+Inf"), found.counts, strict=True):
-            seen += count
-            buckets.append((end, float(seen)))
-        histogram.add_metric(values, buckets, found.sum)
+    for values, durations in series:
+        cumulative, buckets = 0, []
+        for end, count in zip((*map(str, BUCKETS), "+Inf"), durations.counts, strict=True):
+            cumulative += count
+            buckets.append((end, float(cumulative)))
+        histogram.add_metric(values, buckets, durations.sum)
     return histogram
 
 
-def _by_label(name: str, label: str, counts: Mapping[str, int]) -> CounterMetricFamily:
-    found = _counter(name, [label])
+def _counter_by_label(name: str, label: str, counts: Mapping[str, int]) -> CounterMetricFamily:
+    family = _counter(name, [label])
     for value, count in sorted(counts.items()):
-        found.add_metric([value], count)
-    return found
+        family.add_metric([value], count)
+    return family
 
 
 class _Collected:
@@ -324,7 +334,7 @@ class _Collected:
         return self._metrics
 
 
-class _Page:
+class _MetricsPage:
     """The metrics of a broker, and what one scrape keeps for the next one."""
 
     def __init__(
@@ -341,31 +351,33 @@ class _Page:
         """Answer a scrape."""
         encode, content_type = choose_encoder(request.headers.get("accept", ""))
         storage, rows = self._runtime.storage, None
-        found = [metric for metric in self._process.collect() if metric.name in METRICS]
+        families = [metric for metric in self._process.collect() if metric.name in METRICS]
         if storage is not None and self._usage is not None:
-            found += _usage(await self._usage.measure())
-            rows = await rows_of(storage, self._readiness.services)
-            found.append(self._observation_failures(rows.without_topic))
-        found += collect(self._readiness, self._runtime, self._clients())
+            families += _usage_metrics(await self._usage.measure())
+            rows = await collect_rows(storage, self._readiness.services)
+            families.append(self._observation_failures(rows.without_topic))
+        families += collect(self._readiness, self._runtime, self._clients())
 
         async def pieces() -> AsyncIterator[bytes]:
             if rows is not None:
                 async for piece in rows.text(METRICS):
                     yield piece
-            yield encode(_Collected(found))  # last, because OpenMetrics has a line at the end
+            yield encode(_Collected(families))  # last, because OpenMetrics has a line at the end
 
         return StreamingResponse(pieces(), headers={"Content-Type": content_type})
 
     def _observation_failures(self, groups: Iterable[tuple[str, str]]) -> Metric:
         self._without_topic = {key: self._without_topic.get(key, 0) + 1 for key in groups}
-        found = _counter("cursus_consumer_group_observation_failures", ["topic", "group", "reason"])
+        family = _counter(
+            "cursus_consumer_group_observation_failures", ["topic", "group", "reason"]
+        )
         for key, count in self._without_topic.items():
-            found.add_metric([*key, "topic_lookup"], count)
-        return found
+            family.add_metric([*key, "topic_lookup"], count)
+        return family
 
 
 def application(
     readiness: Readiness, runtime: Runtime, clients: Callable[[], Clients | None]
 ) -> Starlette:
     """Create the application with the metrics page. Every other path returns 404."""
-    return Starlette(routes=[Route("/metrics", _Page(readiness, runtime, clients).respond)])
+    return Starlette(routes=[Route("/metrics", _MetricsPage(readiness, runtime, clients).respond)])

@@ -25,8 +25,9 @@ class Phase(Enum):
 
 
 _STARTING: Final = "broker initialization is in progress"
-#: Checks that ``/ready`` shows if a startup step fails. The last one contains the reason.
-_UP_TO: Final = {
+#: By step number, the checks that ``/ready`` shows if a startup step fails. The last one contains
+#: the reason.
+_CHECKS_BY_STEP: Final = {
     1: ("storage", "topic_metadata"),
     2: ("storage", "topic_metadata"),
     3: ("storage", "topic_metadata", "consumer_metadata"),
@@ -63,34 +64,35 @@ class Readiness:
         accepting = self.accepting()
         return {
             "broker_startup": OK if accepting is None else accepting,
-            "storage": _joined(_storage_problems(self.services)),
-            "topic_metadata": _joined(_manifest_problems(self.services)),
+            "storage": _join_problems(_storage_problems(self.services)),
+            "topic_metadata": _join_problems(_manifest_problems(self.services)),
             "consumer_metadata": OK,
             "transaction_journal": self.services.storage.transactions.journal.problem or OK,
         }
 
 
-def diagnostic_checks(found: Diagnostics) -> dict[str, str]:
+def diagnostic_checks(diagnostics: Diagnostics) -> dict[str, str]:
     """Return the check results for a broker that did not start.
 
     The result of the failed check contains the step, code and cause of the failure.
     """
-    *good, failed = _UP_TO[found.step]
-    text = describe_refusal(found)
+    *good, failed = _CHECKS_BY_STEP[diagnostics.step]
+    text = describe_refusal(diagnostics)
     if failed == "topic_metadata":
         text = f"manifest load failure: {text}"
     return {**dict.fromkeys(good, OK), failed: text}
 
 
-def describe_refusal(found: Diagnostics) -> str:
+def describe_refusal(diagnostics: Diagnostics) -> str:
     """Return the step, code, place and cause of the failure, in one line."""
-    where = f" at {found.path}" if found.path else ""
-    if found.position is not None:
-        where += f", byte {found.position}"
-    return f"step {found.step} {found.step_name}: {found.code}{where}: {found.reason}"
+    where = f" at {diagnostics.path}" if diagnostics.path else ""
+    if diagnostics.position is not None:
+        where += f", byte {diagnostics.position}"
+    step = f"step {diagnostics.step} {diagnostics.step_name}"
+    return f"{step}: {diagnostics.code}{where}: {diagnostics.reason}"
 
 
-def _joined(problems: Iterator[str]) -> str:
+def _join_problems(problems: Iterator[str]) -> str:
     return "\n".join(problems) or OK
 
 

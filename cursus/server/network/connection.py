@@ -1,14 +1,17 @@
-"""One client connection. It turns bytes into requests and sends the answers in the same order.
+"""One client connection. It turns bytes into requests and sends the responses in the same order.
 
 ::
 
     receive -> header -> payload -> admission -> request -> outcome -> answer
 
+*Admission* limits the memory of large requests across all connections (see ``context.admission``).
+The *outcome* is what a handler returns: a response, or a way to get one (``context.responses``).
+
 The connection handles one request at a time. Commands that add records or snapshots are the
 exception: while one is waiting for the disk, the connection can handle the next one. A client can
-therefore send many of them without waiting. If the client does not read its answers, the connection
-stops reading requests. :meth:`Connection.look` runs at intervals and closes connections that exceed
-a time limit.
+therefore send many of them without waiting. If the client does not read its responses, the
+connection stops reading requests. :meth:`Connection.check_timeouts` runs at intervals and closes
+connections that exceed a time limit.
 
 Source: docs/spec/wire-v2.md, sections 1 and 2.2; docs/spec/README.md, decisions 69, 76, 87.
 """
@@ -23,12 +26,18 @@ from typing import Any, Final, NamedTuple, cast
 
 import numpy as np
 
-from cursus.server.commands.dispatch import DISCOVERY, answer_refusal, failure, handle, has_acks_0
-from cursus.server.context.admission import Pace
-from cursus.server.context.responses import NO_ANSWER, AfterDisk, Answer, Streaming, TwoFrames
+from cursus.server.commands.dispatch import (
+    DISCOVERY,
+    error_reply_for,
+    handle,
+    has_acks_0,
+    response_to_refusal,
+)
+from cursus.server.context.admission import SlowClientDetector
+from cursus.server.context.responses import NO_RESPONSE, AfterDisk, Response, Streaming, TwoFrames
 from cursus.server.context.session import Session
 from cursus.server.network.connections import Clients
-from cursus.server.network.large_request import Arrival
+from cursus.server.network.large_request import LargeRequest
 from cursus.wire.compression import Compression
 from cursus.wire.connection import (
     Announced,
@@ -44,28 +53,30 @@ from cursus.wire.frame import Command, Payload
 from cursus.wire.frame_receiver import AHEAD_BYTES
 
 #: Maximum number of requests on one connection whose records are not on disk yet.
-MOST_WAITING: Final = 64
+MAX_PIPELINED: Final = 64
 #: Seconds after which a connection is closed if a frame is still incomplete.
 FRAME_SECONDS: Final = 60.0
 #: Commands that change nothing if they are cancelled.
 _WITHOUT_EFFECT: Final = frozenset({Command.CONSUME, Command.PUBLISH})
 #: Commands that can be handled while earlier requests wait for the disk.
 _PIPELINED: Final = frozenset({Command.PUBLISH, Command.TXN_PUBLISH, Command.APPEND_STREAM})
-#: Answers of this size in bytes or more are compressed in a thread, and sent without joining their
-#: parts.
-_LARGE: Final = 1 << 16
+#: Responses of this size in bytes or more are compressed in a thread, and sent without joining
+#: their parts.
+_LARGE_RESPONSE_BYTES: Final = 1 << 16
 
 
 class Frame(NamedTuple):
-    """An answer that is ready to be sent."""
+    """A response that is ready to be sent."""
 
     pieces: tuple[bytes, bytes | memoryview]
 
 
-class _Slot:
-    """A request that has not been answered yet.
+class _PendingRequest:
+    """A request in the connection's queue, with its response once that is ready.
 
-    ``size`` is the number of bytes that were admitted for it.
+    ``size`` is the number of bytes that were admitted for it. ``task`` runs an asynchronous
+    handler. ``awaits_disk`` is true once the handler has finished, and only the fsync is
+    outstanding.
     """
 
     __slots__ = ("answer", "on_disk", "request", "size", "started", "task", "timed_out")
@@ -74,7 +85,7 @@ class _Slot:
         self.request = request
         self.started = started
         self.size = size
-        self.answer: Answer | Frame | None = None
+        self.answer: Response | Frame | None = None
         self.on_disk = False
         self.task: asyncio.Task[Any] | None = None
         self.timed_out = False
@@ -87,21 +98,23 @@ class Connection(asyncio.BufferedProtocol):
         self._clients = clients
         self._loop = clients.loop
         self._wire = ServerConnection()
-        self._received = self._wire.receiver
+        self._receiver = self._wire.receiver
         self.session = Session("")
         self._transport: asyncio.Transport | None = None
-        self._slots: deque[_Slot] = deque()
+        self._slots: deque[_PendingRequest] = deque()
         #: A large request that has not reached its handler, and a small one that has to wait.
-        self._arrival: Arrival | None = None
-        self._held: Request | None = None
+        self._large_request: LargeRequest | None = None
+        self._deferred: Request | None = None
         #: True if the buffer for the payload of ``_arrival`` is allocated.
-        self._began = False
+        self._payload_allocated = False
         #: All bytes that were received, and all bytes that were passed to the transport.
         self._bytes_in = self._bytes_out = 0
-        self._pace_in, self._pace_out = Pace(), Pace()
-        self._active = self._seen_idle = self._loop.time()
+        self._pace_in, self._pace_out = SlowClientDetector(), SlowClientDetector()
+        #: When the last response was sent, and when no partial frame was last seen.
+        self._last_active = self._seen_idle = self._loop.time()
         self._reading = True
         self._ended_input = self._closing = self._advancing = self._decoding = False
+        #: Since when the transport has had unsent data, and the bytes counted for responses.
         self._blocked_since: float | None = None
         self._unsent = 0
         self._drained: asyncio.Future[None] | None = None
@@ -115,30 +128,30 @@ class Connection(asyncio.BufferedProtocol):
         transport.set_write_buffer_limits(high=0)
         peer = transport.get_extra_info("peername")
         self.session.peer = f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else "?"
-        self._clients.joined(self)
+        self._clients.add(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the buffer for the next bytes."""
-        buffer, arrival = self._received.get_buffer(), self._arrival
-        if arrival is not None and not arrival.fits:
+        buffer, large_request = self._receiver.get_buffer(), self._large_request
+        if large_request is not None and not large_request.fits:
             return buffer[:1]  # a transport needs a buffer; the connection then pauses
         return buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         """Called when the transport has received bytes."""
-        self._received.buffer_updated(nbytes)
+        self._receiver.buffer_updated(nbytes)
         self._bytes_in += nbytes
         self._advance()
 
     def eof_received(self) -> bool:
         """Called when the client has closed its side.
 
-        The client may still be waiting for answers.
+        The client may still be waiting for responses.
         """
         self._ended_input = True
         if self._stream is not None:
             return False
-        self.session.left()
+        self.session.mark_input_closed()
         self._advance()
         return self._transport is not None
 
@@ -149,13 +162,13 @@ class Connection(asyncio.BufferedProtocol):
         """
         self._transport = None
         self._closing = True
-        self.session.left()
+        self.session.mark_input_closed()
         if exc is not None and self._unsent:
-            self._clients.tally.write_failures["error"] += 1
-        self._give_back_unsent()
-        if self._arrival is not None and not self._decoding:
-            self._arrival.abandon()
-            self._arrival = None
+            self._clients.counters.write_failures["error"] += 1
+        self._release_unsent()
+        if self._large_request is not None and not self._decoding:
+            self._large_request.abandon()
+            self._large_request = None
         for slot in self._slots:
             if slot.task is not None and not slot.on_disk and not has_acks_0(slot.request):
                 slot.task.cancel()
@@ -163,7 +176,7 @@ class Connection(asyncio.BufferedProtocol):
             self._stream.cancel()
         if self._drained is not None and not self._drained.done():
             self._drained.set_exception(ConnectionResetError("the client is gone"))
-        self._clients.left(self)
+        self._clients.on_disconnect(self)
 
     def pause_writing(self) -> None:
         """Called when the transport cannot send everything immediately."""
@@ -172,15 +185,15 @@ class Connection(asyncio.BufferedProtocol):
     def resume_writing(self) -> None:
         """Called when the transport has sent everything."""
         self._blocked_since = None
-        self._give_back_unsent()
+        self._release_unsent()
         if self._drained is not None and not self._drained.done():
             self._drained.set_result(None)
         self._loop.call_soon(self._advance)  # a transport must not be closed inside this callback
 
-    def _give_back_unsent(self) -> None:
+    def _release_unsent(self) -> None:
         unsent, self._unsent = self._unsent, 0
         if unsent:
-            self._clients.services.responses.give_back(unsent)
+            self._clients.services.responses.release(unsent)
 
     # -- requests --------------------------------------------------------------------------
 
@@ -190,112 +203,122 @@ class Connection(asyncio.BufferedProtocol):
             return
         self._advancing = True
         try:
-            while not self._closing and self._blocked_since is None and self._next():
+            while not self._closing and self._blocked_since is None and self._handle_next_event():
                 pass
-            if self._arrival is not None and not self._closing and self._blocked_since is not None:
-                self._while_blocked(self._arrival)
+            if (
+                self._large_request is not None
+                and not self._closing
+                and self._blocked_since is not None
+            ):
+                self._account_while_blocked(self._large_request)
         finally:
             self._advancing = False
         if self._closing or self._ended_input:
             self._close_if_done()
-        if self._reading != self._received.has_room or self._arrival is not None:
-            self._read_on()
+        if self._reading != self._receiver.has_room or self._large_request is not None:
+            self._update_reading()
 
-    def _next(self) -> bool:
+    def _handle_next_event(self) -> bool:
         """Handle the next event. Return False if the connection has to wait first."""
-        if self._held is not None:
-            held, self._held = self._held, None
-            return self._take(held)
-        if not self._received.in_frame and not self._ended_input:
+        if self._deferred is not None:
+            held, self._deferred = self._deferred, None
+            return self._handle_event(held)
+        if not self._receiver.in_frame and not self._ended_input:
             return False
-        if self._arrival is not None and not self._receive(self._arrival):
+        if self._large_request is not None and not self._receive_large_request(self._large_request):
             return False
         if self._wire.takes_long:
             self._decoding = True
             self._loop.create_task(self._decode())
             return False
-        return self._take(self._wire.next_event())
+        return self._handle_event(self._wire.next_event())
 
     async def _decode(self) -> None:
         """Decompress a request in a thread. The connection reads nothing during this time."""
-        event = await self._clients.services.beside(self._wire.next_event)
+        event = await self._clients.services.run_in_thread(self._wire.next_event)
         self._decoding = False
-        self._take(event)
-        if self._transport is None and self._arrival is not None:
-            self._arrival.abandon()
-            self._arrival = None
+        self._handle_event(event)
+        if self._transport is None and self._large_request is not None:
+            self._large_request.abandon()
+            self._large_request = None
         self._advance()
 
-    def _take(self, event: ServerEvent | None) -> bool:
+    def _handle_event(self, event: ServerEvent | None) -> bool:
         """Handle an event. Return False if there is none, or if it has to wait."""
         if event is None:
             return False
         if isinstance(event, Request):
-            if self._slots and not self._may_follow(event.command):
-                self._held = event
+            if self._slots and not self._can_pipeline(event.command):
+                self._deferred = event
                 return False
-            self._begin(event)
+            self._begin_request(event)
         elif isinstance(event, Announced):
-            self._announce(Arrival(self._clients.admission, event.header, self._go_on))
+            self._begin_large_request(
+                LargeRequest(self._clients.admission, event.header, self._schedule_advance)
+            )
         elif isinstance(event, Negotiated):
             self._write((event.reply, b""))
-            self._active = self._loop.time()
+            self._last_active = self._loop.time()
         elif isinstance(event, Violation):
-            self._clients.violated(self.session.peer, event.error)
-            self._closing = True  # the client gets no answer
+            self._clients.report_violation(self.session.peer, event.error)
+            self._closing = True  # the client gets no response
         return True
 
-    def _announce(self, arrival: Arrival) -> None:
-        if arrival.size > self._clients.admission.most_bytes:
+    def _begin_large_request(self, large_request: LargeRequest) -> None:
+        """Start to receive a large request, or close the connection if it can never fit."""
+        if large_request.size > self._clients.admission.max_bytes:
             self._clients.admission.rejected += 1
             self._closing = True
         else:
-            self._arrival, self._began = arrival, False
+            self._large_request, self._payload_allocated = large_request, False
 
-    def _receive(self, arrival: Arrival) -> bool:
-        """Count what has arrived of a large request. Can the next event be taken now?"""
-        if arrival.admitted:
+    def _receive_large_request(self, large_request: LargeRequest) -> bool:
+        """Count the received bytes of a large request. Return whether it has been admitted."""
+        if large_request.admitted:
             return True
-        if self._slots and not self._may_follow(arrival.header.command):
+        if self._slots and not self._can_pipeline(large_request.header.command):
             return False
-        length = arrival.header.encoded_length
-        if length > AHEAD_BYTES and not self._began:
-            self._began = arrival.count(0)
-            if not self._began:
+        length = large_request.header.encoded_length
+        if length > AHEAD_BYTES and not self._payload_allocated:
+            self._payload_allocated = large_request.count(0)
+            if not self._payload_allocated:
                 return False
-            self._received.payload()  # allocates the buffer; its pages use no memory until filled
+            self._receiver.payload()  # allocates the buffer; its pages use no memory until filled
         received = self._payload_bytes(length)
-        return arrival.count(received) and received == length and arrival.enter()
+        return large_request.count(received) and received == length and large_request.enter()
 
     def _payload_bytes(self, length: int) -> int:
         """Return how many bytes have arrived of a payload with this length."""
-        room = len(self._received.get_buffer())
-        return length - room if length > AHEAD_BYTES else min(AHEAD_BYTES - room, length)
+        free = len(self._receiver.get_buffer())
+        return length - free if length > AHEAD_BYTES else min(AHEAD_BYTES - free, length)
 
-    def _while_blocked(self, arrival: Arrival) -> None:
-        """Keep the limits exact, although the client does not read its answers."""
-        if arrival.admitted:
-            self._next()  # it must not keep its place among the admitted requests
-        elif self._began:
-            arrival.count(self._payload_bytes(arrival.header.encoded_length))
+    def _account_while_blocked(self, large_request: LargeRequest) -> None:
+        """Update the admission counts of a large request while the client is not reading."""
+        if large_request.admitted:
+            self._handle_next_event()  # it must not go on counting among the admitted requests
+        elif self._payload_allocated:
+            large_request.count(self._payload_bytes(large_request.header.encoded_length))
 
-    def _go_on(self) -> None:
+    def _schedule_advance(self) -> None:
         self._loop.call_soon(self._advance)
 
-    def _may_follow(self, command: Command) -> bool:
+    def _can_pipeline(self, command: Command) -> bool:
         """Can a command be handled while earlier requests wait for the disk?"""
         last = self._slots[-1]
         # A snapshot is checked against durable events, so it follows only other snapshots.
-        alike = (
+        pipelined = (
             {Command.SAVE_SNAPSHOT} if last.request.command == Command.SAVE_SNAPSHOT else _PIPELINED
         )
-        return command in alike and last.on_disk and len(self._slots) < MOST_WAITING
+        return command in pipelined and last.on_disk and len(self._slots) < MAX_PIPELINED
 
-    def _begin(self, request: Request) -> None:
-        arrival, self._arrival = self._arrival, None
-        slot = _Slot(request, self._loop.time(), arrival.size if arrival is not None else 0)
+    def _begin_request(self, request: Request) -> None:
+        """Call the handler of a request, and send or queue its response."""
+        large_request, self._large_request = self._large_request, None
+        slot = _PendingRequest(
+            request, self._loop.time(), large_request.size if large_request is not None else 0
+        )
         outcome = handle(self._clients.services, self.session, request)
-        if arrival is not None:
+        if large_request is not None:
             self._clients.admission.judged()
         if isinstance(outcome, AfterDisk):
             self._slots.append(slot)
@@ -304,7 +327,7 @@ class Connection(asyncio.BufferedProtocol):
             self._begin_stream(slot, outcome)
         elif isinstance(outcome, Coroutine):
             self._slots.append(slot)
-            slot.task = self._loop.create_task(self._compressed(request, outcome))
+            slot.task = self._loop.create_task(self._await_and_encode(request, outcome))
             # Close the coroutine, because the task may be cancelled before it starts.
             slot.task.add_done_callback(lambda _: outcome.close())
             slot.task.add_done_callback(partial(self._task_done, slot))
@@ -315,52 +338,52 @@ class Connection(asyncio.BufferedProtocol):
             else:
                 self._finish(slot)
 
-    async def _compressed(
-        self, request: Request, outcome: Coroutine[Any, Any, Answer | TwoFrames | AfterDisk]
-    ) -> Answer | AfterDisk | Frame:
-        """Wait for the answer of a handler. A thread compresses large answers."""
-        answer = await outcome
-        if isinstance(answer, bytes | np.ndarray):
-            self._count_until_sent(len(answer))
-            return await self._frame(request, answer)
-        if isinstance(answer, TwoFrames):
-            self._count_until_sent(len(answer.head) + len(answer.batch))
-            head = await self._frame(request, answer.head)
-            header, batch = (await self._frame(request, answer.batch)).pieces
+    async def _await_and_encode(
+        self, request: Request, outcome: Coroutine[Any, Any, Response | TwoFrames | AfterDisk]
+    ) -> Response | AfterDisk | Frame:
+        """Wait for the response of a handler. A thread compresses large responses."""
+        response = await outcome
+        if isinstance(response, bytes | np.ndarray):
+            self._count_until_sent(len(response))
+            return await self._encode_frame(request, response)
+        if isinstance(response, TwoFrames):
+            self._count_until_sent(len(response.head) + len(response.batch))
+            head = await self._encode_frame(request, response.head)
+            header, batch = (await self._encode_frame(request, response.batch)).pieces
             return Frame((b"".join((*head.pieces, header)), batch))
-        return answer
+        return response
 
     def _count_until_sent(self, size: int) -> None:
-        """Count an answer from the moment at which its handler returns its reservation."""
+        """Count a response against the memory limit, in place of its handler's reservation."""
         if self._transport is not None:
             self._clients.services.responses.add(size)
             self._unsent += size
 
-    async def _frame(self, request: Request, answer: Payload) -> Frame:
-        encode = partial(self._wire.reply, request, answer)
-        if self._wire.compression == Compression.NONE or len(answer) < _LARGE:
+    async def _encode_frame(self, request: Request, response: Payload) -> Frame:
+        encode = partial(self._wire.reply, request, response)
+        if self._wire.compression == Compression.NONE or len(response) < _LARGE_RESPONSE_BYTES:
             return Frame(encode())
-        return Frame(await self._clients.services.beside(encode))
+        return Frame(await self._clients.services.run_in_thread(encode))
 
-    def _wait_for_disk(self, slot: _Slot, outcome: AfterDisk) -> None:
+    def _wait_for_disk(self, slot: _PendingRequest, outcome: AfterDisk) -> None:
         slot.on_disk = True
 
-        def durable(error: BaseException | None) -> None:
+        def on_durable(error: BaseException | None) -> None:
             slot.answer = outcome.answer if error is None else outcome.failed(error)
             if outcome.acks:
                 result = "success" if error is None else "failure"
-                self._clients.tally.acknowledged[outcome.acks, result] += 1
+                self._clients.counters.acknowledged[outcome.acks, result] += 1
             self._flush()
 
-        outcome.accepted.when_durable(durable)
+        outcome.accepted.when_durable(on_durable)
 
-    def _task_done(self, slot: _Slot, task: asyncio.Task[Any]) -> None:
+    def _task_done(self, slot: _PendingRequest, task: asyncio.Task[Any]) -> None:
         if task.cancelled():
             code = "request_timeout" if slot.timed_out else "request_cancelled"
-            known = slot.request.command in _WITHOUT_EFFECT
-            slot.answer = refusal(code, outcome="not_accepted" if known else "unknown")
+            without_effect = slot.request.command in _WITHOUT_EFFECT
+            slot.answer = refusal(code, outcome="not_accepted" if without_effect else "unknown")
         elif (error := task.exception()) is not None:
-            slot.answer = failure(error, slot.request.command)
+            slot.answer = error_reply_for(error, slot.request.command)
         else:
             outcome = task.result()
             if isinstance(outcome, AfterDisk):
@@ -370,32 +393,33 @@ class Connection(asyncio.BufferedProtocol):
             slot.answer = outcome
         self._flush()
 
-    # -- answers ---------------------------------------------------------------------------
+    # -- responses -------------------------------------------------------------------------
 
     def _flush(self) -> None:
-        """Send the answers that are ready, in order."""
+        """Send the responses that are ready, in order."""
         slots = self._slots
         while slots and slots[0].answer is not None:
             self._finish(slots.popleft())
-        waits = self._received.in_frame or self._held is not None or not self._reading
+        waits = self._receiver.in_frame or self._deferred is not None or not self._reading
         if waits or self._closing or self._ended_input:
             self._advance()
 
-    def _finish(self, slot: _Slot) -> None:
-        answer, request = slot.answer, slot.request
-        assert answer is not None
-        now = self._active = self._loop.time()
+    def _finish(self, slot: _PendingRequest) -> None:
+        """Count a finished request, release its memory, and send its response."""
+        response, request = slot.answer, slot.request
+        assert response is not None
+        now = self._last_active = self._loop.time()
         code = ""
-        if isinstance(answer, ErrorReply):
-            code = answer.code
-            answer = answer_refusal(self._clients.services, self.session, request, answer)
-        self._clients.tally.command(request.command, code, now - slot.started)
+        if isinstance(response, ErrorReply):
+            code = response.code
+            response = response_to_refusal(self._clients.services, self.session, request, response)
+        self._clients.counters.count_command(request.command, code, now - slot.started)
         if slot.size:
             self._clients.admission.release(slot.size)
-        if isinstance(answer, Frame):
-            self._write(answer.pieces)
-        elif answer is not NO_ANSWER and self._transport is not None:
-            self._write(self._wire.reply(request, answer))
+        if isinstance(response, Frame):
+            self._write(response.pieces)
+        elif response is not NO_RESPONSE and self._transport is not None:
+            self._write(self._wire.reply(request, response))
         if request.command in DISCOVERY:
             self._closing = True
 
@@ -403,7 +427,7 @@ class Connection(asyncio.BufferedProtocol):
         transport = self._transport
         if transport is None or transport.is_closing():
             return
-        if len(pieces[1]) < _LARGE:
+        if len(pieces[1]) < _LARGE_RESPONSE_BYTES:
             transport.write(b"".join(pieces))
         else:
             transport.write(pieces[0])
@@ -411,40 +435,41 @@ class Connection(asyncio.BufferedProtocol):
         self._bytes_out += len(pieces[0]) + len(pieces[1])
         if self._unsent or self._blocked_since is not None:
             counted, self._unsent = self._unsent, transport.get_write_buffer_size()
-            self._clients.services.responses.give_back(counted - self._unsent)
+            self._clients.services.responses.release(counted - self._unsent)
 
     # -- streams ---------------------------------------------------------------------------
 
-    def _begin_stream(self, slot: _Slot, streaming: Streaming) -> None:
-        self._clients.tally.command(Command.STREAM, "", self._loop.time() - slot.started)
+    def _begin_stream(self, slot: _PendingRequest, streaming: Streaming) -> None:
+        self._clients.counters.count_command(Command.STREAM, "", self._loop.time() - slot.started)
         self._clients.admission.release(slot.size)
         self._request = Request(slot.request.request_id, Command.STREAM, b"")  # frees the payload
         self._wire.begin_stream()
         self._stream = self._loop.create_task(streaming.run(self))
         self._stream.add_done_callback(partial(self._stream_done, streaming))
-        self._read_on()
+        self._update_reading()
 
     def _stream_done(self, streaming: Streaming, task: asyncio.Task[None]) -> None:
         streaming.release()
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, ConnectionError):
-            failure(error, Command.STREAM)
+            error_reply_for(error, Command.STREAM)
         self.close()
 
     async def send(self, payload: Payload, seconds: float) -> None:
         """Send a frame of the stream and wait until the client has received it."""
         self._count_until_sent(len(payload))
-        self._write((await self._frame(self._request, payload)).pieces)
+        self._write((await self._encode_frame(self._request, payload)).pieces)
         del payload  # the transport has its own copy of the unsent part
-        await self._sent(seconds)
+        await self._drain(seconds)
 
     async def end(self, control: bytes, seconds: float) -> None:
         """Send the last frame of the stream and close the connection."""
         self._write(self._wire.end_stream(self._request, control))
-        await self._sent(seconds)
+        await self._drain(seconds)
         self.close()
 
-    async def _sent(self, seconds: float) -> None:
+    async def _drain(self, seconds: float) -> None:
+        """Wait until the transport has sent everything. Abort the connection after ``seconds``."""
         if self._transport is None:
             raise ConnectionResetError("the client is gone")
         if self._blocked_since is None:
@@ -453,19 +478,21 @@ class Connection(asyncio.BufferedProtocol):
         try:
             await asyncio.wait_for(self._drained, seconds)
         except TimeoutError:
-            self._clients.tally.write_failures["timeout"] += 1
+            self._clients.counters.write_failures["timeout"] += 1
             self.abort()
             raise ConnectionAbortedError("the client does not read") from None
         finally:
             self._drained = None
 
-    # -- the end ---------------------------------------------------------------------------
+    # -- closing ---------------------------------------------------------------------------
 
     def _close_if_done(self) -> None:
-        """Close the connection if no answer is outstanding."""
+        """Close the connection if no response is outstanding."""
         if self._slots or self._decoding or self._stream is not None or self._transport is None:
             return
-        waits = self._blocked_since is not None or (self._arrival and self._arrival.waits)
+        waits = self._blocked_since is not None or (
+            self._large_request and self._large_request.waits
+        )
         if self._closing or (self._ended_input and not waits):
             self.close()
 
@@ -481,22 +508,22 @@ class Connection(asyncio.BufferedProtocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def _read_on(self) -> None:
-        """Pause or resume reading, depending on the room in the buffer."""
+    def _update_reading(self) -> None:
+        """Pause or resume reading, depending on the free space in the buffer."""
         if self._transport is None or self._ended_input:
             return
-        paused = self._decoding or (self._arrival is not None and self._arrival.paused)
-        room = not paused and self._received.has_room
-        if room and not self._reading and not self._closing:
+        paused = self._decoding or (self._large_request is not None and self._large_request.paused)
+        may_read = not paused and self._receiver.has_room
+        if may_read and not self._reading and not self._closing:
             self._reading = True
             self._transport.resume_reading()
-        elif self._reading and not room:
+        elif self._reading and not may_read:
             self._reading = False
             self._transport.pause_reading()
 
-    def say_goodbye(self) -> None:
+    def begin_shutdown(self) -> None:
         """Answer the requests in progress, then disconnect, because the broker is shutting down."""
-        self.session.left()  # a CONSUME that is waiting for new records returns immediately
+        self.session.mark_input_closed()  # a waiting CONSUME then returns immediately
         if self._stream is None:
             self._closing = True
             self._close_if_done()
@@ -506,38 +533,38 @@ class Connection(asyncio.BufferedProtocol):
         """Is a request still unanswered?"""
         return bool(self._slots)
 
-    def look(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """Close the connection if it exceeds a time limit."""
         if self._is_too_slow(now):
             self.abort()
             return
-        times = self._clients.times
+        times = self._clients.timeouts
         if self._blocked_since is not None:
             if now - self._blocked_since > times.request and self._stream is None:
-                self._clients.tally.write_failures["timeout"] += 1
+                self._clients.counters.write_failures["timeout"] += 1
                 self.abort()
             return
         if self._stream is not None:
             return
         if self._slots:
-            self._look_at_requests(now)
+            self._check_request_timeouts(now)
             return
         if self._wire.state is State.NEGOTIATING:
-            deadline = self._active + min(times.idle, times.request)
-        elif self._received.in_frame:
-            deadline = max(self._active, self._seen_idle) + FRAME_SECONDS
+            deadline = self._last_active + min(times.idle, times.request)
+        elif self._receiver.in_frame:
+            deadline = max(self._last_active, self._seen_idle) + FRAME_SECONDS
         else:
             self._seen_idle = now
-            deadline = self._active + times.idle
+            deadline = self._last_active + times.idle
         if now > deadline:
             self.close()
 
     def _is_too_slow(self, now: float) -> bool:
         """Does the client delay others, because it occupies memory that they are waiting for?"""
-        clients, arrival, transport = self._clients, self._arrival, self._transport
+        clients, large_request, transport = self._clients, self._large_request, self._transport
         arriving = unsent = 0
-        if clients.admission.paused and arrival is not None and not arrival.waits:
-            arriving = arrival.occupied
+        if clients.admission.paused and large_request is not None and not large_request.waits:
+            arriving = large_request.occupied
         if clients.services.responses.waiting and transport is not None:
             unsent = transport.get_write_buffer_size()
         if self._pace_in.is_slow(now, arriving, self._bytes_in):
@@ -548,11 +575,12 @@ class Connection(asyncio.BufferedProtocol):
             return False
         return True
 
-    def _look_at_requests(self, now: float) -> None:
-        times, first = self._clients.times, self._slots[0]
+    def _check_request_timeouts(self, now: float) -> None:
+        """Enforce the time limits of the oldest unfinished request."""
+        times, first = self._clients.timeouts, self._slots[0]
         age = now - first.started
         if first.request.command == Command.PUBLISH and times.publish and age > times.publish:
-            # The client would mistake a late answer for the answer to its next request.
+            # The client would mistake a late response for the response to its next request.
             self.abort()
         elif first.task is not None and age > times.request and not first.timed_out:
             first.timed_out = True

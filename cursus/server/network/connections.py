@@ -1,4 +1,4 @@
-"""All connections of a broker, and the state that they share.
+"""Track all client connections of a broker: their time limits, shared state and shutdown.
 
 Source: docs/spec/wire-v2.md, section 2.2; docs/spec/broker.md, section 3.
 """
@@ -14,17 +14,17 @@ from typing import Final, Protocol
 from cursus.server.context.admission import Admission
 from cursus.server.context.services import Services
 from cursus.server.context.session import Session
-from cursus.server.logs import Rarely
+from cursus.server.logs import LogThrottle
 from cursus.settings.table import Config
 from cursus.wire.errors import WireError
 
 log = logging.getLogger("cursus.server.clients")
 
 #: Seconds between two checks for connections that exceed a time limit.
-LOOK_SECONDS: Final = 0.25
+TIMEOUT_CHECK_SECONDS: Final = 0.25
 #: Fragments of error messages that show that a client uses another protocol, and an explanation for
 #: each fragment. If an error message contains a fragment, the log line ends with its explanation.
-_OTHERS: Final = {
+_OTHER_PROTOCOLS: Final = {
     "starts with 47 45 54 20": " (an HTTP request; /live and /ready have a port of their own)",
     "starts with 50 4f 53 54": " (an HTTP request; /live and /ready have a port of their own)",
     "starts with 16 03": " (a TLS handshake, but use_tls is off)",
@@ -34,12 +34,12 @@ _OTHERS: Final = {
         " see docs/coming-from-cursus-client.md)"
     ),
 }
-#: Time limit in seconds for sending the last answers to clients during a shutdown.
-FAREWELL_SECONDS: Final = 2.0
+#: Time limit in seconds for sending the last responses to clients during a shutdown.
+SHUTDOWN_SECONDS: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Times:
+class Timeouts:
     """Time limits in seconds. If ``publish`` is 0, there is no limit for PUBLISH."""
 
     idle: float
@@ -47,7 +47,7 @@ class Times:
     publish: float
 
     @classmethod
-    def of(cls, config: Config) -> Times:
+    def of(cls, config: Config) -> Timeouts:
         """The configured time limits."""
         return cls(
             config.client_idle_timeout_ms / 1000,
@@ -64,9 +64,9 @@ class Client(Protocol):
     @property
     def busy(self) -> bool: ...
 
-    def look(self, now: float) -> None: ...
+    def check_timeouts(self, now: float) -> None: ...
 
-    def say_goodbye(self) -> None: ...
+    def begin_shutdown(self) -> None: ...
 
     def abort(self) -> None: ...
 
@@ -78,81 +78,90 @@ class Clients:
         config = services.config
         self.services = services
         self.loop = services.loop
-        self.tally = services.tally
-        self.times = Times.of(config)
+        self.counters = services.counters
+        self.timeouts = Timeouts.of(config)
         self.admission = Admission(config.max_inflight_requests, config.max_inflight_request_bytes)
         #: Called when a client has disconnected.
-        self.on_left: Callable[[], None] = lambda: None
-        self._all: dict[Client, None] = {}
-        self._rarely = Rarely(self.loop.time)
-        self._sweep = config.consumer_heartbeat_check_ms / 1000
-        self._sweep_timer = self.loop.call_later(self._sweep, self._expire_members)
-        self._timer = self.loop.call_later(LOOK_SECONDS, self._look)
-        self._nobody: asyncio.Future[None] | None = None
+        self.notify_listener: Callable[[], None] = lambda: None
+        self._connections: dict[Client, None] = {}
+        self._throttle = LogThrottle(self.loop.time)
+        self._expiry_seconds = config.consumer_heartbeat_check_ms / 1000
+        self._expiry_timer = self.loop.call_later(self._expiry_seconds, self._expire_members)
+        self._timer = self.loop.call_later(TIMEOUT_CHECK_SECONDS, self._check_timeouts)
+        self._all_closed: asyncio.Future[None] | None = None
 
     def __len__(self) -> int:
-        return len(self._all)
+        return len(self._connections)
 
-    def joined(self, client: Client) -> None:
+    def add(self, client: Client) -> None:
         """Add a client that has connected."""
-        self.tally.connections += 1
-        self._all[client] = None
+        self.counters.connections += 1
+        self._connections[client] = None
 
-    def left(self, client: Client) -> None:
+    def on_disconnect(self, client: Client) -> None:
         """Remove a client that has disconnected."""
-        if client in self._all:
-            del self._all[client]
-            self.on_left()
-        if not self._all and self._nobody is not None and not self._nobody.done():
-            self._nobody.set_result(None)
+        if client in self._connections:
+            del self._connections[client]
+            self.notify_listener()
+        if not self._connections and self._all_closed is not None and not self._all_closed.done():
+            self._all_closed.set_result(None)
 
-    def _look(self) -> None:
+    def _check_timeouts(self) -> None:
         now = self.loop.time()
-        for client in list(self._all):
-            client.look(now)
-        self._timer = self.loop.call_later(LOOK_SECONDS, self._look)
+        for client in list(self._connections):
+            client.check_timeouts(now)
+        self._timer = self.loop.call_later(TIMEOUT_CHECK_SECONDS, self._check_timeouts)
 
     def _expire_members(self) -> None:
         self.services.members.expire()
-        self._sweep_timer = self.loop.call_later(self._sweep, self._expire_members)
+        self._expiry_timer = self.loop.call_later(self._expiry_seconds, self._expire_members)
 
-    def violated(self, peer: str, error: WireError) -> None:
+    def report_violation(self, peer: str, error: WireError) -> None:
         """Count a client's protocol error.
 
         Log the error unless another one from the same host was logged recently.
         """
-        self.tally.protocol_failures[error.reason] += 1
-        if not self._rarely.is_due(("protocol", peer.rpartition(":")[0])):
+        self.counters.protocol_failures[error.reason] += 1
+        if not self._throttle.is_due(("protocol", peer.rpartition(":")[0])):
             return
-        other = next((what for start, what in _OTHERS.items() if start in error.message), "")
-        log.warning("closed the connection of %s: %.300s%s", peer, error, other)
+        hint = next(
+            (
+                explanation
+                for start, explanation in _OTHER_PROTOCOLS.items()
+                if start in error.message
+            ),
+            "",
+        )
+        log.warning("closed the connection of %s: %.300s%s", peer, error, hint)
 
     def too_slow(self, peer: str, direction: str) -> None:
         """Count a client that is disconnected, because others need the memory that it occupies."""
-        self.tally.too_slow[direction] += 1
-        if self._rarely.is_due((direction, peer.rpartition(":")[0])):
+        self.counters.too_slow[direction] += 1
+        if self._throttle.is_due((direction, peer.rpartition(":")[0])):
             text = "closed the connection of %s: its %s is too slow, and others need the memory"
             log.warning(text, peer, direction)
 
     def disconnect(self, principals: Collection[str]) -> int:
         """Close the connections of these users. Return how many were closed."""
-        found = [client for client in self._all if client.session.principal in principals]
-        for client in found:
+        affected = [
+            client for client in self._connections if client.session.principal in principals
+        ]
+        for client in affected:
             client.abort()
-        return len(found)
+        return len(affected)
 
     async def close(self) -> None:
         """Answer the requests in progress, notify all clients of the shutdown, then disconnect."""
-        if self._all:
-            self._nobody = self.loop.create_future()
+        if self._connections:
+            self._all_closed = self.loop.create_future()
             for stream in list(self.services.streams.values()):
                 stream.stop("stopped")
-            for client in list(self._all):
-                client.say_goodbye()
-            if self._all:
-                await asyncio.wait([self._nobody], timeout=FAREWELL_SECONDS)
-            for client in list(self._all):
+            for client in list(self._connections):
+                client.begin_shutdown()
+            if self._connections:
+                await asyncio.wait([self._all_closed], timeout=SHUTDOWN_SECONDS)
+            for client in list(self._connections):
                 client.abort()
             await asyncio.sleep(0)
         self._timer.cancel()
-        self._sweep_timer.cancel()
+        self._expiry_timer.cancel()

@@ -1,4 +1,9 @@
-"""The way of a large request through the limits of ``cursus.server.context.admission``."""
+"""Track one large request against the memory limits of ``cursus.server.context.admission``.
+
+A connection creates an :class:`LargeRequest` when a frame header announces a large payload. The
+request is *arriving* while the payload is read, and reading pauses if the rest would not fit. The
+complete request is then *admitted*, or queued until it fits.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +13,16 @@ from cursus.server.context.admission import Admission
 from cursus.wire.frame import Header
 
 
-class Arrival:
+class LargeRequest:
     """A large request, from its header until its handler gets it.
 
-    ``go_on`` is called when the request no longer has to wait.
+    ``on_resume`` is called when the request no longer has to wait.
     """
 
     __slots__ = (
         "_abandoned",
         "_admission",
-        "_go_on",
+        "_on_resume",
         "_queued",
         "admitted",
         "header",
@@ -25,7 +30,7 @@ class Arrival:
         "size",
     )
 
-    def __init__(self, admission: Admission, header: Header, go_on: Callable[[], None]) -> None:
+    def __init__(self, admission: Admission, header: Header, on_resume: Callable[[], None]) -> None:
         self.header = header
         #: The bytes that count while the request is admitted.
         self.size = header.encoded_length + header.decoded_length
@@ -33,18 +38,18 @@ class Arrival:
         self.occupied = 0
         self.admitted = False
         self._admission = admission
-        self._go_on = go_on
+        self._on_resume = on_resume
         self._queued = self._abandoned = False
 
     @property
     def fits(self) -> bool:
-        """Is there room for the rest of the payload?"""
+        """Whether the rest of the payload fits within the limit."""
         return self._admission.has_room_for(self.header.encoded_length - self.occupied)
 
     @property
     def paused(self) -> bool:
-        """Is the rest of the payload waiting for room?"""
-        return self._go_on in self._admission.paused
+        """Whether reading is paused until memory is free."""
+        return self._on_resume in self._admission.paused
 
     @property
     def waits(self) -> bool:
@@ -56,9 +61,9 @@ class Arrival:
         if received == self.occupied == self.header.encoded_length:
             return True
         if not self.fits:
-            self._admission.paused[self._go_on] = self.header.encoded_length - self.occupied
+            self._admission.paused[self._on_resume] = self.header.encoded_length - self.occupied
             return False
-        self._admission.paused.pop(self._go_on, None)
+        self._admission.paused.pop(self._on_resume, None)
         self._admission.arriving += received - self.occupied
         self.occupied = received
         return True
@@ -66,16 +71,16 @@ class Arrival:
     def enter(self) -> bool:
         """Ask for the admission of the complete request. Return False if it has to wait."""
         if not self.admitted and not self._queued:
-            if self._admission.enter(self.size, self._let_in):
+            if self._admission.enter(self.size, self._on_admitted):
                 self._admit()
             else:
                 self._queued = True
         return self.admitted
 
-    def _let_in(self) -> bool:
+    def _on_admitted(self) -> bool:
         if not self._abandoned:
             self._admit()
-            self._go_on()
+            self._on_resume()
         return self.admitted
 
     def _admit(self) -> None:
@@ -86,9 +91,9 @@ class Arrival:
         """Return the memory, because the client has disconnected."""
         admission, self._abandoned = self._admission, True
         admission.abandoned += self.waits
-        admission.paused.pop(self._go_on, None)
+        admission.paused.pop(self._on_resume, None)
         if self.admitted:
             admission.judged()
             admission.release(self.size)
         else:
-            admission.dropped(self.occupied)
+            admission.discard_arriving(self.occupied)

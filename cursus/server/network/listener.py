@@ -1,4 +1,4 @@
-"""Accept clients up to a limit.
+"""Bind a port and accept connections up to a limit, for the client port and the HTTP ports.
 
 When the limit is reached, new clients wait in the queue of the kernel instead of being refused. If
 the system cannot accept connections, for example because no file descriptors are left, the broker
@@ -18,7 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from cursus.server.logs import Rarely
+from cursus.server.logs import LogThrottle
 from cursus.wire.tls import TlsLayer
 
 log = logging.getLogger("cursus.server.listener")
@@ -39,8 +39,8 @@ def bind(port: int, host: str = "") -> socket.socket:
         raise OSError(errno.EINVAL, f"the last port is {_LAST_PORT}")
     if host:
         # Of the addresses of a name such as localhost, more clients can reach that of IPv4.
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        family, *_, address = min(found, key=lambda item: item[0] != socket.AF_INET)
+        addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        family, *_, address = min(addresses, key=lambda item: item[0] != socket.AF_INET)
         listener = socket.create_server(address, family=family, backlog=_BACKLOG)
     elif socket.has_dualstack_ipv6():
         listener = socket.create_server(
@@ -53,57 +53,60 @@ def bind(port: int, host: str = "") -> socket.socket:
 
 
 class Listener:
-    """The accept loop. ``places`` is the maximum number of clients.
+    """The accept loop, for at most ``max_clients`` connections at a time.
 
-    ``failure`` is the reason why no client can be accepted now, or ``None``. ``security`` returns
-    the TLS context for the next client, or ``None``. ``who`` names the clients in log lines.
+    ``failure`` is the reason why no client can be accepted now, or ``None``. ``tls_context``
+    returns the TLS context for the next client, or ``None``. ``label`` names the clients in log
+    lines.
     """
 
     def __init__(
         self,
         listener: socket.socket,
         protocol: Callable[[], asyncio.BaseProtocol],
-        places: int,
-        security: Callable[[], ssl.SSLContext | None],
-        who: str = "clients",
+        max_clients: int,
+        tls_context: Callable[[], ssl.SSLContext | None],
+        label: str = "clients",
     ) -> None:
         self.failure: str | None = None
         self._socket = listener
         self._protocol = protocol
-        self._places = asyncio.Semaphore(places)
-        self._most = places
-        self._security = security
+        self._slots = asyncio.Semaphore(max_clients)
+        self._max_clients = max_clients
+        self._tls_context = tls_context
         self._loop = asyncio.get_running_loop()
         self._task = self._loop.create_task(self._accept_all())
         self._handshakes: set[asyncio.Task[None]] = set()
-        self._who = who
-        self._rarely = Rarely(self._loop.time)
+        self._label = label
+        self._throttle = LogThrottle(self._loop.time)
 
-    def left(self) -> None:
+    def on_disconnect(self) -> None:
         """Allow another client to connect, because one has disconnected."""
-        self._places.release()
+        self._slots.release()
 
     async def _accept_all(self) -> None:
         pause = _FIRST_PAUSE
         while True:
-            if self._places.locked() and self._rarely.is_due("full"):
-                log.warning("all %d connections are in use; further %s wait", self._most, self._who)
-            await self._places.acquire()
+            if self._slots.locked() and self._throttle.is_due("full"):
+                log.warning(
+                    "all %d connections are in use; further %s wait", self._max_clients, self._label
+                )
+            await self._slots.acquire()
             try:
                 client = await self._accept()
             except ConnectionAbortedError:
-                self._places.release()
+                self._slots.release()
                 continue
             except OSError as error:
-                self._places.release()
-                failure = f"cannot accept {self._who}: {error.strerror or error}"
+                self._slots.release()
+                failure = f"cannot accept {self._label}: {error.strerror or error}"
                 if self.failure is None:
                     log.error("%s", failure)
                 self.failure = failure
                 await asyncio.sleep(pause)
                 pause = min(pause * 2, _LONGEST_PAUSE)
                 continue
-            self._works()
+            self._clear_failure()
             pause = _FIRST_PAUSE
             task = self._loop.create_task(self._serve(client))
             self._handshakes.add(task)
@@ -121,7 +124,7 @@ class Listener:
                 return client
             # Without a free descriptor, ``accept`` fails even if no client is waiting. A broker
             # that is not ready may never get the next client, so it must not wait for one.
-            self._works()
+            self._clear_failure()
             arrived = asyncio.Event()
             self._loop.add_reader(self._socket, arrived.set)
             try:
@@ -129,9 +132,9 @@ class Listener:
             finally:
                 self._loop.remove_reader(self._socket)
 
-    def _works(self) -> None:
+    def _clear_failure(self) -> None:
         if self.failure is not None:
-            log.info("%s are accepted again", self._who)
+            log.info("%s are accepted again", self._label)
         self.failure = None
 
     async def _serve(self, client: socket.socket) -> None:
@@ -139,7 +142,7 @@ class Listener:
         try:
             with suppress(OSError):
                 client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            context = self._security()
+            context = self._tls_context()
             if context is None:
                 await self._loop.connect_accepted_socket(lambda: protocol, client)
             else:
@@ -149,12 +152,12 @@ class Listener:
                 await layer.handshake(_HANDSHAKE_SECONDS)
         except (OSError, asyncio.CancelledError) as error:
             # The connection failed before the protocol object took it over, so this code must
-            # release the client's place.
-            self._places.release()
+            # release the client's slot.
+            self._slots.release()
             client.close()
             if isinstance(error, asyncio.CancelledError):
                 raise
-            if self._rarely.is_due(type(error).__name__):
+            if self._throttle.is_due(type(error).__name__):
                 log.info("a client did not get through the TLS handshake: %s", error)
 
     async def close(self) -> None:

@@ -1,4 +1,8 @@
-"""Connect an open storage engine to the network."""
+"""Connect an open storage engine to the client port.
+
+The broker process creates a :class:`Serving` after its startup check. This module also derives the
+storage's settings from the configuration, and registers the configured (static) groups.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +32,9 @@ from cursus.storage.errors import StoreError
 
 log = logging.getLogger("cursus.server.serving")
 
-#: Number of threads that decode large batches and encode large answers. This work would otherwise
+#: Number of threads that decode large batches and encode large responses. This work would otherwise
 #: block the event loop. More threads would only compete for the processor.
-_CODERS: Final = 1
+_CODEC_THREADS: Final = 1
 
 
 class StaticGroupError(Exception):
@@ -43,37 +47,39 @@ class Serving:
     :meth:`open` binds the port, and :meth:`accept` starts to accept clients.
     """
 
-    def __init__(self, services: Services, port: socket.socket, coders: ThreadDoor) -> None:
+    def __init__(
+        self, services: Services, bound_socket: socket.socket, codec_threads: ThreadDoor
+    ) -> None:
         self.services = services
         self.clients = Clients(services)
-        self._port = port
-        self.port: int = port.getsockname()[1]
-        self._coders = coders
+        self._socket = bound_socket
+        self.port: int = bound_socket.getsockname()[1]
+        self._codec_threads = codec_threads
         self._listener: listener.Listener | None = None
 
     @classmethod
     async def open(cls, config: Config, storage: Storage, loop: asyncio.AbstractEventLoop) -> Self:
         """Register the configured groups and bind the port. Raises ``OSError``."""
-        coders = ThreadDoor(loop, _CODERS)
+        codec_threads = ThreadDoor(loop, _CODEC_THREADS)
         try:
-            services = Services(config, storage, loop, coders, SystemRandom())
+            services = Services(config, storage, loop, codec_threads, SystemRandom())
             _warn_of_deleting_topics(config, storage)
             services.warnings.check_all_offsets()
             await register_static_groups(services)
-            return cls(services, listener.bind(config.broker_port, config.host), coders)
+            return cls(services, listener.bind(config.broker_port, config.host), codec_threads)
         except BaseException:
-            coders.close()
+            codec_threads.close()
             raise
 
-    def accept(self, security: Callable[[], ssl.SSLContext | None] = lambda: None) -> None:
-        """Start to accept clients. ``security`` returns the TLS context for the next client."""
+    def accept(self, tls_context: Callable[[], ssl.SSLContext | None] = lambda: None) -> None:
+        """Start to accept clients. ``tls_context`` returns the TLS context for the next client."""
         self._listener = listener.Listener(
-            self._port,
+            self._socket,
             partial(Connection, self.clients),
             self.services.config.max_client_connections,
-            security,
+            tls_context,
         )
-        self.clients.on_left = self._listener.left
+        self.clients.notify_listener = self._listener.on_disconnect
 
     @property
     def failure(self) -> str | None:
@@ -85,12 +91,12 @@ class Serving:
         if self._listener is not None:
             await self._listener.close()
         else:
-            self._port.close()
+            self._socket.close()
         await self.clients.close()
 
     def release(self) -> None:
         """Stop the threads. Call this method after closing the storage."""
-        self._coders.close()
+        self._codec_threads.close()
 
 
 def storage_settings(config: Config) -> Settings:
@@ -98,13 +104,13 @@ def storage_settings(config: Config) -> Settings:
     values = {key: getattr(config, key) for key in SETTINGS}
     values["min_free_bytes"] = config.storage_min_free_bytes
     values["min_free_percent"] = config.storage_min_free_percent
-    found = Settings.from_settings(values)
-    defaults = {"replication_factor": config.default_replication_factor, **found.topic_defaults}
+    settings = Settings.from_settings(values)
+    defaults = {"replication_factor": config.default_replication_factor, **settings.topic_defaults}
     logs = descriptors.shares(descriptors.limit(), config.max_client_connections).logs
-    return Settings(found.log, found.startup, defaults, found.upkeep, logs)
+    return Settings(settings.log, settings.startup, defaults, settings.upkeep, logs)
 
 
-def within_descriptors(config: Config) -> Config:
+def fit_to_descriptor_limit(config: Config) -> Config:
     """Lower the number of connections, with a warning, if the process has too few descriptors."""
     limit, wanted = descriptors.limit(), config.max_client_connections
     clients = descriptors.shares(limit, wanted).clients

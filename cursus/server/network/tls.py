@@ -39,9 +39,9 @@ class Certificate:
 
     def __init__(self, config: Config) -> None:
         self._pass_phrase = b""
-        self.context = context(config, self._ask) if config.use_tls else None
+        self.context = context(config, self._read_pass_phrase) if config.use_tls else None
 
-    def _ask(self) -> bytes:
+    def _read_pass_phrase(self) -> bytes:
         """Read the pass phrase from the terminal or from standard input, and keep it."""
         with suppress(EOFError, OSError):
             if os.isatty(0):

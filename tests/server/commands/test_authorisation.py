@@ -227,7 +227,7 @@ def test_who_guesses_tokens_waits_longer_each_time(tmp_path: Path) -> None:
     with RunningBroker(tmp_path / "logs", enable_sasl="true", sasl_users="a:t:admin") as found:
         security = found.serving.services.security
         session = type("S", (), {"peer": "1.2.3.4:5"})()
-        pauses = [security.failed(session, 0.0) for _ in range(2000)]
+        pauses = [security.count_failed_login(session, 0.0) for _ in range(2000)]
     assert pauses[:10] == [0.0] * 10
     assert pauses[10:] == sorted(pauses[10:])
     assert pauses[-1] == 3.0

@@ -76,7 +76,7 @@ def test_an_answer_is_complete_or_refused_unless_the_client_reads_in_parts(clien
     assert read(client)[1] == list(range(1, 8))
     head, versions = read(client, from_version=2, max_events=3)
     assert (head["version"], versions) == (7, [2, 3, 4])
-    monkeypatch.setattr(commands, "MOST_BYTES", 2_000_000)
+    monkeypatch.setattr(commands, "MAX_FETCH_BYTES", 2_000_000)
     assert "max_events" in client.refusal("READ_STREAM", **CART).fields["reason"]
     assert read(client, max_events=100)[1] == [1, 2, 3, 4]
     assert client.refusal("READ_STREAM", **CART, max_events=0).code == "invalid_batch"
@@ -111,7 +111,7 @@ def test_nobody_learns_of_an_event_before_it_is_on_disk(tmp_path):
             loser.begin("APPEND_STREAM", **CART, version=2, message="second")
             assert reader.values("STREAM_VERSION", **CART)["version"] == "1"
             assert read(reader)[1] == [1]
-            assert broker.serving.services.tally.commands[Command.APPEND_STREAM, ""] == 1
+            assert broker.serving.services.counters.commands[Command.APPEND_STREAM, ""] == 1
         assert winner.reply() == b"OK version=2 offset=1 partition=0"
         with pytest.raises(RefusedError) as refused:
             loser.reply()

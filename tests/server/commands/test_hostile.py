@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from wire.sessions import session_files, steps
 
-from cursus.server.commands.dispatch import failure, handle
+from cursus.server.commands.dispatch import error_reply_for, handle
 from cursus.server.context.responses import AfterDisk, Streaming
 from cursus.server.context.services import Services
 from cursus.server.context.session import Session
@@ -67,7 +67,7 @@ async def outcome(services: Services, request: Request) -> object:
         except TimeoutError:
             return None
         except Exception as error:
-            return failure(error, request.command)
+            return error_reply_for(error, request.command)
     if isinstance(found, AfterDisk):
         written = services.loop.create_future()
         found.accepted.when_durable(written.set_result)
@@ -79,7 +79,7 @@ async def outcome(services: Services, request: Request) -> object:
 def test_no_value_leads_to_an_internal_error(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cursus.server.commands.publish._BETWEEN_LOOKS", 0)
+    monkeypatch.setattr("cursus.server.commands.publish._TOPIC_POLL_SECONDS", 0)
     rng, known = random.Random(5), requests()
     with RunningBroker(tmp_path / "logs", max_partitions_per_topic=8) as broker:
         services = broker.serving.services

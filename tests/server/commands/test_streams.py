@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from support.transports import Transport
 
-from cursus.server.commands.consume import take_room
+from cursus.server.commands.consume import reserve_memory
 from cursus.wire.batch import decode_batch
 from server.running import Client, RunningBroker, wait_for
 
@@ -101,11 +101,11 @@ def test_a_cancelled_reader_returns_the_memory_that_it_waited_for(
 
     async def cancel() -> None:
         budget.add(budget.most)
-        reader = asyncio.ensure_future(take_room(services, 1 << 20))
+        reader = asyncio.ensure_future(reserve_memory(services, 1 << 20))
         await asyncio.sleep(0)
         if cancelled_first:
             reader.cancel()
-        budget.give_back(budget.most)
+        budget.release(budget.most)
         reader.cancel()
         await asyncio.wait([reader])
 
@@ -119,12 +119,12 @@ def test_hundreds_of_cancelled_readers_do_not_block_the_next_one(broker: Running
 
     async def cancel() -> None:
         budget.add(budget.most)
-        readers = [asyncio.ensure_future(take_room(services, 1 << 20)) for _ in range(900)]
+        readers = [asyncio.ensure_future(reserve_memory(services, 1 << 20)) for _ in range(900)]
         await asyncio.sleep(0)
         for reader in readers[:-1]:
             reader.cancel()
-        budget.give_back(budget.most)
-        budget.give_back(await readers[-1])
+        budget.release(budget.most)
+        budget.release(await readers[-1])
 
     asyncio.run_coroutine_threadsafe(cancel(), broker.loop).result(60)
 
@@ -132,7 +132,7 @@ def test_hundreds_of_cancelled_readers_do_not_block_the_next_one(broker: Running
 def test_a_connection_forgets_its_oldest_read_position(
     broker: RunningBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cursus.server.commands.consume.MOST_REMEMBERED", 2)
+    monkeypatch.setattr("cursus.server.commands.consume.MAX_CURSORS", 2)
     with broker.client() as client:
         answers = [client.ask("CONSUME", **PLACE, offset=0, member=name) for name in "abacab"]
     assert [len(decode_batch(answer).records) for answer in answers] == [1, 1, 0, 1, 0, 1]

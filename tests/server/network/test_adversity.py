@@ -56,7 +56,9 @@ def test_a_malformed_batch_without_a_login_is_refused_and_frees_its_memory(
 
 def test_a_reset_does_not_cancel_a_received_batch_with_acks_0(broker: RunningBroker) -> None:
     clients, decode = broker.serving.clients, threading.Event()
-    asyncio.run_coroutine_threadsafe(clients.services.beside(lambda: decode.wait(60)), broker.loop)
+    asyncio.run_coroutine_threadsafe(
+        clients.services.run_in_thread(lambda: decode.wait(60)), broker.loop
+    )
     with broker.client() as client:
         client.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         client.send(Command.PUBLISH, batch(b"x", bytes(100_000), acks="0"))
@@ -64,7 +66,7 @@ def test_a_reset_does_not_cancel_a_received_batch_with_acks_0(broker: RunningBro
     wait_for(lambda: not len(clients))
     decode.set()
     wait_for(lambda: not clients.admission.bytes)
-    assert clients.tally.records == 2
+    assert clients.counters.records == 2
 
 
 @pytest.mark.slow
@@ -92,8 +94,8 @@ def look(broker: RunningBroker, seconds: float) -> None:
     """Check the time limits of all connections as if some seconds had passed."""
 
     async def check() -> None:
-        for connection in list(broker.serving.clients._all):
-            connection.look(broker.loop.time() + seconds)
+        for connection in list(broker.serving.clients._connections):
+            connection.check_timeouts(broker.loop.time() + seconds)
 
     asyncio.run_coroutine_threadsafe(check(), broker.loop).result()
 
@@ -106,7 +108,7 @@ def test_a_frame_has_its_own_time_after_an_idle_period(
     transport: Transport,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("cursus.server.network.connections.LOOK_SECONDS", 3600)
+    monkeypatch.setattr("cursus.server.network.connections.TIMEOUT_CHECK_SECONDS", 3600)
     with RunningBroker(tmp_path / "logs", transport=transport) as broker, broker.client() as client:
         look(broker, 100)
         header, _ = client.wire.request(Command.PUBLISH, batch(bytes(10_000)))[1]
@@ -120,7 +122,7 @@ def test_a_frame_has_its_own_time_after_an_idle_period(
 def test_a_record_for_a_late_topic_does_not_time_out_after_it_was_added(
     tmp_path: Path, transport: Transport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cursus.server.commands.publish._LOOKS", 600)
+    monkeypatch.setattr("cursus.server.commands.publish._TOPIC_POLLS", 600)
     fsync = threading.Event()
 
     def hold_the_record(operation: Operation) -> None:
@@ -135,7 +137,7 @@ def test_a_record_for_a_late_topic_does_not_time_out_after_it_was_added(
         broker.client() as client,
         broker.client() as admin,
     ):
-        tally = broker.serving.clients.tally
+        tally = broker.serving.clients.counters
         client.begin("PUBLISH", topic="late", producerId="p", message="x")
         admin.ask("CREATE", topic="late")
         wait_for(lambda: tally.records)
@@ -146,7 +148,7 @@ def test_a_record_for_a_late_topic_does_not_time_out_after_it_was_added(
 
 def test_compression_does_not_bypass_the_memory_limit(broker: RunningBroker) -> None:
     admission = broker.serving.clients.admission
-    admission.most_bytes = 1 << 20
+    admission.max_bytes = 1 << 20
     with broker.client(compression=Compression.GZIP) as client:
         payload = batch(bytes(2 << 20))
         packed = gzip.compress(payload)

@@ -66,10 +66,10 @@ def test_a_stalled_sender_loses_its_memory_only_if_another_needs_it(
         wait_for(lambda: clients.admission.arriving > 800_000)
         client.send(Command.PUBLISH, batch(bytes(100_000)))
         client.reply()
-        assert not clients.tally.too_slow["request"]
+        assert not clients.counters.too_slow["request"]
         client.send(Command.PUBLISH, batch(bytes(400_000)))
         assert b'"last_offset":1' in client.reply()
-        assert clients.tally.too_slow["request"] in {1, 2}
+        assert clients.counters.too_slow["request"] in {1, 2}
 
 
 def test_senders_that_exceed_the_limit_together_all_get_through(
@@ -92,7 +92,7 @@ def test_senders_that_exceed_the_limit_together_all_get_through(
         with ThreadPoolExecutor(12) as pool:
             list(pool.map(publish, range(1, 13)))
         admission = broker.serving.clients.admission
-        assert broker.serving.clients.tally.records == 48
+        assert broker.serving.clients.counters.records == 48
         assert (admission.arriving, admission.bytes, admission.waiting) == (0, 0, 0)
 
 
@@ -112,7 +112,7 @@ def test_consumers_that_never_read_stay_within_the_limit(
         client.send(Command.PUBLISH, batch(bytes(9 * MIB)))
         client.reply()
         client.ask("PUBLISH", topic="orders", partition=1, producerId="p", message="small")
-        budget, tally = broker.serving.services.responses, broker.serving.clients.tally
+        budget, tally = broker.serving.services.responses, broker.serving.clients.counters
         for number in range(6):
             greedy = stack.enter_context(broker.client())
             greedy.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)

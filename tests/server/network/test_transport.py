@@ -57,7 +57,7 @@ def test_who_does_not_read_is_dropped_and_others_go_on(
             greedy.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             fields = {"topic": "orders", "partition": "0", "offset": "0", "member": "m"}
             greedy.send(Command.CONSUME, CommandPayload(fields | {"batch": "8192"}))
-            tally = broker.serving.clients.tally
+            tally = broker.serving.clients.counters
             wait_for(lambda: tally.write_failures["timeout"] == 1)
             client.ask("LIST")
         wait_for(lambda: broker.serving.services.responses.bytes == 0)

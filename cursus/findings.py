@@ -1,7 +1,7 @@
 """A finding describes a problem in a log directory, and what a broker does about it.
 
-A finding has a ``code`` and a place (``path``, byte ``position`` and ``length``). ``effect`` is the
-effect on the startup of a broker, and ``step`` is the startup step. ``lost`` describes the lost
+A finding has a ``code`` and a location (``path``, byte ``position`` and ``length``). ``effect`` is
+the effect on the startup of a broker, and ``step`` is the startup step. ``lost`` describes the lost
 data, if it is known.
 
 Each code has an entry in :mod:`cursus.catalogue`, with its meaning, the advice, and the default
@@ -42,11 +42,11 @@ EFFECT_ORDER: Final[tuple[Effect, ...]] = (
     "recovers",
     "ignores",
 )
-#: A broker does not start on the directory as it is, or starts without some data.
+#: Effects with which a broker does not start on the directory as it is, or starts without data.
 NOT_CLEAN: Final = frozenset({"refuses", "unknown", "data_missing", "repairs"})
 #: The same without repairs, which an ordinary crash causes too.
 WORSE_THAN_A_CRASH: Final = NOT_CLEAN - {"repairs"}
-#: These claim that the files are faulty. A running broker's writes can look alike.
+#: Effects that claim damaged files. The unfinished writes of a running broker can look the same.
 CLAIMS_A_FAULT: Final = NOT_CLEAN - {"unknown"}
 
 

@@ -28,7 +28,8 @@ CHECKSUM_LIST: Final = "SHA256SUMS+backup"
 RAFT: Final = "raft"
 LIFECYCLE_EPOCH: Final = ".cursus_lifecycle_epoch"
 LIFECYCLE_EPOCH_TEMP: Final = ".cursus_lifecycle_epoch.tmp"
-#: The folder that keeps brokers out during ``cursus replace``, and the names in it.
+#: The in-progress marker of ``cursus replace``, a directory that stops brokers from starting, and
+#: the names in it.
 GUARD: Final = "__replace_in_progress"
 GUARD_SEGMENT: Final = f"partition_0_segment_{0:020d}.log"
 GUARD_RECORD: Final = "arguments.json"
@@ -94,7 +95,7 @@ class FileKind(StrEnum):
     MIGRATION_AUTHORITY = "migration_authority"  # __consumer_metadata_migration.json
     MANIFEST_MIGRATION_TEMP = "manifest_migration_temp"  # .topic-metadata-migration-N
     COMPACTED_RANGE = "compacted_range"  # from later releases that support clusters
-    # Files of later releases (docs/spec/later-generations.md, section 5).
+    # Files of later upstream releases (docs/spec/later-generations.md, section 5).
     AGGREGATE_SNAPSHOTS_V2 = "aggregate_snapshots_v2"
     BOOTSTRAP_PENDING = "bootstrap_pending"  # the replacement of a replica is unfinished
     BOOTSTRAP = "bootstrap"  # all other files and directories of such a replacement
@@ -226,7 +227,7 @@ def file_class(kind: FileKind) -> FileClass:
 
 
 def may_skip_holes(path: str) -> bool:
-    """May a copy, a comparison or a checksum of this file leave its holes unread?
+    """Check whether a copy, comparison or checksum may skip the holes of this sparse file.
 
     Some file systems have reported data as a hole, although reading returns it. So this is true
     only for an offset index, which is mostly a hole, and which a broker can rebuild.
@@ -248,13 +249,13 @@ def classify(parts: tuple[str, ...], *, directory: bool) -> Name:
     """Classify a path. ``parts`` are its components, relative to ``log_dir``."""
     name = _classify(parts, directory=directory)
     if name.kind is FileKind.UNKNOWN:
-        return _later("/".join(parts) + "/" * directory) or name
+        return _classify_later_release("/".join(parts) + "/" * directory) or name
     return name
 
 
 def _classify(parts: tuple[str, ...], *, directory: bool) -> Name:
     if len(parts) == 1:
-        return _in_log_dir(parts[0], directory=directory)
+        return _classify_in_log_dir(parts[0], directory=directory)
     topic = parts[0]
     if topic == RAFT:
         # A topic can also be called ``raft``. If a file in the directory ``raft`` is named like a
@@ -266,13 +267,13 @@ def _classify(parts: tuple[str, ...], *, directory: bool) -> Name:
         return replace(name, topic=RAFT)
     if is_topic_name(topic):
         if len(parts) == 2:
-            return _in_topic(topic, parts[1], directory=directory)
+            return _classify_in_topic(topic, parts[1], directory=directory)
         if len(parts) == 3:
-            return _in_partition_directory(topic, parts[1], parts[2])
+            return _classify_in_partition_directory(topic, parts[1], parts[2])
     return Name(FileKind.UNKNOWN)
 
 
-def _in_log_dir(name: str, *, directory: bool) -> Name:
+def _classify_in_log_dir(name: str, *, directory: bool) -> Name:
     if name == RAFT:
         return Name(FileKind.RAFT_DIRECTORY, topic=RAFT)
     if name in _IN_LOG_DIR:
@@ -285,7 +286,7 @@ def _in_log_dir(name: str, *, directory: bool) -> Name:
     return Name(FileKind.UNKNOWN)
 
 
-def _in_topic(topic: str, name: str, *, directory: bool) -> Name:
+def _classify_in_topic(topic: str, name: str, *, directory: bool) -> Name:
     if directory and (match := _PARTITION_DIRECTORY.fullmatch(name)):
         return Name(FileKind.AGGREGATE_DIRECTORY, topic, int(match[1]))
     for pattern, kind in _IN_TOPIC:
@@ -298,7 +299,7 @@ def _in_topic(topic: str, name: str, *, directory: bool) -> Name:
     return Name(FileKind.UNKNOWN, topic)
 
 
-def _in_partition_directory(topic: str, directory: str, name: str) -> Name:
+def _classify_in_partition_directory(topic: str, directory: str, name: str) -> Name:
     match = _PARTITION_DIRECTORY.fullmatch(directory)
     if match:
         for suffix, kind in _IN_PARTITION_DIRECTORY:
@@ -372,7 +373,10 @@ def numbered_segment(path: str) -> tuple[int, int] | None:
 
 
 def former_name(name: str) -> str | None:
-    """Return the manifest, journal or segment log with whose name ``name`` begins, or ``None``."""
+    """Return the original name of a renamed manifest, journal or segment log, or ``None``.
+
+    For example, the name may have got the suffix ``.bak``.
+    """
     match = re.match(rf"{re.escape(MANIFEST)}|{re.escape(JOURNAL)}|{_SEGMENT}\.log", name)
     return match[0] if match else None
 
@@ -399,7 +403,7 @@ def marker_size(name: str, log_name: str) -> int | None:
 
 #: NFS, SMB and FUSE keep a file that is deleted while it is open under a name with such a start.
 DELETED_WHILE_OPEN: Final = (".nfs", ".smbdelete", ".fuse_hidden")
-#: Shell patterns for the files that desktops, version control and shares leave in any folder.
+#: Shell patterns for the files that desktops, version control and shares leave in any directory.
 LITTER_FILES: Final = (
     *(".DS_Store", "._*", "Thumbs.db", "desktop.ini", ".gitkeep", ".keep"),
     *(f"{start}*" for start in DELETED_WHILE_OPEN),
@@ -411,7 +415,7 @@ _LITTER_DIRECTORY: Final = re.compile(
 
 
 def is_litter(name: str, *, directory: bool) -> bool:
-    """Check whether file systems or desktops create this name on their own, like ``lost+found``.
+    """Check whether a name is an unrelated file that the system creates, like ``lost+found``.
 
     Some of these names are also valid topic names.
     """
@@ -421,9 +425,13 @@ def is_litter(name: str, *, directory: bool) -> bool:
 
 
 def is_litter_path(path: str, *, directory: bool) -> bool:
-    """Like :func:`is_litter`, below ``log_dir``. Such folders belong to the root of a volume."""
-    above, _, name = path.rpartition("/")
-    return not (directory and above) and is_litter(name, directory=directory)
+    """Like :func:`is_litter`, for a path relative to ``log_dir``.
+
+    A directory counts only at the top level, because such directories belong to the root of a
+    volume.
+    """
+    parent, _, name = path.rpartition("/")
+    return not (directory and parent) and is_litter(name, directory=directory)
 
 
 #: Paths below ``log_dir`` that only later releases create. A directory ends with a slash.
@@ -460,7 +468,8 @@ _LATER_IN_TOPIC: Final = (
 LATER_KINDS: Final = frozenset(kind for _, kind in (*_LATER_IN_LOG_DIR, *_LATER_IN_TOPIC))
 
 
-def _later(path: str) -> Name | None:
+def _classify_later_release(path: str) -> Name | None:
+    """Classify a path that only later releases of upstream Cursus create, or return ``None``."""
     for pattern, kind in _LATER_IN_LOG_DIR:
         if pattern.fullmatch(path):
             return Name(kind)
@@ -486,8 +495,8 @@ def absolute(path: str) -> str:
 
     Symbolic links are not resolved. Raises ``OSError`` if the working directory no longer exists.
     """
-    found = os.path.abspath(path)
-    return found[1:] if found.startswith("//") else found
+    normalized = os.path.abspath(path)
+    return normalized[1:] if normalized.startswith("//") else normalized
 
 
 def name_order(name: str) -> bytes:

@@ -1,4 +1,8 @@
-"""Files outside a log directory: the small ones that users name, and the results of tools."""
+"""Read and sync files outside a log directory, for the command-line tools.
+
+:func:`read_limited` reads a file that the user passes, such as a configuration. :func:`sync_folder`
+makes the output of a tool durable.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,7 @@ def read_limited(path: str | os.PathLike[str], limit: int = DOCUMENT_BYTES) -> b
 
 
 def sync_folder(folder: int | str | os.PathLike[str]) -> None:
-    """Make the names in a folder durable, if its file system can. Raises ``OSError``.
+    """Make the names in a directory durable, if its file system can. Raises ``OSError``.
 
     The broker never uses this: it must not acknowledge what a power failure could undo.
     """

@@ -23,14 +23,14 @@ VECTORS = json.loads((GOLDEN.parent / "broker" / "vectors.json").read_text("utf-
 
 @pytest.mark.parametrize("case", VECTORS["partitioner"]["cases"], ids=lambda case: case["key"])
 def test_a_key_has_the_partition_of_the_reference(case: dict[str, Any]) -> None:
-    services: Any = SimpleNamespace(turns=Counter())
+    services: Any = SimpleNamespace(partition_counters=Counter())
     for count, partition in case["partition_for_count"].items():
         topic = TopicDefinition(name="t", partitions=int(count))
         assert choose_partition(services, topic, -1, case["key"].encode()) == partition
 
 
 def test_records_without_a_key_are_dealt_out_in_turn() -> None:
-    services: Any = SimpleNamespace(turns=Counter())
+    services: Any = SimpleNamespace(partition_counters=Counter())
     keyed = TopicDefinition(name="t", partitions=3)
     turning = TopicDefinition(name="u", partitions=3, policy=Policy(partitioner="round_robin"))
     assert [choose_partition(services, keyed, -1, b"") for _ in range(4)] == [0, 1, 2, 0]

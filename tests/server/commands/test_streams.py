@@ -100,12 +100,12 @@ def test_a_cancelled_reader_returns_the_memory_that_it_waited_for(
     budget = services.responses
 
     async def cancel() -> None:
-        budget.add(budget.most)
+        budget.add(budget.max_bytes)
         reader = asyncio.ensure_future(reserve_memory(services, 1 << 20))
         await asyncio.sleep(0)
         if cancelled_first:
             reader.cancel()
-        budget.release(budget.most)
+        budget.release(budget.max_bytes)
         reader.cancel()
         await asyncio.wait([reader])
 
@@ -118,12 +118,12 @@ def test_hundreds_of_cancelled_readers_do_not_block_the_next_one(broker: Running
     budget = services.responses
 
     async def cancel() -> None:
-        budget.add(budget.most)
+        budget.add(budget.max_bytes)
         readers = [asyncio.ensure_future(reserve_memory(services, 1 << 20)) for _ in range(900)]
         await asyncio.sleep(0)
         for reader in readers[:-1]:
             reader.cancel()
-        budget.release(budget.most)
+        budget.release(budget.max_bytes)
         budget.release(await readers[-1])
 
     asyncio.run_coroutine_threadsafe(cancel(), broker.loop).result(60)

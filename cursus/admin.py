@@ -1,4 +1,7 @@
-"""Manage topics with the API of the official client."""
+"""Manage topics with the API of the official client (``cursus-client``).
+
+This is a thin wrapper around :class:`cursus.client.sync.Client`.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +11,8 @@ from typing import TypeVar
 
 from cursus.client import sync
 from cursus.client.network import responses
-from cursus.config import ConnectionConfig, connection_options, local
-from cursus.connecting import connected_sync, official_errors
+from cursus.config import ConnectionConfig, connection_options, default_brokers
+from cursus.connecting import connect_sync, official_errors
 from cursus.types import TopicCleanupPolicy
 
 _Result = TypeVar("_Result")
@@ -19,7 +22,7 @@ _Result = TypeVar("_Result")
 class AdminConfig:
     """The connection settings of an :class:`AdminClient`."""
 
-    brokers: list[str] = field(default_factory=local)
+    brokers: list[str] = field(default_factory=default_brokers)
     max_retries: int = 3
     retry_backoff_ms: int = 100
     request_timeout_ms: int = 5000
@@ -115,9 +118,9 @@ class AdminClient:
     def __init__(self, config: AdminConfig | None = None) -> None:
         self._config = config or AdminConfig()
 
-    def _do(self, work: Callable[[sync.Client], _Result]) -> _Result:
+    def _run_with_client(self, work: Callable[[sync.Client], _Result]) -> _Result:
         config = self._config
-        given = ConnectionConfig(
+        connection_config = ConnectionConfig(
             config.compression_type,
             config.tls_cert_path,
             config.tls_key_path,
@@ -125,60 +128,64 @@ class AdminClient:
             config.auth_token,
         )
         seconds = config.request_timeout_ms / 1000
-        options = connection_options(given)
-        with official_errors(), connected_sync(config.brokers, options, seconds) as client:
+        options = connection_options(connection_config)
+        with official_errors(), connect_sync(config.brokers, options, seconds) as client:
             return work(client)
 
     def create_topic(self, topic: str, definition: TopicDefinitionPatch) -> TopicDefinition:
         """Create a topic, or change an existing topic."""
-        return self._do(lambda client: _defined(client.create_topic(topic, **asdict(definition))))
+        return self._run_with_client(
+            lambda client: _convert_definition(client.create_topic(topic, **asdict(definition)))
+        )
 
     def update_topic(self, topic: str, patch: TopicDefinitionPatch) -> TopicDefinition:
         """Change an existing topic."""
 
         def work(client: sync.Client) -> TopicDefinition:
             client.topic(topic)
-            return _defined(client.create_topic(topic, **asdict(patch)))
+            return _convert_definition(client.create_topic(topic, **asdict(patch)))
 
-        return self._do(work)
+        return self._run_with_client(work)
 
     def delete_topic(
         self, topic: str, options: DeleteTopicOptions | None = None
     ) -> DeleteTopicResult:
         """Delete a topic."""
         missing_ok = options is not None and options.if_exists
-        found = self._do(lambda client: client.delete_topic(topic, missing_ok=missing_ok))
-        return DeleteTopicResult(topic, found.deleted, found.cleanup_pending)
+        result = self._run_with_client(
+            lambda client: client.delete_topic(topic, missing_ok=missing_ok)
+        )
+        return DeleteTopicResult(topic, result.deleted, result.cleanup_pending)
 
     def truncate_topic(self, topic: str, options: TruncateTopicOptions) -> TruncateTopicResult:
         """Remove all records of a topic."""
         revision = options.expected_revision
-        found = self._do(lambda client: client.truncate_topic(topic, revision))
+        result = self._run_with_client(lambda client: client.truncate_topic(topic, revision))
         return TruncateTopicResult(
             topic,
-            found.truncated,
-            found.revision,
-            found.lifecycle_epoch,
-            found.leo,
-            found.hwm,
-            found.cleanup_pending,
+            result.truncated,
+            result.revision,
+            result.lifecycle_epoch,
+            result.leo,
+            result.hwm,
+            result.cleanup_pending,
         )
 
 
-def _defined(found: responses.TopicDefinition) -> TopicDefinition:
+def _convert_definition(definition: responses.TopicDefinition) -> TopicDefinition:
     return TopicDefinition(
-        found.topic,
-        found.revision,
-        found.lifecycle_epoch,
-        found.partitions,
-        found.replication_factor,
-        found.idempotent,
-        found.event_sourcing,
-        found.cleanup_policy,
-        found.retention_hours,
-        found.retention_bytes,
-        found.partitioner,
-        found.auth_policy,
-        list(found.read_acl),
-        list(found.write_acl),
+        definition.topic,
+        definition.revision,
+        definition.lifecycle_epoch,
+        definition.partitions,
+        definition.replication_factor,
+        definition.idempotent,
+        definition.event_sourcing,
+        definition.cleanup_policy,
+        definition.retention_hours,
+        definition.retention_bytes,
+        definition.partitioner,
+        definition.auth_policy,
+        list(definition.read_acl),
+        list(definition.write_acl),
     )

@@ -1,4 +1,8 @@
-"""An asyncio consumer with the API of the official client."""
+"""An asyncio consumer with the API of the official client (``cursus-client``).
+
+It wraps :class:`cursus.client.Consumer` and decodes records as text. The blocking
+:mod:`cursus.consumer` also uses the conversion functions in this module.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +13,8 @@ from cursus import client
 from cursus.client import Assignment, CursusError, Record
 from cursus.client.sync import ConsumerOptions
 from cursus.config import ConsumerConfig, connection_options
-from cursus.connecting import attempt_seconds, connected, require_owner
-from cursus.errors import ConnectionError, ProtocolError, official
+from cursus.connecting import attempt_seconds, connect, require_same_loop
+from cursus.errors import ConnectionError, ProtocolError, to_official_error
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.enum_names import plain_text
 from cursus.types import Message, TransactionalOffsetMetadata, message_of, text_of
@@ -27,14 +31,16 @@ def consumer_options(config: ConsumerConfig) -> ConsumerOptions:
     isolation = str(plain_text(config.isolation_level) or "read_uncommitted")
     if isolation not in {"read_committed", "read_uncommitted"}:
         raise ValueError(f"isolation_level {config.isolation_level!r} is unknown")
-    found = ConsumerOptions(
+    options = ConsumerOptions(
         group=text_of(config.group_id or DEFAULT_GROUP),
         committed_only=isolation == "read_committed",
         commit=config.auto_commit_interval_s,
         heartbeat=config.heartbeat_interval_ms / 1000,
     )
-    found["reset"] = "latest" if reset == "latest" else "error" if reset == "error" else "earliest"
-    return found
+    options["reset"] = (
+        "latest" if reset == "latest" else "error" if reset == "error" else "earliest"
+    )
+    return options
 
 
 def message(record: Record, consumer: client.Consumer | None = None) -> Message:
@@ -63,9 +69,9 @@ def offset_metadata(
     if consumer is None or consumer.group is None:
         raise ConnectionError("the consumer has not joined its group", code="not_started")
     consumer.stop_committing()
-    found = assignment or consumer.assignment
+    membership = assignment or consumer.assignment
     return TransactionalOffsetMetadata(
-        consumer.topic, consumer.group, found.member, found.generation
+        consumer.topic, consumer.group, membership.member, membership.generation
     )
 
 
@@ -82,29 +88,31 @@ class AsyncConsumer:
 
     async def start(self) -> None:
         """Connect and join the group."""
-        config, earlier = self._config, self._client
-        if earlier is not None:
-            require_owner(earlier)
+        config, previous_client = self._config, self._client
+        if previous_client is not None:
+            require_same_loop(previous_client)
         seconds = attempt_seconds(config.max_retries, 100, config.max_backoff_ms)
-        opened = await connected(config.brokers, connection_options(config), seconds)
-        if self._client is not None and self._client is not earlier:  # another call was faster
-            await opened.close()
-            require_owner(self._client)
+        new_client = await connect(config.brokers, connection_options(config), seconds)
+        if (
+            self._client is not None and self._client is not previous_client
+        ):  # another call was faster
+            await new_client.close()
+            require_same_loop(self._client)
             return
-        self._client = opened
+        self._client = new_client
         self._consumer = client.Consumer(self._client, config.topic, **self._options)
         self._consumer.has_start = False
         try:
             await self._consumer.start()
         except CursusError as error:
             await self._client.close()
-            raise official(error, refusals=False) from error
+            raise to_official_error(error, refusals=False) from error
 
     async def close(self) -> None:
         """Commit the offsets, leave the group and close the connections.
 
-        The current record is not committed if an exception is in flight. After a call that its
-        reader does not wait for, it is committed when the loop asks for the next record.
+        The current record is not committed if an exception is in flight. If another task
+        closes the consumer, the record is committed when the reading loop asks for the next one.
         """
         if self._consumer is not None:
             await self._consumer.close()
@@ -114,7 +122,9 @@ class AsyncConsumer:
         assert self._consumer is not None
         assert self._client is not None
         # The reader may still finish its record, and then needs to connect once more.
-        await (self._client.shared if self._consumer.cursor.unfinished else self._client).close()
+        await (
+            self._client.shared if self._consumer.cursor.has_unprocessed else self._client
+        ).close()
 
     def transactional_offset_metadata(self) -> TransactionalOffsetMetadata:
         """Return the group membership under which the last record was received.
@@ -142,8 +152,8 @@ class AsyncConsumer:
             await self._disconnect()
             raise
         except CursusError as error:
-            raise official(error, refusals=False) from error
-        return consumer.cursor.custody.instead_of(record, message(record, consumer))
+            raise to_official_error(error, refusals=False) from error
+        return consumer.cursor.commit_tracker.transfer_watch(record, message(record, consumer))
 
     async def anext(self) -> Message:
         """Return the next record."""

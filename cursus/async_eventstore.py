@@ -1,4 +1,8 @@
-"""An asyncio event store with the API of the official client. See :mod:`cursus.eventstore`."""
+"""An asyncio event store with the API of the official client (``cursus-client``).
+
+It wraps :class:`cursus.client.EventStore`, and converts between text and bytes. The blocking
+:mod:`cursus.eventstore` also uses the conversion functions in this module.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ from typing import Self
 
 from cursus.client import AggregateSnapshot, Client, EventStore, History
 from cursus.config import ConnectionConfig, connection_options
-from cursus.connecting import CALL_SECONDS, connected, may_close, official_errors
+from cursus.connecting import CALL_SECONDS, connect, may_close, official_errors
 from cursus.errors import ProtocolError
 from cursus.types import AppendResult, Event, Key, Snapshot, StreamData, StreamEvent, text_of
 
@@ -68,11 +72,11 @@ class AsyncEventStore:
             asyncio.Lock(),
         )
 
-    async def _connected(self) -> Client:
+    async def _connected_client(self) -> Client:
         while self._client is None:
             async with self._lock():
                 if self._client is None:
-                    client = await connected(*self._arguments)
+                    client = await connect(*self._arguments)
                     if self._client is None:
                         self._client = client
                     else:  # another event loop was faster
@@ -81,18 +85,18 @@ class AsyncEventStore:
 
     def _lock(self) -> asyncio.Lock:
         """Return a lock for the running loop. A lock cannot wake the task of another loop."""
-        owner, lock = self._connecting
-        if owner is not (loop := asyncio.get_running_loop()):
+        lock_loop, lock = self._connecting
+        if lock_loop is not (loop := asyncio.get_running_loop()):
             _, lock = self._connecting = loop, asyncio.Lock()
         return lock
 
     async def _store(self) -> EventStore:
-        return EventStore(await self._connected(), self._topic)
+        return EventStore(await self._connected_client(), self._topic)
 
     async def create_topic(self, partitions: int) -> None:
         """Create the topic for the events."""
         with official_errors(refusals=False):
-            client = await self._connected()
+            client = await self._connected_client()
             await client.create_topic(self._topic, partitions, event_sourcing=True)
 
     async def append(self, key: Key, expected_version: int, event: Event) -> AppendResult:
@@ -103,7 +107,7 @@ class AsyncEventStore:
         """
         with official_errors(refusals=False):
             store = await self._store()
-            found = await store.append(
+            appended = await store.append(
                 text_of(key),
                 text_of(event.payload),
                 version=expected_version,
@@ -111,7 +115,7 @@ class AsyncEventStore:
                 schema_version=event.schema_version,
                 metadata=text_of(event.metadata),
             )
-            return AppendResult(found.version, found.offset, found.partition)
+            return AppendResult(appended.version, appended.offset, appended.partition)
 
     async def read_stream(self, key: Key, from_version: int = 0) -> StreamData:
         """Return the newest usable snapshot of an aggregate, and the events after it."""

@@ -1,4 +1,8 @@
-"""An asyncio producer with the API of the official client."""
+"""An asyncio producer with the API of the official client (``cursus-client``).
+
+It wraps :class:`cursus.client.Producer`. Like the official client, it chooses partitions itself and
+limits the number of queued records in each partition.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +14,8 @@ from typing import Self
 from cursus import client
 from cursus.client import CursusError
 from cursus.config import ProducerConfig, connection_options
-from cursus.connecting import attempt_seconds, connected, may_close, require_owner
-from cursus.errors import ProducerClosedError, also_official, official
+from cursus.connecting import attempt_seconds, connect, may_close, require_same_loop
+from cursus.errors import ProducerClosedError, add_official_class, to_official_error
 from cursus.producer import Bookkeeping, producer_options, start_error
 from cursus.types import Key, text_of
 
@@ -21,76 +25,79 @@ class AsyncProducer:
 
     def __init__(self, config: ProducerConfig) -> None:
         self._config = config
-        self._books = Bookkeeping(config, None)
-        self._books.most = max(config.buffer_size, 1)  # or a call would wait for ever
+        self._bookkeeping = Bookkeeping(config, None)
+        self._bookkeeping.most = max(config.buffer_size, 1)  # or a call would wait forever
         self._options = producer_options(config)
         self._client: client.Client | None = None
         self._producer: client.Producer | None = None
         self._closed = False
-        #: The calls that wait for room in each partition, oldest first.
+        #: The calls that wait for space in each partition, oldest first.
         self._waiters: dict[int, deque[asyncio.Future[None]]] = defaultdict(deque)
 
     @property
     def unique_ack_count(self) -> int:
         """The number of acknowledged records."""
-        return self._books.acknowledged
+        return self._bookkeeping.acknowledged
 
     async def start(self) -> None:
         """Connect to a broker. Raises an error if the connection fails or the topic is missing."""
         if self._producer is not None and not self._closed:
-            require_owner(self._producer)
+            require_same_loop(self._producer)
             return
         config = self._config
         seconds = attempt_seconds(config.max_retries, 100, config.max_backoff_ms)
-        opened = await connected(config.brokers, connection_options(config), seconds)
+        new_client = await connect(config.brokers, connection_options(config), seconds)
         try:
             if config.auto_create_topics:
-                found = await opened.create_topic(config.topic, config.partitions)
+                definition = await new_client.create_topic(config.topic, config.partitions)
             else:
-                found = await opened.topic(config.topic)
+                definition = await new_client.topic(config.topic)
         except CursusError as error:
-            await opened.close()
+            await new_client.close()
             raise start_error(error) from error
         if self._producer is not None and not self._closed:  # another call was faster
-            await opened.close()
-            require_owner(self._producer)
+            await new_client.close()
+            require_same_loop(self._producer)
             return
-        self._books.limit(found.partitions)
-        self._client, self._closed = opened, False
-        self._producer = client.Producer(opened, **self._options)
-        self._producer.on_answer = self._answered
+        self._bookkeeping.limit(definition.partitions)
+        self._client, self._closed = new_client, False
+        self._producer = client.Producer(new_client, **self._options)
+        self._producer.on_answer = self._on_batch_done
 
     async def send(self, payload: str, *, key: Key | None = "") -> int:
         """Add a record to the queue. Waits while its partition has ``buffer_size`` records.
 
         Returns its sequence number in the partition, starting at 1.
         """
-        producer, books = self._producer, self._books
+        producer, bookkeeping = self._producer, self._bookkeeping
         if producer is None or self._closed:
             raise ProducerClosedError("the producer is not started, or it is closed")
         if type(key) is not str:
             key = text_of(key)
-        partition = books.choose(key)
+        partition = bookkeeping.choose(key)
         waiters = self._waiters[partition]
         try:
-            if waiters or books.waiting[partition] >= books.most:
-                producer._owner.enter()  # otherwise put() refuses another event loop
-                await self._wait_for_room(partition)
-            sequence = books.enter(partition)
+            if waiters or bookkeeping.waiting[partition] >= bookkeeping.most:
+                producer._affinity.check_call()  # otherwise put() refuses another event loop
+                await self._wait_for_space(partition)
+            sequence = bookkeeping.enter(partition)
             try:
                 await producer.put(self._config.topic, payload, key=key, partition=partition)
             except BaseException:
-                books.withdraw(partition)
+                bookkeeping.withdraw(partition)
                 raise
         except CursusError as error:
-            raise also_official(error) from error
+            raise add_official_class(error) from error
         finally:
             if waiters:
                 self._wake(partition)
         return sequence
 
-    async def _wait_for_room(self, partition: int) -> None:
-        """Every queued record is answered or fails within its time, so this wait ends too."""
+    async def _wait_for_space(self, partition: int) -> None:
+        """Wait until the partition's queue has space.
+
+        This needs no timeout, because every queued record is acknowledged or fails within its own.
+        """
         waiters, waiter = self._waiters[partition], asyncio.get_running_loop().create_future()
         waiters.append(waiter)
         try:
@@ -101,21 +108,25 @@ class AsyncProducer:
                 waiters.remove(waiter)
 
     def _wake(self, partition: int) -> None:
-        """Let the oldest waiting call go on, or send the batch that it waits for."""
+        """Wake the oldest waiting call if there is space, or else send the open batch."""
         waiters, loop = self._waiters[partition], asyncio.get_running_loop()
-        if self._producer is None or self._producer._owner.loop is not loop:
+        if self._producer is None or self._producer._affinity.loop is not loop:
             return
         while waiters and waiters[0].get_loop() is not loop:  # the producer has left that loop
             waiters.popleft()
         if not waiters or waiters[0].done():
             return
-        if self._books.waiting[partition] < self._books.most:
+        if self._bookkeeping.waiting[partition] < self._bookkeeping.most:
             waiters[0].set_result(None)
-        elif (lane := self._producer._lanes.get((self._config.topic, partition))) is not None:
-            lane.complete()
+        elif (
+            sender := self._producer._partition_senders.get((self._config.topic, partition))
+        ) is not None:
+            sender.close_batch()
 
-    def _answered(self, topic: str, partition: int, count: int, error: CursusError | None) -> None:
-        self._books.answered(topic, partition, count, error)
+    def _on_batch_done(
+        self, topic: str, partition: int, count: int, error: CursusError | None
+    ) -> None:
+        self._bookkeeping.answered(topic, partition, count, error)
         if self._waiters[partition]:
             self._wake(partition)
 
@@ -128,23 +139,23 @@ class AsyncProducer:
             try:
                 await self._producer.flush(self._config.flush_timeout_ms / 1000)
             except CursusError as error:
-                raise official(error) from error
+                raise to_official_error(error) from error
 
     async def close(self) -> None:
         """Send all queued records and close the producer. Raises the first error.
 
         Waits for a close that has already begun.
         """
-        producer, opened = self._producer, self._client
-        if producer is None or opened is None or not may_close(producer):
+        producer, inner_client = self._producer, self._client
+        if producer is None or inner_client is None or not may_close(producer):
             return
         self._closed = True
         try:
             await producer.close()
         except CursusError as error:
-            raise official(error) from error
+            raise to_official_error(error) from error
         finally:
-            await opened.close()
+            await inner_client.close()
 
     async def __aenter__(self) -> Self:
         await self.start()

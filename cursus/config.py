@@ -1,4 +1,4 @@
-"""Configuration with the names, fields and defaults of the official client."""
+"""Configuration classes with the fields and defaults of the official client (``cursus-client``)."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ __all__ = [
 
 
 #: Broker addresses that are used if a program does not set any.
-LOCAL = ["localhost:9000"]
+DEFAULT_BROKERS = ["localhost:9000"]
 
 
-def local() -> list[str]:
+def default_brokers() -> list[str]:
     """Return the default broker addresses."""
-    return list(LOCAL)
+    return list(DEFAULT_BROKERS)
 
 
 @dataclass
@@ -34,7 +34,7 @@ class ProducerConfig:
     """Settings of a producer. ``partitions`` is the number of partitions of the topic."""
 
     topic: str
-    brokers: list[str] = field(default_factory=local)
+    brokers: list[str] = field(default_factory=default_brokers)
     partitions: int = 4
     auto_create_topics: bool = False
     acks: Acks | str = Acks.ONE
@@ -62,7 +62,7 @@ class ConsumerConfig:
     """Settings of a consumer."""
 
     topic: str
-    brokers: list[str] = field(default_factory=local)
+    brokers: list[str] = field(default_factory=default_brokers)
     group_id: str | None = None
     consumer_id: str | None = None
     mode: ConsumerMode | str = ConsumerMode.STREAMING

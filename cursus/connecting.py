@@ -1,4 +1,8 @@
-"""Open connections for the classes with the API of the official client."""
+"""Open connections and convert errors for the classes that imitate the official client.
+
+The official client is the ``cursus-client`` package of upstream Cursus. The modules directly below
+``cursus``, such as ``cursus.producer``, offer its API on top of :mod:`cursus.client`.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +22,8 @@ from cursus.client import (
     sync,
 )
 from cursus.client.sync import ClientOptions
-from cursus.config import LOCAL
-from cursus.errors import also_official, official
+from cursus.config import DEFAULT_BROKERS
+from cursus.errors import add_official_class, to_official_error
 
 #: The time limit in seconds for calls of classes that have no setting for it.
 CALL_SECONDS: Final = 10.0
@@ -34,70 +38,68 @@ def attempt_seconds(max_retries: int, backoff_ms: int = 100, max_backoff_ms: int
     return max(sum(waits) / 1000, 0.5)
 
 
-async def connected(
-    brokers: Sequence[str] | None, options: ClientOptions, seconds: float
-) -> Client:
-    """Connect to the first broker in the list that answers.
+async def connect(brokers: Sequence[str] | None, options: ClientOptions, seconds: float) -> Client:
+    """Connect to the first broker in the list that responds.
 
-    Raises :class:`cursus.errors.ConnectionError` if no broker answers, and
+    Raises :class:`cursus.errors.ConnectionError` if no broker responds, and
     :class:`cursus.errors.ProtocolError` if the login fails.
     """
-    addresses = list(brokers or LOCAL)
+    addresses = list(brokers or DEFAULT_BROKERS)
     options["timeout"] = seconds
     while True:
         client = Client(addresses.pop(0), **options)
         try:
             return await client.__aenter__()
         except AuthenticationFailed as error:
-            raise also_official(error) from error
+            raise add_official_class(error) from error
         except ConnectionFailed as error:
             if not addresses:
-                raise official(error) from error
+                raise to_official_error(error) from error
 
 
-def connected_sync(
+def connect_sync(
     brokers: Sequence[str] | None, options: ClientOptions, seconds: float
 ) -> sync.Client:
-    """Do the same as :func:`connected`, for programs without asyncio."""
-    addresses = list(brokers or LOCAL)
+    """Do the same as :func:`connect`, for programs without asyncio."""
+    addresses = list(brokers or DEFAULT_BROKERS)
     options["timeout"] = seconds
     while True:
         client = sync.Client(addresses.pop(0), **options)
         try:
             return client.__enter__()
         except AuthenticationFailed as error:
-            raise also_official(error) from error
+            raise add_official_class(error) from error
         except ConnectionFailed as error:
             if not addresses:
-                raise official(error) from error
+                raise to_official_error(error) from error
 
 
-def require_owner(part: Client | Producer) -> None:
+def require_same_loop(component: Client | Producer) -> None:
     """Refuse a call from another event loop, before the caller changes anything."""
     try:
-        part._owner.enter()
+        component._affinity.check_call()
     except CursusError as error:
-        raise also_official(error) from error
+        raise add_official_class(error) from error
 
 
-def may_close(part: Client | Producer) -> bool:
-    """Like :func:`require_owner`, for a close. Return False if the parent process has to close."""
+def may_close(component: Client | Producer) -> bool:
+    """Check the event loop of a close. Return False if the parent process has to close."""
     try:
-        return part._owner.enter_to_close()
+        return component._affinity.check_close()
     except CursusError as error:
-        raise also_official(error) from error
+        raise add_official_class(error) from error
 
 
 @contextmanager
 def official_errors(*, refusals: bool = True) -> Iterator[None]:
-    """Convert the errors of the block with :func:`cursus.errors.official`."""
+    """Convert the errors of the block with :func:`cursus.errors.to_official_error`."""
     try:
         yield
     except CursusError as error:
-        found = official(error, refusals=refusals)
-        if found is error:
+        converted = to_official_error(error, refusals=refusals)
+        if converted is error:
             raise
-        raise found from error
+        raise converted from error
 
 
 class Connection:
@@ -122,7 +124,7 @@ class Connection:
         """Return the connected client. Raises :class:`cursus.errors.ConnectionError`."""
         with self.lock:
             if self._client is None or self._client.portal.inherited:
-                self._client = connected_sync(*self._arguments)
+                self._client = connect_sync(*self._arguments)
                 self._close = weakref.finalize(self, _close, self._client)
             return self._client
 

@@ -1,4 +1,7 @@
-"""A consumer with the API of the official client."""
+"""A blocking consumer with the API of the official client (``cursus-client``).
+
+It wraps :class:`cursus.client.sync.Consumer` and decodes records as text.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +11,8 @@ from typing import Self
 from cursus.async_consumer import consumer_options, message, offset_metadata
 from cursus.client import Assignment, CursusError, sync
 from cursus.config import ConsumerConfig, connection_options
-from cursus.connecting import attempt_seconds, connected_sync
-from cursus.errors import official
+from cursus.connecting import attempt_seconds, connect_sync
+from cursus.errors import to_official_error
 from cursus.metrics import ClientMetrics
 from cursus.types import Message, TransactionalOffsetMetadata
 
@@ -32,12 +35,12 @@ class Consumer:
         self._consumer: sync.Consumer | None = None
         self._assignment: Assignment | None = None
         self._closed = False
-        self._since_commit = self._loops = 0
+        self._since_commit = self._active_loops = 0
 
-    def _joined(self) -> sync.Consumer:
+    def _join_group(self) -> sync.Consumer:
         config = self._config
         seconds = attempt_seconds(config.max_retries, 100, config.max_backoff_ms)
-        self._client = connected_sync(config.brokers, connection_options(config), seconds)
+        self._client = connect_sync(config.brokers, connection_options(config), seconds)
         self.metrics.watch(self._client.inner.counters)
         self._consumer = sync.Consumer(self._client, config.topic, **self._options)
         self._consumer.inner.has_start = False
@@ -47,9 +50,9 @@ class Consumer:
     def __iter__(self) -> Iterator[Message]:
         if self._closed:
             return
-        self._loops += 1
+        self._active_loops += 1
         try:
-            consumer = self._consumer or self._joined()
+            consumer = self._consumer or self._join_group()
             if self._closed:  # while it was joining
                 consumer.close()
             for record in consumer:
@@ -64,19 +67,20 @@ class Consumer:
                 self.metrics.increment("cursus.consumer.messages.processed")
         except CursusError as error:
             if not self._closed:
-                raise official(error, refusals=False) from error
+                raise to_official_error(error, refusals=False) from error
         finally:
-            self._loops -= 1
-            if self._closed and not self._loops and self._consumer is not None:
-                self._consumer.inner.cursor.custody.warn()
-                self._consumer.inner.abandon()  # a loop that was left says nothing about its record
+            self._active_loops -= 1
+            if self._closed and not self._active_loops and self._consumer is not None:
+                self._consumer.inner.cursor.commit_tracker.warn()
+                # A loop that exits early may not have processed its record.
+                self._consumer.inner.abandon()
                 self._disconnect()
 
     def start(self, handler: Callable[[Message], object]) -> None:
         """Call ``handler`` with each record until the consumer is closed."""
-        for found in self:
+        for received in self:
             try:
-                handler(found)
+                handler(received)
             except BaseException:
                 assert self._consumer is not None
                 self._consumer.inner.abandon()
@@ -106,7 +110,7 @@ class Consumer:
         """Close the client, unless a loop still needs it to commit its current record."""
         assert self._consumer is not None
         assert self._client is not None
-        needed = self._loops and self._consumer.inner.cursor.unfinished
+        needed = self._active_loops and self._consumer.inner.cursor.has_unprocessed
         # The garbage collector may end a forgotten loop in the client's own thread.
         if not (needed or self._client.portal.is_current):
             self._client.close()

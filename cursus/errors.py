@@ -1,4 +1,4 @@
-"""The exceptions of the official client.
+"""The exceptions of the official client (``cursus-client``), and conversions to them.
 
 Programs that were written for the official client catch these exceptions. The classes in
 :mod:`cursus.client` raise more detailed exceptions, which are available as ``__cause__``. If a
@@ -35,7 +35,7 @@ class ConnectionError(CursusError):
 
 
 class ProtocolError(CursusError):
-    """The broker sent an invalid answer, or the negotiation or the login failed."""
+    """The broker sent an invalid response, or the negotiation or the login failed."""
 
 
 class BrokerError(CursusError):
@@ -108,7 +108,7 @@ class NotLeaderError(CursusError):
     """This client never raises this exception. It exists because programs may import it."""
 
 
-_BOTH: dict[tuple[type, type], type[CursusError]] = {}
+_COMBINED_CLASSES: dict[tuple[type, type], type[CursusError]] = {}
 _BY_CLASS = {"validation": ValidationError, "authorization": AuthorizationDeniedError}
 _BY_CODE = {
     "authentication_required": AuthenticationRequiredError,
@@ -117,31 +117,33 @@ _BY_CODE = {
 }
 
 
-def official(error: CursusError, *, refusals: bool = True) -> CursusError:
+def to_official_error(error: CursusError, *, refusals: bool = True) -> CursusError:
     """Convert an error to the exception that the official client would raise.
 
     If the broker refused a request, the result is a :class:`BrokerError`. With ``refusals=False``,
-    it is a :class:`ConnectionError` too. A version conflict is only that, because programs tell it
-    from other refusals by this class.
+    it is a :class:`ConnectionError` too. A version conflict is only a :class:`ConnectionError`,
+    because programs distinguish it from other refusals by this class.
     """
     if isinstance(error, BrokerError | ConnectionError | ProtocolError):
         return error
     if isinstance(error, client.RecordsLost) and isinstance(error.__cause__, CursusError):
-        return official(error.__cause__, refusals=refusals)
-    login = (
+        return to_official_error(error.__cause__, refusals=refusals)
+    is_login_failure = (
         isinstance(error, client.AuthenticationFailed) and error.code != "authentication_required"
     )
-    if login or error.code in {"not_a_broker", "bad_answer"}:
+    if is_login_failure or error.code in {"not_a_broker", "bad_answer"}:
         return ProtocolError(error.message, code=error.code, fields=error.fields, host=error.host)
-    failed = ConnectionError(f"{error.code}: {error}", code=error.code, fields=error.fields)
+    connection_error = ConnectionError(
+        f"{error.code}: {error}", code=error.code, fields=error.fields
+    )
     if _is_network_failure(error) or isinstance(error, client.VersionConflict):
-        return failed
+        return connection_error
     if isinstance(error, client.OutcomeUnknown) or not refusals:
-        return with_class_of(failed, refusal_of(error))
+        return with_class_of(connection_error, to_broker_error(error))
     cause = error.__cause__
     if isinstance(cause, CursusError) and _is_network_failure(cause):
-        return with_class_of(refusal_of(error), failed)
-    return refusal_of(error)
+        return with_class_of(to_broker_error(error), connection_error)
+    return to_broker_error(error)
 
 
 def _is_network_failure(error: CursusError) -> bool:
@@ -149,15 +151,15 @@ def _is_network_failure(error: CursusError) -> bool:
     return unanswered or isinstance(error, client.ConnectionFailed)
 
 
-def refusal_of(error: CursusError) -> BrokerError:
+def to_broker_error(error: CursusError) -> BrokerError:
     """Convert an error to the :class:`BrokerError` for its code."""
     kind, retryable = classify(error.code)
     name = kind.name.lower()
-    made = _BY_CODE.get(error.code) or _BY_CLASS.get(name, BrokerError)
+    error_type = _BY_CODE.get(error.code) or _BY_CLASS.get(name, BrokerError)
     retryable &= not isinstance(error, client.TransactionAborted)
     code = "" if error.code in error.message else f" ({error.code})"  # programs search for it
     text, response = error.message + code, f"{error}{code}"
-    return made(error.code, name, retryable, text, error.fields, response=response)
+    return error_type(error.code, name, retryable, text, error.fields, response=response)
 
 
 def with_class_of(error: CursusError, other: CursusError) -> CursusError:
@@ -172,27 +174,29 @@ def _joined(
     state: Mapping[str, Any],
     cause: BaseException | None,
 ) -> CursusError:
-    kind = _both(first, second)
+    kind = _combined_class(first, second)
     error = kind.__new__(kind, *args)
     error.__dict__.update(state)
     error.__cause__ = cause
     return error
 
 
-def _both(first: type[CursusError], second: type[CursusError]) -> type[CursusError]:
+def _combined_class(first: type[CursusError], second: type[CursusError]) -> type[CursusError]:
+    """Return an exception class that inherits from both classes."""
+
     def reduce(error: CursusError) -> tuple[Any, ...]:  # pickle cannot find the class by its name
         return _joined, (first, second, *CursusError.__reduce__(error)[1][1:])
 
     if issubclass(second, first):
         return second
-    if (first, second) not in _BOTH:
+    if (first, second) not in _COMBINED_CLASSES:
         members = {"__reduce__": reduce, "__module__": first.__module__}
-        _BOTH[first, second] = type(first.__name__, (first, second), members)
-    return _BOTH[first, second]
+        _COMBINED_CLASSES[first, second] = type(first.__name__, (first, second), members)
+    return _COMBINED_CLASSES[first, second]
 
 
-def also_official(error: CursusError) -> CursusError:
+def add_official_class(error: CursusError) -> CursusError:
     """Give an error the official class, besides the class that it has."""
     if isinstance(error, client.ClientClosed):
         return with_class_of(error, ProducerClosedError(error.message))
-    return with_class_of(error, official(error))
+    return with_class_of(error, to_official_error(error))

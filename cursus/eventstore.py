@@ -1,4 +1,7 @@
-"""An event store with the API of the official client."""
+"""A blocking event store with the API of the official client (``cursus-client``).
+
+It wraps :class:`cursus.client.sync.EventStore`, and converts between text and bytes.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,7 @@ class EventStore:
         ``version_conflict`` in its text.
         """
         with official_errors(refusals=False):
-            found = self._store().append(
+            appended = self._store().append(
                 text_of(key),
                 text_of(event.payload),
                 version=expected_version,
@@ -62,7 +65,7 @@ class EventStore:
                 schema_version=event.schema_version,
                 metadata=text_of(event.metadata),
             )
-            return AppendResult(found.version, found.offset, found.partition)
+            return AppendResult(appended.version, appended.offset, appended.partition)
 
     def read_stream(self, key: Key, from_version: int = 0) -> StreamData:
         """Return the newest usable snapshot of an aggregate, and the events after it."""

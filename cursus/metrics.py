@@ -1,4 +1,7 @@
-"""Metrics with the API of the official client."""
+"""Counters and latencies with the API of the official client (``cursus-client``).
+
+:mod:`cursus.producer` and :mod:`cursus.consumer` update them, and the application reads them.
+"""
 
 from __future__ import annotations
 
@@ -42,20 +45,20 @@ class ClientMetrics:
         """Record the duration of a request."""
         with self._lock:
             self._counters[name] += 1
-            found = self._latency
-            found.latency_count += 1
-            found.latency_total_s += duration_s
-            found.latency_max_s = max(found.latency_max_s, duration_s)
+            latency = self._latency
+            latency.latency_count += 1
+            latency.latency_total_s += duration_s
+            latency.latency_max_s = max(latency.latency_max_s, duration_s)
 
     def snapshot(self) -> MetricsSnapshot:
         """Return the current values."""
         with self._lock:
-            found = self._latency
+            latency = self._latency
             return MetricsSnapshot(
                 dict(sum(self._watched, Counter(dict(self._counters)))),
-                found.latency_count,
-                found.latency_total_s,
-                found.latency_max_s,
+                latency.latency_count,
+                latency.latency_total_s,
+                latency.latency_max_s,
             )
 
 

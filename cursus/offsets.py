@@ -1,9 +1,9 @@
-"""Request the offsets of a topic. This module has the same API as the official client."""
+"""List the offsets of a topic, with the API of the official client (``cursus-client``)."""
 
 from __future__ import annotations
 
 from cursus.config import ConnectionConfig, connection_options
-from cursus.connecting import connected_sync, official_errors
+from cursus.connecting import connect_sync, official_errors
 from cursus.types import PartitionOffsetRange
 
 __all__ = ["OffsetClient", "PartitionOffsetRange"]
@@ -35,11 +35,11 @@ class OffsetClient:
         """Return the offsets of all partitions, or only of ``partition``."""
         with (
             official_errors(),
-            connected_sync(self._brokers, self._options, self._seconds) as client,
+            connect_sync(self._brokers, self._options, self._seconds) as client,
         ):
-            found = client.offsets(topic)
+            offsets = client.offsets(topic)
         return [
             PartitionOffsetRange(item.partition, item.earliest, item.latest, item.leo, item.hwm)
-            for item in found
+            for item in offsets
             if partition is None or item.partition == partition
         ]

@@ -1,4 +1,9 @@
-"""A producer with the API of the official client."""
+"""A blocking producer with the API of the official client (``cursus-client``).
+
+It wraps :class:`cursus.client.sync.Producer`. Like the official client, it chooses partitions
+itself and limits the number of queued records in each partition. :mod:`cursus.async_producer`
+shares that :class:`Bookkeeping`.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +17,8 @@ from typing import Any, Final, Literal, Self
 from cursus.client import CursusError, sync
 from cursus.client.sync import ProducerOptions
 from cursus.config import ProducerConfig, connection_options
-from cursus.connecting import attempt_seconds, connected_sync
-from cursus.errors import ProducerClosedError, also_official, official
+from cursus.connecting import attempt_seconds, connect_sync
+from cursus.errors import ProducerClosedError, add_official_class, to_official_error
 from cursus.formats.enum_names import plain_text
 from cursus.metrics import ClientMetrics
 from cursus.types import Key, text_of
@@ -47,9 +52,9 @@ class Bookkeeping:
         self._partitions = config.partitions
         self.most = config.buffer_size
         self._counts_acks = str(plain_text(config.acks)) != "0"
-        self._turn = 0
+        self._round_robin = 0
         self._sequences: dict[int, Iterator[int]] = defaultdict(partial(itertools.count, 1))
-        #: The number of unanswered records of each partition, which ``most`` limits.
+        #: The number of unacknowledged records of each partition, which ``most`` limits.
         self.waiting: dict[int, int] = defaultdict(int)
 
     def limit(self, partitions: int) -> None:
@@ -62,18 +67,18 @@ class Bookkeeping:
         Raises ``BufferError`` if the queue of the partition is full.
         """
         # This runs for every record, so it saves the calls of choose() and enter().
-        partition = (fnv1a32(key) if key else self._turn) % self._partitions
+        partition = (fnv1a32(key) if key else self._round_robin) % self._partitions
         if self.waiting[partition] >= self.most:
             raise BufferError(f"partition {partition} has {self.most} records in its queue")
-        self._turn += not key
+        self._round_robin += not key
         self.waiting[partition] += 1
         self.metrics.increment("cursus.producer.messages.sent")
         return partition, next(self._sequences[partition])
 
     def choose(self, key: str) -> int:
         """Return the partition for the next record."""
-        partition = (fnv1a32(key) if key else self._turn) % self._partitions
-        self._turn += not key
+        partition = (fnv1a32(key) if key else self._round_robin) % self._partitions
+        self._round_robin += not key
         return partition
 
     def enter(self, partition: int) -> int:
@@ -82,7 +87,7 @@ class Bookkeeping:
         return next(self._sequences[partition])
 
     def withdraw(self, partition: int) -> None:
-        """Free the place of a record that will get no answer, because its call has failed."""
+        """Stop counting a record that was not queued, because its call has failed."""
         self.waiting[partition] -= 1
 
     def answered(self, _topic: str, partition: int, count: int, error: CursusError | None) -> None:
@@ -120,11 +125,14 @@ def start_error(error: CursusError) -> CursusError:
     """Return the exception for a producer that cannot start."""
     if error.code == "topic_not_found":  # cursus-client 0.1.1 would have created the topic
         error.message += "; create the topic, or set auto_create_topics=True in ProducerConfig"
-    return official(error)
+    return to_official_error(error)
 
 
-class _Queueing(sync.Producer):
-    """With large records, ``send()`` must reach ``buffer_size`` and raise, instead of waiting."""
+class _QueueingProducer(sync.Producer):
+    """A producer that keeps queueing records when its byte buffer is full.
+
+    With large records, ``send()`` must reach ``buffer_size`` and raise, instead of waiting.
+    """
 
     _backlog = 20_000
 
@@ -133,24 +141,24 @@ class Producer:
     """Sends text records to one topic.
 
     The constructor connects to a broker. It raises an error if a setting is invalid or no broker
-    answers.
+    responds.
     """
 
     def __init__(self, config: ProducerConfig, metrics: ClientMetrics | None = None) -> None:
         self._config = config
-        self._books = Bookkeeping(config, metrics)
+        self._bookkeeping = Bookkeeping(config, metrics)
         options = producer_options(config)
         seconds = attempt_seconds(config.max_retries, 100, config.max_backoff_ms)
-        self._client = connected_sync(config.brokers, connection_options(config), seconds)
+        self._client = connect_sync(config.brokers, connection_options(config), seconds)
         try:
             if config.auto_create_topics:
-                found = self._client.create_topic(config.topic, config.partitions)
+                definition = self._client.create_topic(config.topic, config.partitions)
             else:
-                found = self._client.topic(config.topic)
-            self._books.limit(found.partitions)
-            self._producer = _Queueing(self._client, **options)
-            self._producer.inner.on_answer = self._books.answered
-            self._books.metrics.watch(self._client.inner.counters)
+                definition = self._client.topic(config.topic)
+            self._bookkeeping.limit(definition.partitions)
+            self._producer = _QueueingProducer(self._client, **options)
+            self._producer.inner.on_answer = self._bookkeeping.answered
+            self._bookkeeping.metrics.watch(self._client.inner.counters)
         except CursusError as error:
             self._client.close()
             raise start_error(error) from error
@@ -159,12 +167,12 @@ class Producer:
     @property
     def metrics(self) -> ClientMetrics:
         """The metrics of this producer."""
-        return self._books.metrics
+        return self._bookkeeping.metrics
 
     @property
     def unique_ack_count(self) -> int:
         """The number of acknowledged records."""
-        return self._books.acknowledged
+        return self._bookkeeping.acknowledged
 
     def send(self, payload: str, *, key: Key | None = "") -> int:
         """Add a record to the queue. Returns its sequence number in the partition, starting at 1.
@@ -176,12 +184,12 @@ class Producer:
             raise ProducerClosedError("the producer is closed")
         if type(key) is not str:
             key = text_of(key)
-        partition, sequence = self._books.take(key)
+        partition, sequence = self._bookkeeping.take(key)
         try:
             self._producer.put(self._config.topic, payload, key=key, partition=partition)
         except CursusError as error:
-            self._books.withdraw(partition)
-            raise also_official(error) from error
+            self._bookkeeping.withdraw(partition)
+            raise add_official_class(error) from error
         return sequence
 
     def flush(self) -> None:
@@ -189,7 +197,9 @@ class Producer:
 
         Raises the first error, or ``TimeoutError``.
         """
-        self._translated(lambda: self._producer.flush(self._config.flush_timeout_ms / 1000))
+        self._call_with_official_errors(
+            lambda: self._producer.flush(self._config.flush_timeout_ms / 1000)
+        )
 
     def close(self) -> None:
         """Send all queued records and close the producer. Raises the first error.
@@ -198,16 +208,16 @@ class Producer:
         """
         self._closed = True
         try:
-            self._translated(self._producer.close)
+            self._call_with_official_errors(self._producer.close)
         finally:
             self._client.close()
 
     @staticmethod
-    def _translated(work: Callable[[], Any]) -> None:
+    def _call_with_official_errors(work: Callable[[], Any]) -> None:
         try:
             work()
         except CursusError as error:
-            raise official(error) from error
+            raise to_official_error(error) from error
 
     def __enter__(self) -> Self:
         return self

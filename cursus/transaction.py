@@ -1,4 +1,7 @@
-"""Transactions with the API of the official client."""
+"""Transactions with the API of the official client (``cursus-client``).
+
+This module wraps :class:`cursus.client.sync.Transaction`, with a new one for each transaction.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from typing import Any, NoReturn, Self
 from cursus.client import Fenced, TransactionAborted, sync
 from cursus.config import ConnectionConfig, connection_options
 from cursus.connecting import Connection, official_errors
-from cursus.errors import BrokerError, ProducerFencedError, ValidationError, refusal_of
+from cursus.errors import BrokerError, ProducerFencedError, ValidationError, to_broker_error
 from cursus.types import Key, ProducerSession, TransactionStatus, text_of
 
 __all__ = ["ProducerSession", "TransactionStatus", "TransactionalProducer", "unsupported"]
@@ -22,19 +25,22 @@ def unsupported(what: str) -> NoReturn:
 
 
 @contextmanager
-def _as_result() -> Iterator[None]:
-    """Let no abort look like a network failure, after which programs repeat their commit."""
+def _abort_as_broker_error() -> Iterator[None]:
+    """Raise an abort as a plain :class:`BrokerError`, even if a network failure has caused it.
+
+    After a connection error, programs would retry their commit.
+    """
     try:
         yield
     except TransactionAborted as error:
-        raise refusal_of(error) from error
+        raise to_broker_error(error) from error
 
 
 class TransactionalProducer:
     """Publishes records and commits offsets in one atomic transaction.
 
     Each transaction gets a new epoch automatically. A producer that was fenced stays fenced until
-    the program calls :meth:`init_producer_id`. Every call repeats its requests for at most
+    the program calls :meth:`init_producer_id`. Every call retries its requests for at most
     ``timeout_ms``, so ``max_retries`` and ``backoff_ms`` have no effect.
     """
 
@@ -78,13 +84,13 @@ class TransactionalProducer:
                     inner = self._transaction.inner
                     self.producer_id, self.epoch = inner.producer_id, inner.epoch
 
-    def _renewed(self) -> sync.Transaction:
+    def _replace_transaction(self) -> sync.Transaction:
         if self._transaction is not None and not self._transaction.portal.inherited:
             self._transaction.close()
         self._transaction = self._connection.client().transaction(text_of(self.transactional_id))
         return self._transaction
 
-    def _current(self) -> sync.Transaction:
+    def _current_transaction(self) -> sync.Transaction:
         if self._transaction is None:
             text = "there is no transaction; call begin_transaction() first"
             raise ValidationError("transaction_not_open", "validation", False, text)
@@ -93,7 +99,7 @@ class TransactionalProducer:
     def init_producer_id(self) -> ProducerSession:
         """Get a new epoch, so that the broker refuses earlier producers with the same ID."""
         with self._connection.lock, self._call():
-            self._renewed().initialise()
+            self._replace_transaction().initialise()
         self._fenced = None
         return ProducerSession(self.transactional_id, self.producer_id, self.epoch)
 
@@ -105,7 +111,7 @@ class TransactionalProducer:
             transaction = self._transaction
             # An open transaction refuses to begin again, so its records are not lost silently.
             if transaction is None or transaction.inner.state not in {"new", "open"}:
-                transaction = self._renewed()
+                transaction = self._replace_transaction()
             transaction.begin()
 
     def publish(
@@ -114,27 +120,29 @@ class TransactionalProducer:
         """Add a record to the transaction. After a refusal, the transaction cannot commit."""
         with self._call():
             chosen = None if partition is None or partition < 0 else partition
-            self._current().send(topic, text_of(message), key=text_of(key), partition=chosen)
+            self._current_transaction().send(
+                topic, text_of(message), key=text_of(key), partition=chosen
+            )
 
     def send_offsets_to_transaction(
         self, topic: str, group: str, member: str, generation: int, offsets: dict[int, int]
     ) -> None:
         """Add the offsets of a consumer group to the transaction."""
         with self._call():
-            self._current().send_offsets(topic, group, member, generation, offsets)
+            self._current_transaction().send_offsets(topic, group, member, generation, offsets)
 
     def commit_transaction(self) -> None:
         """Commit the transaction, which makes its records visible.
 
         After a :class:`cursus.errors.ConnectionError`, call this method again to get the result.
         """
-        with self._call(), _as_result():
-            self._current().commit()
+        with self._call(), _abort_as_broker_error():
+            self._current_transaction().commit()
 
     def abort_transaction(self) -> None:
         """Abort the transaction and discard its records."""
         with self._call():
-            self._current().abort()
+            self._current_transaction().abort()
 
     @contextmanager
     def transaction(self) -> Iterator[Self]:
@@ -145,8 +153,10 @@ class TransactionalProducer:
     def status(self) -> TransactionStatus:
         """Return the state of the last transaction."""
         with official_errors():
-            found = self._connection.client().transaction_status(self.transactional_id)
-        return TransactionStatus(found.transactional_id, found.state, found.messages, found.offsets)
+            status = self._connection.client().transaction_status(self.transactional_id)
+        return TransactionStatus(
+            status.transactional_id, status.state, status.messages, status.offsets
+        )
 
     def close(self) -> None:
         """Abort the open transaction, if there is one, and close the connection."""
@@ -159,5 +169,5 @@ class TransactionalProducer:
 
     def __exit__(self, *_exception: Any) -> None:
         if self._transaction is not None:
-            with self._call(), _as_result():
+            with self._call(), _abort_as_broker_error():
                 self._transaction.__exit__(*_exception)

@@ -1,4 +1,4 @@
-"""The data types of the official client."""
+"""The data types of the official client (``cursus-client``), with the same names and fields."""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
 """Encode records into batches and decode batches into records, column by column.
 
 :mod:`cursus.wire.batch` defines the format of a batch and processes one record at a time. This
-module processes all records of a batch together, which is faster.
+module processes all records of a batch together, which is faster. The producer encodes an
+:class:`Outgoing` with :func:`encode`, and the consumer decodes each response into a
+:class:`Fetched`.
 
 Source: docs/spec/wire-v2.md, sections 5 and 6.
 """
@@ -28,8 +30,8 @@ from cursus.wire.simple_records import plain_batch
 
 #: Minimum numbers of records for which decoding and encoding by column are faster than processing
 #: one record at a time.
-_FEW: Final = 16
-_FEW_TO_ENCODE: Final = 128
+_MIN_COLUMNAR_DECODE: Final = 16
+_MIN_COLUMNAR_ENCODE: Final = 128
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
@@ -76,22 +78,26 @@ class Outgoing:
         self.keys: list[bytes] = []
         self.extras: dict[int, Extras] = {}
 
-    def add_rare(self, key: bytes, extras: Extras | None) -> None:
+    def add_optional_fields(self, key: bytes, extras: Extras | None) -> None:
         """Add the key and the optional fields of the last record in ``values``."""
-        at = len(self.values) - 1
+        position = len(self.values) - 1
         if key:
-            if len(self.keys) < at:
-                self.keys += [b""] * (at - len(self.keys))
+            if len(self.keys) < position:
+                self.keys += [b""] * (position - len(self.keys))
             self.keys.append(key)
         if extras is not None:
-            self.extras[at] = extras
+            self.extras[position] = extras
 
     def remove(self, positions: Iterable[int]) -> None:
         """Remove the records at these positions."""
         kept = sorted(set(range(len(self.values))).difference(positions))
-        self.values = [self.values[at] for at in kept]
-        self.keys = [self.keys[at] for at in kept if at < len(self.keys)]
-        self.extras = {new: self.extras[at] for new, at in enumerate(kept) if at in self.extras}
+        self.values = [self.values[position] for position in kept]
+        self.keys = [self.keys[position] for position in kept if position < len(self.keys)]
+        self.extras = {
+            new: self.extras[position]
+            for new, position in enumerate(kept)
+            if position in self.extras
+        }
 
 
 class Numbering(msgspec.Struct, frozen=True):
@@ -109,8 +115,8 @@ def encode(records: Outgoing, head: BatchHead, numbering: Numbering) -> Payload:
     last = first + count - 1
     head = BatchHead(head.topic, head.partition, head.acks, head.idempotent, first, last)
     if records.extras:
-        return encode_batch(Batch(head, _one_by_one(records, numbering)))
-    if count < _FEW_TO_ENCODE:
+        return encode_batch(Batch(head, _to_wire_records(records, numbering)))
+    if count < _MIN_COLUMNAR_ENCODE:
         producer = numbering.producer.encode()
         return plain_batch(head, records.values, records.keys, producer, numbering.epoch)
     fields = {"payload": text_column(records.values)}
@@ -119,16 +125,18 @@ def encode(records: Outgoing, head: BatchHead, numbering: Numbering) -> Payload:
     return encode_columns(fields, head, numbering)
 
 
-def _one_by_one(records: Outgoing, numbering: Numbering) -> list[WireRecord]:
-    found = []
-    for at, (value, key) in enumerate(zip_longest(records.values, records.keys, fillvalue=b"")):
-        extra = records.extras.get(at, _NO_EXTRAS)
-        found.append(
+def _to_wire_records(records: Outgoing, numbering: Numbering) -> list[WireRecord]:
+    wire_records = []
+    for position, (value, key) in enumerate(
+        zip_longest(records.values, records.keys, fillvalue=b"")
+    ):
+        extra = records.extras.get(position, _NO_EXTRAS)
+        wire_records.append(
             WireRecord(
                 payload=value,
                 key=key,
                 producer_id=numbering.producer.encode(),
-                sequence=numbering.first + at,
+                sequence=numbering.first + position,
                 epoch=numbering.epoch,
                 event_type=extra.event_type.encode("utf-8", "surrogateescape"),
                 schema_version=extra.schema_version,
@@ -136,7 +144,7 @@ def _one_by_one(records: Outgoing, numbering: Numbering) -> list[WireRecord]:
                 metadata=extra.metadata,
             )
         )
-    return found
+    return wire_records
 
 
 _NO_EXTRAS: Final = Extras()
@@ -146,27 +154,28 @@ def encode_columns(fields: Mapping[str, Any], head: BatchHead, numbering: Number
     """Like :func:`encode`, for some fields of ``RecordColumns``. One of them is ``payload``."""
     count, first = len(fields["payload"]), numbering.first
     head = msgspec.structs.replace(head, first_sequence=first, last_sequence=first + count - 1)
-    return write_records(_columns(fields, count, numbering), head, encode_head(head, count))
+    return write_records(_build_columns(fields, count, numbering), head, encode_head(head, count))
 
 
-def _columns(fields: Mapping[str, Any], count: int, numbering: Numbering) -> RecordColumns:
+def _build_columns(fields: Mapping[str, Any], count: int, numbering: Numbering) -> RecordColumns:
+    """Complete ``fields`` with the producer's numbering, and with empty columns for the rest."""
     producer = numbering.producer.encode()
     data = np.frombuffer(producer, np.uint8)
-    nothing = repeated(0, count)
-    empty = TextColumn(data, nothing, nothing)
+    zeros = repeated(0, count)
+    empty = TextColumn(data, zeros, zeros)
     absent: dict[str, Any] = {
         **dict.fromkeys(("key", *_EMPTY_TEXTS), empty),
-        **dict.fromkeys(_ZERO_NUMBERS, nothing),
+        **dict.fromkeys(_ZERO_NUMBERS, zeros),
     }
     return RecordColumns(
         data,
-        nothing,
-        nothing,
+        zeros,
+        zeros,
         offset=repeated(0, count, "u8"),
-        partition=nothing,
+        partition=zeros,
         sequence=np.arange(numbering.first, numbering.first + count, dtype=np.uint64),
         epoch=repeated(numbering.epoch, count),
-        producer_id=TextColumn(data, nothing, repeated(len(producer), count)),
+        producer_id=TextColumn(data, zeros, repeated(len(producer), count)),
         **{**absent, **fields},
     )
 
@@ -203,82 +212,93 @@ _ZERO_NUMBERS: Final = (
 )
 
 
-class Mark(msgspec.Struct, frozen=True):
+class Fingerprint(msgspec.Struct, frozen=True):
     """The offset of a record and a hash of its contents, by which this process recognises it."""
 
     offset: int
     digest: int
 
 
-def _mark(offset: int, value: bytes, key: bytes, producer: bytes, sequence: int) -> Mark:
-    return Mark(offset, hash((value, key, producer, sequence)))
+def _fingerprint(
+    offset: int, value: bytes, key: bytes, producer: bytes, sequence: int
+) -> Fingerprint:
+    return Fingerprint(offset, hash((value, key, producer, sequence)))
 
 
 class Fetched:
-    """The answer to a fetch, for one partition.
+    """The records in the response to a fetch, for one partition.
 
-    ``first`` is the offset of the first record that is not a control marker, or ``None``. ``start``
-    is the offset of the first record, ``last`` is the mark of the last one, and ``next`` is the
-    next offset to fetch. These three are ``None`` if the answer contains no records.
+    ``start`` is the offset of the first record, ``last`` is the fingerprint of the last record, and
+    ``next`` is the next offset to fetch. These three are ``None`` if the response is empty.
+    ``first`` is the offset of the first record that is not a control marker, or ``None``.
     ``transactional`` says whether a transaction wrote the last record, so that a marker may follow.
-    :meth:`records` creates the record objects only when the application needs them.
-    The constructor raises :class:`cursus.wire.errors.WireError`.
+
+    :meth:`records` creates the record objects only when the application needs them. The constructor
+    raises :class:`cursus.wire.errors.WireError`.
     """
 
     def __init__(self, data: bytes, topic: str) -> None:
         head, count, position = decode_head(data)
-        found = read_records(data, position, count, head) if count >= _FEW else None
-        self._make: Callable[[], list[Record]]
+        columns_and_bits = (
+            read_records(data, position, count, head) if count >= _MIN_COLUMNAR_DECODE else None
+        )
+        self._make_records: Callable[[], list[Record]]
         self.first: int | None = None
         self.next: int | None = None
         self.start: int | None = None
-        self.last: Mark | None = None
+        self.last: Fingerprint | None = None
         self.transactional = False
-        self._after: int | None = None
+        self._records_end: int | None = None
         # Columns have no timestamps. A broker sends none, because it does not store them.
-        if found is not None and not found[1] & TIMESTAMP:
-            self._read_columns(*found, topic, head.partition)
+        if columns_and_bits is not None and not columns_and_bits[1] & TIMESTAMP:
+            self._read_columns(*columns_and_bits, topic, head.partition)
             return
         records = decode_batch(data).records
-        shown = [_record(topic, record) for record in records if not record.control_type]
-        self._make = partial(list, shown)
+        data_records = [
+            _from_wire_record(topic, record) for record in records if not record.control_type
+        ]
+        self._make_records = partial(list, data_records)
         if records:
             last = records[-1]
             self.start, self.next = records[0].offset, last.offset + 1
-            self.last = _mark(last.offset, last.payload, last.key, last.producer_id, last.sequence)
+            self.last = _fingerprint(
+                last.offset, last.payload, last.key, last.producer_id, last.sequence
+            )
             self.transactional = bool(last.transactional_id)
-        if shown:
-            self.first, self._after = shown[0].offset, shown[-1].offset + 1
+        if data_records:
+            self.first, self._records_end = data_records[0].offset, data_records[-1].offset + 1
 
     def _read_columns(self, columns: RecordColumns, bits: int, topic: str, partition: int) -> None:
         self.start, self.next = int(columns.offset[0]), int(columns.offset[-1]) + 1
         texts = columns.payload.at(-1), columns.key.at(-1), columns.producer_id.at(-1)
-        self.last = _mark(self.next - 1, *texts, int(columns.sequence[-1]))
+        self.last = _fingerprint(self.next - 1, *texts, int(columns.sequence[-1]))
         self.transactional = bool(columns.transactional_id.length[-1])
         if bits & CONTROL_TYPE:
             columns = columns.rows(~columns.control_type.present)
-        self._make = partial(_many, columns, bits, topic, partition)
+        self._make_records = partial(_records_from_columns, columns, bits, topic, partition)
         if len(columns):
-            self.first, self._after = int(columns.offset[0]), int(columns.offset[-1]) + 1
+            self.first, self._records_end = int(columns.offset[0]), int(columns.offset[-1]) + 1
 
     def after_records(self, end: int | None) -> int | None:
         """Return the offset after the last one of :meth:`records`, or ``None`` without any."""
-        if end is None or self._after is None or self._after <= end:
-            return self._after
-        found = self.records(end)
-        self._make = partial(list, found)  # so that the records are not created twice
-        return found[-1].offset + 1 if found else None
+        if end is None or self._records_end is None or self._records_end <= end:
+            return self._records_end
+        records = self.records(end)
+        self._make_records = partial(list, records)  # so that the records are not created twice
+        return records[-1].offset + 1 if records else None
 
     def records(self, end: int | None = None) -> Sequence[Record]:
         """Return the records with offsets below ``end``, without control markers."""
-        found = self._make()
+        records = self._make_records()
         if end is None or self.next is None or self.next <= end:
-            return found
-        return [record for record in found if record.offset < end]
+            return records
+        return [record for record in records if record.offset < end]
 
 
-def _many(columns: RecordColumns, bits: int, topic: str, partition: int) -> list[Record]:
-    """``bits`` has the presence bit of each field that at least one record has."""
+def _records_from_columns(
+    columns: RecordColumns, bits: int, topic: str, partition: int
+) -> list[Record]:
+    """Build records from columns. ``bits`` has the presence bit of each field that is in use."""
     if not len(columns):
         return []
     fields: list[Iterable[Any]] = [
@@ -286,44 +306,44 @@ def _many(columns: RecordColumns, bits: int, topic: str, partition: int) -> list
         repeat(partition),
         columns.offset.tolist(),
         columns.payload.values(),
-        _values(columns.key),
-        _names(columns.producer_id, bytes),
+        _bytes_values(columns.key),
+        _interned_values(columns.producer_id, bytes),
         columns.sequence.tolist(),
-        _numbers(columns.epoch),
+        _int_values(columns.epoch),
     ]
     if bits & ~(PRODUCER | KEY):
         fields += [
-            _names(columns.event_type, _text),
-            _numbers(columns.schema_version),
-            _numbers(columns.aggregate_version),
-            _values(columns.metadata),
+            _interned_values(columns.event_type, _decode_text),
+            _int_values(columns.schema_version),
+            _int_values(columns.aggregate_version),
+            _bytes_values(columns.metadata),
         ]
     if bits >= TRANSACTIONAL_ID:
         fields += [
-            _names(columns.transactional_id, _text),
-            _names(columns.transaction_state, _text),
-            _names(columns.transaction_marker, _text),
+            _interned_values(columns.transactional_id, _decode_text),
+            _interned_values(columns.transaction_state, _decode_text),
+            _interned_values(columns.transaction_marker, _decode_text),
         ]
     return list(map(Record, *fields))
 
 
-def _values(column: TextColumn) -> Iterable[bytes]:
+def _bytes_values(column: TextColumn) -> Iterable[bytes]:
     return repeat(b"") if column.all_empty else column.values()
 
 
-def _names(column: TextColumn, convert: Callable[[bytes], object]) -> Iterable[object]:
+def _interned_values(column: TextColumn, convert: Callable[[bytes], object]) -> Iterable[object]:
     """Convert a field that usually has few different values. Equal values share one object."""
     distinct, codes = column.distinct()
     names = list(map(convert, distinct))
     return repeat(names[0]) if len(names) == 1 else map(names.__getitem__, codes.tolist())
 
 
-def _numbers(column: NDArray[Any]) -> Iterable[int]:
-    found = simplest(column)
-    return repeat(found) if isinstance(found, int) else found.tolist()
+def _int_values(column: NDArray[Any]) -> Iterable[int]:
+    values = simplest(column)
+    return repeat(values) if isinstance(values, int) else values.tolist()
 
 
-def _record(topic: str, record: WireRecord) -> Record:
+def _from_wire_record(topic: str, record: WireRecord) -> Record:
     return Record(
         topic,
         record.partition,
@@ -333,16 +353,16 @@ def _record(topic: str, record: WireRecord) -> Record:
         record.producer_id,
         record.sequence,
         record.epoch,
-        _text(record.event_type),
+        _decode_text(record.event_type),
         record.schema_version,
         record.aggregate_version,
         record.metadata,
-        _text(record.transactional_id),
-        _text(record.transaction_state),
-        _text(record.transaction_marker),
+        _decode_text(record.transactional_id),
+        _decode_text(record.transaction_state),
+        _decode_text(record.transaction_marker),
         record.timestamp,
     )
 
 
-def _text(value: bytes) -> str:
+def _decode_text(value: bytes) -> str:
     return value.decode("utf-8", "surrogateescape") if value else ""

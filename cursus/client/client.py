@@ -10,7 +10,7 @@
             async for bill in bills:
                 print(bill.partition, bill.offset, bill.value)
 
-If the connection is lost, the client reconnects and repeats the request if that is safe. The delay
+If the connection is lost, the client reconnects and retries the request if that is safe. The delay
 between attempts grows. When ``timeout`` has passed, the call raises the last error.
 """
 
@@ -27,15 +27,19 @@ from types import TracebackType
 from typing import Final, Protocol, Self, runtime_checkable
 
 from cursus.client.errors import CursusError, NotFound, OutcomeUnknown
-from cursus.client.loop_affinity import Move, Owner, keep_for_parent
+from cursus.client.loop_affinity import LoopAffinity, Migration, keep_alive_after_fork
 from cursus.client.network import responses
 from cursus.client.network.address import Address, Dial, connect, dial, parse_address
 from cursus.client.network.backoff import Backoff
-from cursus.client.network.connection import READS, Link
-from cursus.client.network.requests import Attempts, closed, name_of
-from cursus.client.network.requests import Part as Part
-from cursus.client.network.requests import Shared as Shared
-from cursus.client.network.requests import sendable as sendable
+from cursus.client.network.connection import READ_COMMANDS, Link
+from cursus.client.network.requests import (
+    Attempts,
+    Component,
+    Shared,
+    client_closed_error,
+    resolve_name,
+    sendable,
+)
 from cursus.client.network.responses import (
     Deleted,
     Description,
@@ -45,13 +49,15 @@ from cursus.client.network.responses import (
     TransactionStatus,
     Truncated,
 )
-from cursus.client.transaction import Source, Transaction
+from cursus.client.transaction import Transaction, TransactionalConsumer
 from cursus.wire.compression import Compression
 from cursus.wire.frame import Command
 from cursus.wire.tls import client_context
 
+__all__ = ["REPEATABLE", "Client", "Component", "Shared", "sendable"]
+
 #: Commands that can safely be sent twice.
-REPEATABLE: Final = READS | {
+REPEATABLE: Final = READ_COMMANDS | {
     Command.CREATE,
     Command.ALTER_TOPIC_CONFIG,
     Command.REGISTER_GROUP,
@@ -63,7 +69,9 @@ REPEATABLE: Final = READS | {
 
 
 @runtime_checkable
-class _Reader(Protocol):
+class _Consumer(Protocol):
+    """A consumer, which has to know whether an exception has ended the ``async with`` block."""
+
     def let_go(self, *, failed: bool) -> None: ...
 
 
@@ -112,37 +120,44 @@ class Client:
         self._dial = dial
         #: The connection for all requests that need none of their own.
         self.shared = Shared(self)
-        self._links: set[Link] = set()
-        self._parts: dict[Part, None] = {}
+        self._open_connections: set[Link] = set()
+        #: The open producers, consumers and transactions, as an ordered set.
+        self._open_components: dict[Component, None] = {}
         #: Has :meth:`close` begun?
         self.closing = False
         self._closed = False
-        self._owner = Owner("client", self._uses_loop, self._move_in, forked=self._sever_links)
+        self._affinity = LoopAffinity(
+            "client", self._uses_loop, self._migrate, on_fork=self._detach_connections
+        )
 
     def _uses_loop(self) -> bool:
-        loop = self._owner.loop
-        return bool(self._links) or (loop is not None and loop.is_running() and not self._closed)
+        loop = self._affinity.loop
+        return bool(self._open_connections) or (
+            loop is not None and loop.is_running() and not self._closed
+        )
 
-    def _sever_links(self) -> None:
-        for link in self._links:
-            keep_for_parent(link._transport)
-            link.sever()
+    def _detach_connections(self) -> None:
+        """Detach a forked child from the sockets, which the parent still uses."""
+        for connection in self._open_connections:
+            keep_alive_after_fork(connection._transport)
+            connection.detach_socket()
 
-    def _move_in(self, move: Move) -> None:
-        if move.new_process and not isinstance(self.random, SystemRandom):
+    def _migrate(self, migration: Migration) -> None:
+        """Drop the connections of the previous event loop or process."""
+        if migration.new_process and not isinstance(self.random, SystemRandom):
             self.random = SystemRandom()  # or all children would choose the same names
-        while self._links:
-            link = self._links.pop()
-            if not move.new_process:
-                link.sever()
-            if move.new_loop:
-                link.drop()
+        while self._open_connections:
+            connection = self._open_connections.pop()
+            if not migration.new_process:
+                connection.detach_socket()
+            if migration.new_loop:
+                connection.drop()
             else:
-                link.abort()
+                connection.abort()
 
     async def __aenter__(self) -> Self:
         """Connect, so that a wrong address raises an error immediately."""
-        self._owner.enter()
+        self._affinity.check_call()
         self._closed = self.closing = False
         try:
             await self.ask(Command.HELP, {})
@@ -158,29 +173,29 @@ class Client:
         trace: TracebackType | None,
     ) -> None:
         # close() cannot see that a bare ``raise`` has ended the block.
-        if error is not None and self._owner.enter_to_close():
-            for part in list(self._parts):
-                if isinstance(part, _Reader):
+        if error is not None and self._affinity.check_close():
+            for part in list(self._open_components):
+                if isinstance(part, _Consumer):
                     part.let_go(failed=True)
         await self.close()
 
     async def close(self) -> None:
         """Close all connections, and the producers, consumers and transactions that are open."""
-        if not self._owner.enter_to_close():
+        if not self._affinity.check_close():
             return
         self.closing = True
         async with AsyncExitStack() as stack:
-            # The parts may need a new connection for their last records and offsets.
+            # Producers and consumers may need a new connection for their last records and offsets.
             stack.push_async_callback(self._disconnect)
-            for part in list(self._parts):  # another thread may add one
+            for part in list(self._open_components):  # another thread may add one
                 stack.push_async_callback(part.close)
 
     async def _disconnect(self) -> None:
         self._closed = True
         for shared in (self.shared, *self.spare):
             await shared.close()
-        for link in list(self._links):
-            await link.close()
+        for connection in list(self._open_connections):
+            await connection.close()
 
     def unique_name(self) -> str:
         """Return a new UUID."""
@@ -190,23 +205,23 @@ class Client:
 
     async def connect(self, deadline: float) -> Link:
         """Open a separate connection. :meth:`close` also closes this connection."""
-        self._owner.enter()
+        self._affinity.check_call()
         if self._closed:
-            raise closed()
-        link = await connect(self.address, deadline, self._dial)
-        self._links.add(link)
-        link.closed.add_done_callback(lambda _: self._links.discard(link))
+            raise client_closed_error()
+        connection = await connect(self.address, deadline, self._dial)
+        self._open_connections.add(connection)
+        connection.closed.add_done_callback(lambda _: self._open_connections.discard(connection))
         if self._closed:
-            link.abort()
-        return link
+            connection.abort()
+        return connection
 
-    def join(self, part: Part) -> None:
+    def join(self, part: Component) -> None:
         """Register a producer or consumer, so that :meth:`close` also closes it."""
-        self._parts[part] = None
+        self._open_components[part] = None
 
-    def leave(self, part: Part) -> None:
+    def leave(self, part: Component) -> None:
         """Remove a producer or consumer that is already closed."""
-        self._parts.pop(part, None)
+        self._open_components.pop(part, None)
 
     async def ask(
         self,
@@ -216,11 +231,11 @@ class Client:
         timeout: float | None = None,
         shared: Shared | None = None,
     ) -> bytes:
-        """Send a command and return its answer. Repeat the command if that is safe.
+        """Send a command and return its response. Retry the command if that is safe.
 
         Raises a :class:`CursusError`.
         """
-        self._owner.enter()
+        self._affinity.check_call()
         payload = sendable(command, fields)
         attempts = Attempts(self, timeout)
         while True:
@@ -229,10 +244,14 @@ class Client:
             except CursusError as error:
                 if isinstance(error, OutcomeUnknown) and command not in REPEATABLE:
                     raise
-                if await attempts.again(error):
+                if await attempts.wait_to_retry(error):
                     continue
-                if attempts.lost is not None and error.passing and command not in READS:
-                    raise attempts.lost from error
+                if (
+                    attempts.unknown_outcome is not None
+                    and error.passing
+                    and command not in READ_COMMANDS
+                ):
+                    raise attempts.unknown_outcome from error
                 raise
 
     # -- topics ----------------------------------------------------------------------------
@@ -256,7 +275,7 @@ class Client:
         timeout: float | None = None,
     ) -> TopicDefinition:
         """Create a topic, or change the given options of an existing topic."""
-        given = {
+        fields = {
             "topic": topic,
             "partitions": partitions,
             "replication_factor": replication_factor,
@@ -271,32 +290,32 @@ class Client:
             "read_acl": read_acl,
             "write_acl": write_acl,
         }
-        return responses.definition(await self.ask(Command.CREATE, given, timeout=timeout))
+        return responses.parse_definition(await self.ask(Command.CREATE, fields, timeout=timeout))
 
     async def delete_topic(
         self, topic: str, *, missing_ok: bool = False, timeout: float | None = None
     ) -> Deleted:
         """Delete a topic, its records and the groups that read it."""
-        given = {"topic": topic, "if_exists": missing_ok}
-        answer = await self.ask(Command.DELETE, given, timeout=timeout)
-        return responses.converted(responses.fields(answer), Deleted)
+        fields = {"topic": topic, "if_exists": missing_ok}
+        response = await self.ask(Command.DELETE, fields, timeout=timeout)
+        return responses.convert_fields(responses.fields(response), Deleted)
 
     async def truncate_topic(
         self, topic: str, expected_revision: int, *, timeout: float | None = None
     ) -> Truncated:
         """Remove all records of a topic."""
-        given = {"topic": topic, "expected_revision": expected_revision}
-        answer = await self.ask(Command.TRUNCATE, given, timeout=timeout)
-        return responses.converted(responses.fields(answer), Truncated)
+        fields = {"topic": topic, "expected_revision": expected_revision}
+        response = await self.ask(Command.TRUNCATE, fields, timeout=timeout)
+        return responses.convert_fields(responses.fields(response), Truncated)
 
     async def topics(self, *, timeout: float | None = None) -> tuple[str, ...]:
         """Return the names of all topics that the principal may read."""
-        answer = await self.ask(Command.LIST, {}, timeout=timeout)
-        return responses.names(responses.fields(answer).get("topics", ""))
+        response = await self.ask(Command.LIST, {}, timeout=timeout)
+        return responses.split_names(responses.fields(response).get("topics", ""))
 
     async def topic(self, topic: str, *, timeout: float | None = None) -> TopicDefinition:
         """Return the definition of a topic. Raises :class:`NotFound`."""
-        return responses.definition(
+        return responses.parse_definition(
             await self.ask(Command.METADATA, {"topic": topic}, timeout=timeout)
         )
 
@@ -305,13 +324,13 @@ class Client:
 
         This also works if the topic's policy does not allow the principal to read its records.
         """
-        answer = await self.ask(Command.DESCRIBE, {"topic": topic}, timeout=timeout)
-        return responses.document(answer, Description)
+        response = await self.ask(Command.DESCRIBE, {"topic": topic}, timeout=timeout)
+        return responses.parse_json(response, Description)
 
     async def offsets(self, topic: str, *, timeout: float | None = None) -> list[PartitionOffsets]:
         """Return the offsets of each partition of a topic."""
-        answer = await self.ask(Command.LIST_OFFSETS, {"topic": topic}, timeout=timeout)
-        return responses.offsets(answer)
+        response = await self.ask(Command.LIST_OFFSETS, {"topic": topic}, timeout=timeout)
+        return responses.offsets(response)
 
     # -- groups ----------------------------------------------------------------------------
 
@@ -324,17 +343,17 @@ class Client:
         timeout: float | None = None,
     ) -> None:
         """Create a consumer group on a topic, or on a pattern with ``partition_count``."""
-        given = {"topic": topic, "group": group, "partition_count": partition_count}
-        await self.ask(Command.REGISTER_GROUP, given, timeout=timeout)
+        fields = {"topic": topic, "group": group, "partition_count": partition_count}
+        await self.ask(Command.REGISTER_GROUP, fields, timeout=timeout)
 
     async def groups(self, *, timeout: float | None = None) -> tuple[str, ...]:
         """Return the names of all consumer groups."""
-        answer = await self.ask(Command.LIST_GROUPS, {}, timeout=timeout)
-        return responses.names(responses.fields(answer).get("groups", ""))
+        response = await self.ask(Command.LIST_GROUPS, {}, timeout=timeout)
+        return responses.split_names(responses.fields(response).get("groups", ""))
 
     async def group(self, group: str, *, timeout: float | None = None) -> GroupStatus:
         """Return the status of a consumer group. Raises :class:`NotFound`."""
-        group = await name_of(self, "group", group, timeout)
+        group = await resolve_name(self, "group", group, timeout)
         if group not in await self.groups(timeout=timeout):
             text = f"there is no group {group}"
             raise NotFound(text, code="group_not_found", host=str(self.address))
@@ -346,13 +365,15 @@ class Client:
         self, group: str, topic: str, partition: int, *, timeout: float | None = None
     ) -> int:
         """Return the committed offset of a group, or 0 if the group has never committed."""
-        given = {"topic": topic, "partition": partition, "group": group}
-        answer = await self.ask(Command.FETCH_OFFSET, given, timeout=timeout)
-        return int(responses.fields(answer)["offset"])
+        fields = {"topic": topic, "partition": partition, "group": group}
+        response = await self.ask(Command.FETCH_OFFSET, fields, timeout=timeout)
+        return int(responses.fields(response)["offset"])
 
     # -- transactions ----------------------------------------------------------------------
 
-    def transaction(self, transactional_id: str, *, consumer: Source | None = None) -> Transaction:
+    def transaction(
+        self, transactional_id: str, *, consumer: TransactionalConsumer | None = None
+    ) -> Transaction:
         """Return a transaction for ``async with``. See :class:`Transaction`."""
         return Transaction(self, transactional_id, consumer=consumer)
 
@@ -360,9 +381,9 @@ class Client:
         self, transactional_id: str, *, timeout: float | None = None
     ) -> TransactionStatus:
         """Return the state of the latest transaction of an ID. Raises :class:`NotFound`."""
-        given = {"transactional_id": transactional_id}
-        answer = await self.ask(Command.TXN_STATUS, given, timeout=timeout)
-        return responses.converted(responses.fields(answer), TransactionStatus)
+        fields = {"transactional_id": transactional_id}
+        response = await self.ask(Command.TXN_STATUS, fields, timeout=timeout)
+        return responses.convert_fields(responses.fields(response), TransactionStatus)
 
     async def fence(self, transactional_id: str, *, timeout: float | None = None) -> None:
         """Abort the open transaction of an ID, if there is one, and fence its producer.

@@ -11,12 +11,12 @@
             CommitFenced          another member owns the partitions now
             VersionConflict       the aggregate has another version
             TransactionAborted    the transaction has no effect, and can be repeated
-        OutcomeUnknown            the request was sent, but no complete answer arrived
+        OutcomeUnknown            the request was sent, but no complete response arrived
         RecordsLost               some records of a producer were not acknowledged
         ClientClosed              the client, producer or consumer is closed
 
-Every error has a ``code``, the ``fields`` of the broker's answer, and the address of the broker as
-``host``. Errors can be pickled.
+Every error has a ``code``, the ``fields`` of the broker's response, and the address of the broker
+as ``host``. Errors can be pickled.
 
 Source: docs/spec/wire-v2.md, section 10. :mod:`cursus.wire.error_codes` lists the codes.
 """
@@ -167,18 +167,19 @@ class CommitFenced(Fenced):
 
 
 class OutcomeUnknown(CursusError):
-    """No complete answer arrived, so it is unknown whether the broker executed the request."""
+    """No complete response arrived, so it is unknown whether the broker executed the request."""
 
 
 class RecordsLost(CursusError):
     """The broker did not acknowledge some records of a producer.
 
     ``refused`` is the number of records that are not in the log. ``unknown`` is the number of
-    records that may be in the log. ``repeated`` counts those of both that another flush has raised
-    too. ``__cause__`` is the first error.
+    records that may be in the log. ``repeated`` is how many of all these records another flush has
+    also reported. ``__cause__`` is the first error.
 
-    The producer without asyncio reports here what the ``put()`` of the asyncio producer raises
-    itself. The exception then has the class of that error too, so catch ``RecordsLost`` first.
+    The blocking producer's ``put()`` returns before its record is checked, so its flush also
+    reports errors that the asyncio ``put()`` raises directly. The exception then has the class of
+    that error too, so catch ``RecordsLost`` first.
     """
 
     refused: int = 0
@@ -186,10 +187,10 @@ class RecordsLost(CursusError):
     repeated: int = 0
 
 
-_LOST_AND: Final[dict[type[CursusError], type[RecordsLost]]] = {}
+_COMBINED_CLASSES: Final[dict[type[CursusError], type[RecordsLost]]] = {}
 
 
-def lost_and(kind: type[CursusError]) -> type[RecordsLost]:
+def records_lost_class(kind: type[CursusError]) -> type[RecordsLost]:
     """Return the class that is both :class:`RecordsLost` and ``kind``."""
 
     def reduce(error: RecordsLost) -> tuple[Any, ...]:  # pickle cannot find the class by its name
@@ -197,14 +198,14 @@ def lost_and(kind: type[CursusError]) -> type[RecordsLost]:
 
     if issubclass(RecordsLost, kind) or issubclass(kind, RecordsLost):
         return RecordsLost
-    if kind not in _LOST_AND:
+    if kind not in _COMBINED_CLASSES:
         members = {"__reduce__": reduce, "__module__": __name__}
-        _LOST_AND[kind] = type("RecordsLost", (RecordsLost, kind), members)
-    return _LOST_AND[kind]
+        _COMBINED_CLASSES[kind] = type("RecordsLost", (RecordsLost, kind), members)
+    return _COMBINED_CLASSES[kind]
 
 
 def _rebuilt_lost(kind: type[CursusError], *parts: Any) -> CursusError:
-    return _rebuilt(lost_and(kind), *parts)
+    return _rebuilt(records_lost_class(kind), *parts)
 
 
 class ClientClosed(CursusError):
@@ -222,41 +223,45 @@ _BY_CLASS: Final[Mapping[ErrorClass, type[NotAccepted]]] = {
     ErrorClass.NOT_FOUND: NotFound,
     ErrorClass.INTERNAL: BrokerFailed,
 }
-_LOGIN: Final = frozenset({"authentication_required", "authentication_failed", "invalid_auth"})
-_SHOWN: Final = 100
-_SECRET: Final = frozenset({"token", "auth_token", "message", "payload"})
+_LOGIN_CODES: Final = frozenset(
+    {"authentication_required", "authentication_failed", "invalid_auth"}
+)
+_MAX_QUOTED_CHARS: Final = 100
+_SECRET_FIELDS: Final = frozenset({"token", "auth_token", "message", "payload"})
 
 
-def refused(reply: ErrorReply, host: str) -> CursusError:
+def error_from_reply(reply: ErrorReply, host: str) -> CursusError:
     """Return the exception for an error that the broker reported."""
     kind: type[CursusError] = _BY_CLASS[reply.error_class]
-    if reply.code in _LOGIN:
+    if reply.code in _LOGIN_CODES:
         kind = AuthenticationFailed
     elif reply.code == "version_conflict":
         kind = VersionConflict
     elif reply.fields.get("outcome") == "unknown":
         kind = OutcomeUnknown
     words = [reply.code.replace("_", " ")]
-    words += (f"{name}={value}" for name, value in reply.fields.items() if name not in _SECRET)
+    words += (
+        f"{name}={value}" for name, value in reply.fields.items() if name not in _SECRET_FIELDS
+    )
     if reply.message:
         words.append(reply.message)
-    fields = {name: value for name, value in reply.fields.items() if name not in _SECRET}
+    fields = {name: value for name, value in reply.fields.items() if name not in _SECRET_FIELDS}
     return kind(" ".join(words), code=reply.code, fields=fields, host=host)
 
 
-def recast(error: CursusError, kind: type[_Error], message: str = "") -> _Error:
+def convert_error(error: CursusError, kind: type[_Error], message: str = "") -> _Error:
     """Return an exception of another class, with ``error`` as its cause."""
     text = f"{message}: {error.message}" if message else error.message
-    found = kind(text, code=error.code, fields=error.fields, host=error.host)
-    found.__cause__ = error
-    return found
+    converted = kind(text, code=error.code, fields=error.fields, host=error.host)
+    converted.__cause__ = error
+    return converted
 
 
 def unsendable(error: WireError) -> InvalidRequest:
     """Return the exception for a value that cannot be encoded. The request was not sent."""
     text = error.message
-    if len(text) > 2 * _SHOWN:  # the message quotes the value, which can have megabytes
-        text = f"{text[:_SHOWN]}…{text[-_SHOWN:]}"
-    found = InvalidRequest(text, code=error.code)
-    found.__cause__ = error
-    return found
+    if len(text) > 2 * _MAX_QUOTED_CHARS:  # the message quotes the value, which can have megabytes
+        text = f"{text[:_MAX_QUOTED_CHARS]}…{text[-_MAX_QUOTED_CHARS:]}"
+    converted = InvalidRequest(text, code=error.code)
+    converted.__cause__ = error
+    return converted

@@ -1,4 +1,6 @@
-"""An event store: the events of each aggregate have the versions 1, 2, 3 and so on.
+"""The public asyncio event store, which appends and reads the events of aggregates.
+
+An aggregate is the sequence of events with one key. They have the versions 1, 2, 3 and so on.
 
 ::
 
@@ -27,20 +29,20 @@ from cursus.client.errors import (
     OutcomeUnknown,
     Unavailable,
     VersionConflict,
-    recast,
-    refused,
+    convert_error,
+    error_from_reply,
 )
 from cursus.client.network import responses
 from cursus.client.network.connection import SEPARATOR
-from cursus.client.network.requests import Attempts, exact, sendable
+from cursus.client.network.requests import Attempts, sendable, to_bytes
 from cursus.formats.enum_names import old_name
 from cursus.wire.command import CommandPayload
 from cursus.wire.error_reply import refusal
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
 
-_SNAPSHOT: Final = b"OK snapshot="
-#: Maximum number of events in one answer.
+_SNAPSHOT_PREFIX: Final = b"OK snapshot="
+#: Maximum number of events in one response.
 _PAGE: Final = 50_000
 #: The value, type, schema version and metadata of an event.
 _Content = tuple[bytes, str, int, bytes]
@@ -73,7 +75,7 @@ class History(msgspec.Struct, frozen=True):
     version: int
 
 
-class _Saved(msgspec.Struct, frozen=True):
+class _SnapshotJson(msgspec.Struct, frozen=True):
     version: int
     payload: str
 
@@ -81,9 +83,9 @@ class _Saved(msgspec.Struct, frozen=True):
         return AggregateSnapshot(self.version, self.payload.encode())
 
 
-class _Head(msgspec.Struct, frozen=True):
+class _StreamHeader(msgspec.Struct, frozen=True):
     error: str = ""
-    snapshot: _Saved | None = None
+    snapshot: _SnapshotJson | None = None
     version: int | None = None
 
 
@@ -116,61 +118,68 @@ class EventStore:
         ``version`` is the version of the new event, so it is 1 for the first event. Raises
         :class:`VersionConflict` if this is not the next version of the aggregate.
 
-        If the answer is lost, the store sends the event again. If the version exists by then, the
+        If the response is lost, the store sends the event again. If the version exists by then, the
         store compares the stored event with this one. An equal event can also come from another
         writer, so the store raises :class:`OutcomeUnknown`. Pass ``unique=True`` if no other writer
         can send an equal event, for example because it contains an ID. The append then succeeds.
         """
-        given = {
+        fields = {
             "topic": self.topic,
-            "key": _key(key),
+            "key": _encode_key(key),
             "version": version,
             "event_type": event_type or None,
             "schema_version": schema_version,
-            "metadata": exact(metadata) or None,
-            "message": exact(value),
+            "metadata": to_bytes(metadata) or None,
+            "message": to_bytes(value),
         }
-        payload = sendable(Command.APPEND_STREAM, given)
+        payload = sendable(Command.APPEND_STREAM, fields)
         attempts = Attempts(self.client, timeout)
         sent_type = payload.fields.get("event_type", "")
-        content = (exact(value), sent_type, schema_version or 1, exact(metadata))
+        content = (to_bytes(value), sent_type, schema_version or 1, to_bytes(metadata))
         while True:
             try:
                 return await self._append(payload, content, unique, attempts)
             except CursusError as error:
                 if error.code == "append_stream_failed" and _may_be_written(error.fields):
-                    raise recast(error, OutcomeUnknown) from error
-                if await attempts.again(error):
+                    raise convert_error(error, OutcomeUnknown) from error
+                if await attempts.wait_to_retry(error):
                     continue
-                if attempts.lost is not None and attempts.lost is not error:
-                    raise attempts.lost from error
+                if attempts.unknown_outcome is not None and attempts.unknown_outcome is not error:
+                    raise attempts.unknown_outcome from error
                 raise
 
     async def _append(
         self, payload: CommandPayload, content: _Content, unique: bool, attempts: Attempts
     ) -> Appended:
-        """Make one attempt. Clears ``attempts.lost`` if no earlier attempt can have succeeded."""
+        """Make one attempt.
+
+        Clears ``attempts.unknown_outcome`` if no earlier attempt can have succeeded.
+        """
         try:
-            answer = await self.client.shared.ask(Command.APPEND_STREAM, payload, attempts.deadline)
+            response = await self.client.shared.ask(
+                Command.APPEND_STREAM, payload, attempts.deadline
+            )
         except VersionConflict as conflict:
-            if attempts.lost is None:
+            if attempts.unknown_outcome is None:
                 raise
-            stored = await self._stored(payload.fields["key"], conflict, attempts)
-            if _content(stored) != content:
-                attempts.lost = None
+            stored = await self._read_stored_event(payload.fields["key"], conflict, attempts)
+            if _content_of(stored) != content:
+                attempts.unknown_outcome = None
             elif unique:
                 return Appended(conflict.version, stored.offset, stored.partition)
             raise
-        return responses.converted(responses.fields(answer), Appended)
+        return responses.convert_fields(responses.fields(response), Appended)
 
-    async def _stored(self, key: str, conflict: VersionConflict, attempts: Attempts) -> Record:
+    async def _read_stored_event(
+        self, key: str, conflict: VersionConflict, attempts: Attempts
+    ) -> Record:
         """Return the stored event that has the refused version.
 
         Raises ``conflict`` if this event cannot be read.
         """
         if conflict.current < conflict.version:
             raise conflict  # the lost request may still arrive, after the missing versions
-        history = await self._page(key, conflict.version, False, 1, attempts)
+        history = await self._read_page(key, conflict.version, False, 1, attempts)
         if history.version < conflict.version:
             text = f"version {conflict.version} is not on the broker's disk yet"
             raise Unavailable(text, code="event_not_durable", host=conflict.host)
@@ -193,47 +202,49 @@ class EventStore:
         and the version 0. ``timeout`` applies to each part of a long history.
         """
         attempts = Attempts(self.client, timeout)
-        page = first = await self._page(key, from_version, snapshot, _PAGE, attempts)
+        page = first = await self._read_page(key, from_version, snapshot, _PAGE, attempts)
         events = list(first.events)
         while page.events and (last := events[-1].aggregate_version) < first.version:
-            page = await self._page(key, last + 1, False, _PAGE, Attempts(self.client, timeout))
+            page = await self._read_page(
+                key, last + 1, False, _PAGE, Attempts(self.client, timeout)
+            )
             events += page.events
         return History(
             first.snapshot, events, events[-1].aggregate_version if events else first.version
         )
 
-    async def _page(
+    async def _read_page(
         self,
         key: bytes | str,
         from_version: int,
         with_snapshot: bool,
-        most: int,
+        max_events: int,
         attempts: Attempts,
     ) -> History:
-        """Return at most ``most`` events, and the current version of the aggregate.
+        """Return at most ``max_events`` events, and the current version of the aggregate.
 
-        The original broker ignores ``snapshot`` and ``max_events``, and does not send the version.
+        The upstream broker ignores ``snapshot`` and ``max_events``, and does not send the version.
         """
-        given = {
+        fields = {
             "topic": self.topic,
-            "key": _key(key),
+            "key": _encode_key(key),
             "from_version": from_version,
             "snapshot": with_snapshot,
-            "max_events": most,
+            "max_events": max_events,
         }
-        payload = sendable(Command.READ_STREAM, given)
-        answer = await attempts.repeat(self.client.shared, Command.READ_STREAM, payload)
-        first, separator, batch = answer.partition(SEPARATOR)
-        head = responses.document(first, _Head)
+        payload = sendable(Command.READ_STREAM, fields)
+        response = await attempts.repeat(self.client.shared, Command.READ_STREAM, payload)
+        first, separator, batch = response.partition(SEPARATOR)
+        head = responses.parse_json(first, _StreamHeader)
         if not separator:
             code, _, details = head.error.partition(" ")
             if not code:
-                raise responses.unexpected(first.decode("utf-8", "replace"))
-            raise refused(refusal(code, reason=details), str(self.client.address))
+                raise responses.unexpected_response_error(first.decode("utf-8", "replace"))
+            raise error_from_reply(refusal(code, reason=details), str(self.client.address))
         try:
             events = Fetched(batch, self.topic).records()
         except WireError as error:
-            raise responses.unexpected(error.message) from error
+            raise responses.unexpected_response_error(error.message) from error
         snapshot = None if head.snapshot is None else head.snapshot.snapshot()
         before = from_version - 1 if snapshot is None else snapshot.version
         last = events[-1].aggregate_version if events else before
@@ -241,9 +252,9 @@ class EventStore:
 
     async def version(self, key: bytes | str, *, timeout: float | None = None) -> int:
         """Return the version of an aggregate's last event, or 0 if it has no events."""
-        given = {"topic": self.topic, "key": _key(key)}
-        answer = await self.client.ask(Command.STREAM_VERSION, given, timeout=timeout)
-        return responses.converted(responses.fields(answer), _Version).version
+        fields = {"topic": self.topic, "key": _encode_key(key)}
+        response = await self.client.ask(Command.STREAM_VERSION, fields, timeout=timeout)
+        return responses.convert_fields(responses.fields(response), _Version).version
 
     async def save_snapshot(
         self, key: bytes | str, value: bytes | str, *, version: int, timeout: float | None = None
@@ -254,45 +265,45 @@ class EventStore:
         protocol returns snapshots as JSON text, so ``value`` must be valid UTF-8.
         """
         try:
-            exact(value).decode()
+            to_bytes(value).decode()
         except UnicodeError as error:
             text = f"a snapshot must be valid UTF-8: {error}"
             raise InvalidRequest(text, code="invalid_field_value") from error
-        given = {
+        fields = {
             "topic": self.topic,
-            "key": _key(key),
+            "key": _encode_key(key),
             "version": version,
-            "message": exact(value),
+            "message": to_bytes(value),
         }
-        await self.client.ask(Command.SAVE_SNAPSHOT, given, timeout=timeout)
+        await self.client.ask(Command.SAVE_SNAPSHOT, fields, timeout=timeout)
 
     async def snapshot(
         self, key: bytes | str, *, timeout: float | None = None
     ) -> AggregateSnapshot | None:
         """Return the newest snapshot of an aggregate, or ``None``."""
-        given = {"topic": self.topic, "key": _key(key)}
-        return snapshot_in(await self.client.ask(Command.READ_SNAPSHOT, given, timeout=timeout))
+        fields = {"topic": self.topic, "key": _encode_key(key)}
+        return snapshot_in(await self.client.ask(Command.READ_SNAPSHOT, fields, timeout=timeout))
 
 
-def snapshot_in(answer: bytes) -> AggregateSnapshot | None:
-    """Decode the answer to ``READ_SNAPSHOT``."""
-    if answer == _SNAPSHOT + b"null":
+def snapshot_in(response: bytes) -> AggregateSnapshot | None:
+    """Decode the response to ``READ_SNAPSHOT``."""
+    if response == _SNAPSHOT_PREFIX + b"null":
         return None
-    return responses.document(answer.removeprefix(_SNAPSHOT), _Saved).snapshot()
+    return responses.parse_json(response.removeprefix(_SNAPSHOT_PREFIX), _SnapshotJson).snapshot()
 
 
 class _Version(msgspec.Struct, frozen=True):
     version: int
 
 
-def _key(key: bytes | str) -> bytes | str:
+def _encode_key(key: bytes | str) -> bytes | str:
     """Keep an enum member, whose aggregate may have an old name."""
-    return key if old_name(key) else exact(key)
+    return key if old_name(key) else to_bytes(key)
 
 
 def _may_be_written(fields: Mapping[str, str]) -> bool:
     return fields.get("outcome") != "not_accepted"
 
 
-def _content(event: Record) -> _Content:
+def _content_of(event: Record) -> _Content:
     return event.value, event.event_type, event.schema_version or 1, event.metadata

@@ -1,11 +1,11 @@
-"""What the client without asyncio needs under gevent.
+"""Let the blocking client run its event loop under gevent. Only ``loop_thread`` uses this.
 
 After gevent's monkey patching, the thread of the client's event loop is a greenlet, which shares
 one real thread with the program. asyncio knows one running loop for each real thread. So the
 program would take our loop for its own, and no second loop could start. A signal handler runs in
 whichever greenlet it interrupts.
 
-gevent is no dependency. These functions use it only if the program has patched its threads.
+gevent is not a dependency. These functions use it only if the program has patched its threads.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from importlib import import_module
 from typing import Any
 
 
-def replace_threads() -> bool:
+def has_patched_threads() -> bool:
     """Has gevent replaced threads with greenlets?"""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))
@@ -40,22 +40,22 @@ class GreenletLoop(asyncio.SelectorEventLoop):
         selector = import_module("gevent.selectors").GeventSelector()
         self._select, selector.select = selector.select, self._select_hidden
         #: The loop that the other greenlets see as running.
-        self._theirs: asyncio.AbstractEventLoop | None = None
+        self._application_loop: asyncio.AbstractEventLoop | None = None
         super().__init__(selector)
 
     def run_forever(self) -> None:
         """Run until ``stop()`` is called, even if another greenlet runs a loop."""
-        self._theirs = asyncio._get_running_loop()
+        self._application_loop = asyncio._get_running_loop()
         asyncio._set_running_loop(None)
         try:
             super().run_forever()
         finally:
-            asyncio._set_running_loop(self._theirs)
+            asyncio._set_running_loop(self._application_loop)
 
     def _select_hidden(self, timeout: float | None = None) -> Any:
-        asyncio._set_running_loop(self._theirs)
+        asyncio._set_running_loop(self._application_loop)
         try:
             return self._select(timeout)
         finally:
-            self._theirs = asyncio._get_running_loop()
+            self._application_loop = asyncio._get_running_loop()
             asyncio._set_running_loop(self)

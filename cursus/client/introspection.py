@@ -1,11 +1,20 @@
-"""Who waits for a task, and in what state is the one who waits?
+"""Find out which task or thread waits for a future, by inspecting asyncio and thread internals.
 
-A *flow* is a task, a job of a thread pool, or a thread. Python has no public way to ask who waits
-for one before 3.14, and none across threads. So this module reads the callbacks of futures and the
-frames of threads, and is the only one that does. If it does not recognise a way of waiting, it
-finds nobody, and :mod:`cursus.client.consumer.commit_on_close` has the record delivered again.
-Under gevent, each greenlet counts as a thread, and only the running one shows its frames.
-``tests/client/consumer/test_closing.py`` fails if a new Python changes one of these ways.
+The consumer uses this module to decide whether a close may commit the last records that it
+delivered. The producer uses it to decide whose ``flush()`` reports a lost record.
+
+A *job* is one call that was submitted to a thread pool, represented by its
+``concurrent.futures.Future``. An *execution context* ("context" below) is whatever runs a piece of
+application code: an asyncio task, a job, or a thread that is running neither. The main entry points
+are :func:`current_context` and :func:`find_waiter`.
+
+Python has no public API for finding the waiter of a task before 3.14, and none across threads. So
+this module reads the callbacks of futures and the stack frames of threads, and no other module
+does. If it does not recognise a way of waiting, it finds no waiter. That is the safe result: the
+consumer then does not commit the record. Under gevent, each greenlet counts as a thread, and only
+the frames of the running greenlet are visible.
+
+``tests/client/consumer/test_closing.py`` fails if a new Python version changes these internals.
 """
 
 from __future__ import annotations
@@ -30,7 +39,7 @@ from types import (
     GeneratorType,
     MethodType,
 )
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeGuard, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeGuard, TypeVar, cast
 
 if TYPE_CHECKING:
     from threading import Thread as Thread
@@ -38,84 +47,101 @@ else:
     # gevent replaces the class with a subclass, of which a greenlet is no instance.
     Thread = threading.Thread.__mro__[-2]
 
-Ending: TypeAlias = "asyncio.Future[Any] | Job[Any]"
-Flow: TypeAlias = "Ending | threading.Thread"
+AnyFuture: TypeAlias = "asyncio.Future[Any] | Job[Any]"
+ExecutionContext: TypeAlias = "AnyFuture | threading.Thread"
 _Method = TypeVar("_Method", bound=Callable[..., Any])
-#: A set would hash each code object anew.
-_relays: Final[list[CodeType]] = []
-#: The variable in which a callback of asyncio has the future that it completes.
-_COMPLETES: Final = {
+#: The code of the methods marked with :func:`read_method`. A set would rehash it at each look-up.
+_read_methods: Final[list[CodeType]] = []
+#: Maps each internal asyncio callback to the closure variable with the future that it completes.
+_OUTER_FUTURE_VARIABLES: Final = {
     "gather.<locals>._done_callback": "outer",
     "shield.<locals>._inner_done_callback": "outer",
     "_wait.<locals>._on_completion": "waiter",
     "_chain_future.<locals>._call_set_state": "destination",
 }
 #: The callback of ``run_until_complete()``, in asyncio and in uvloop.
-_STOPS_LOOP: Final = ("_run_until_complete_cb", "run_until_complete.<locals>.done_cb")
+_LOOP_STOP_CALLBACKS: Final = ("_run_until_complete_cb", "run_until_complete.<locals>.done_cb")
 #: The callback of ``wait_for()`` in Python 3.11.
-_RELEASE: Final = getattr(asyncio.tasks, "_release_waiter", None)
+_WAIT_FOR_CALLBACK: Final = getattr(asyncio.tasks, "_release_waiter", None)
 #: Returns ``None`` outside a loop, where the public function raises an exception.
 running_loop: Final = asyncio._get_running_loop
-_INNER: Final = {
+#: For each kind of coroutine, the attribute that points to the object that it is awaiting.
+_AWAITED_ATTRIBUTES: Final = {
     CoroutineType: "cr_await",
     GeneratorType: "gi_yieldfrom",
     AsyncGeneratorType: "ag_await",
 }
 
 
+class DetachableWait(NamedTuple):
+    """A running ``future``, and the future on which its waiting task is suspended."""
+
+    future: asyncio.Future[Any]
+    suspended_on: object
+
+
 class Wait:
-    """``flow`` waits for a future. Unless the flow is a task, it runs in ``thread``."""
+    """Describes how ``context`` waits for a future.
 
-    #: The futures for which it waits at the same time.
-    others: tuple[Ending, ...] = ()
-    #: The task group, or the future of ``gather()`` or ``wait()``, which it shares with them.
-    site: object = None
-    #: Does it go on when the first of them ends?
-    first = False
-    #: Is it still in the body of its task group?
-    busy = False
+    ``thread`` is the thread in which the context runs, or ``None`` if the context is a task.
+    """
+
+    #: The other futures for which the context waits at the same time.
+    siblings: tuple[AnyFuture, ...] = ()
+    #: What combines these futures: a task group, or the future of ``gather()`` or ``wait()``.
+    combinator: object = None
+    #: Does the context resume as soon as the first of these futures is done?
+    resumes_on_first = False
+    #: Is the context still running the body of its task group, and so not waiting yet?
+    in_group_body = False
     #: The future that brings a job's result to a task. It can be cancelled while the job goes on.
-    bridge: Ending | None = None
-    #: If it can stop waiting while a future goes on: that future, and the one it is suspended on.
-    loose: tuple[asyncio.Future[Any], object] | None = None
+    bridge: AnyFuture | None = None
+    #: Set if the context can stop waiting while the future still runs, as with ``shield()``.
+    detachable: DetachableWait | None = None
 
-    def __init__(self, flow: Flow, thread: threading.Thread | None = None) -> None:
-        self.flow = flow
+    def __init__(self, context: ExecutionContext, thread: threading.Thread | None = None) -> None:
+        self.context = context
         self.thread = thread
 
     @property
-    def lasts(self) -> bool:
-        """Is the flow still in the same wait?"""
-        return self.loose is None or self.loose[1] is getattr(self.flow, "_fut_waiter", None)
+    def is_still_waiting(self) -> bool:
+        """Is the context still in the same wait?"""
+        return self.detachable is None or self.detachable.suspended_on is getattr(
+            self.context, "_fut_waiter", None
+        )
 
     @property
-    def is_broken(self) -> bool:
-        """Has the wait ended with an exception? The flow then gets no result, even an early one."""
-        if isinstance(self.site, asyncio.TaskGroup):
-            return bool(vars(self.site).get("_aborting", True))
-        if isinstance(self.site, asyncio.Future) and self.site.done() and has_failed(self.site):
+    def has_raised(self) -> bool:
+        """Has the wait raised an exception? The context then gets no result, even an early one."""
+        if isinstance(self.combinator, asyncio.TaskGroup):
+            return bool(vars(self.combinator).get("_aborting", True))
+        if (
+            isinstance(self.combinator, asyncio.Future)
+            and self.combinator.done()
+            and has_failed(self.combinator)
+        ):
             return True
         return self.bridge is not None and self.bridge.cancelled()
 
     @property
     def exceptions(self) -> list[BaseException]:
-        """The exception in flight in the flow. For a task, those in variables count too."""
+        """The exceptions that the context is handling. For a task, those in variables count too."""
         if self.thread is not None:
-            return in_flight(self.thread)
-        held = gc.get_referents(*_coroutines(self.flow))
+            return active_exceptions(self.thread)
+        held = gc.get_referents(*_coroutines(self.context))
         return [item for item in held if isinstance(item, BaseException)]
 
 
-def in_flight(flow: Flow) -> list[BaseException]:
+def active_exceptions(context: ExecutionContext) -> list[BaseException]:
     """Return the exceptions that a thread or a suspended task is handling."""
-    if isinstance(flow, Thread):
-        found: object = sys.exception()
-        if flow is not threading.current_thread():
-            found = sys._current_exceptions().get(flow.ident or 0)
-        found = found[1] if isinstance(found, tuple) else found
-        return [found] if isinstance(found, BaseException) else []
+    if isinstance(context, Thread):
+        error: object = sys.exception()
+        if context is not threading.current_thread():
+            error = sys._current_exceptions().get(context.ident or 0)
+        error = error[1] if isinstance(error, tuple) else error
+        return [error] if isinstance(error, BaseException) else []
     errors = []
-    item: Any = flow.get_coro() if isinstance(flow, asyncio.Task) else None
+    item: Any = context.get_coro() if isinstance(context, asyncio.Task) else None
     while type(item) is CoroutineType:
         # A coroutine shows the garbage collector its exception last.
         if isinstance(last := gc.get_referents(item)[-1], BaseException):
@@ -124,32 +150,32 @@ def in_flight(flow: Flow) -> list[BaseException]:
     return errors
 
 
-def current() -> Flow:
-    """Return the flow that is running."""
+def current_context() -> ExecutionContext:
+    """Return the context that is running."""
     loop = running_loop()
     task = None if loop is None else asyncio.current_task(loop)
-    return task or _flow_in(threading.current_thread(), inspect.currentframe())
+    return task or _context_of_thread(threading.current_thread(), inspect.currentframe())
 
 
-def awaiting_task(flow: Flow) -> asyncio.Task[Any] | None:
-    """Return the task that waits for ``flow`` alone, with ``await`` or ``wait_for()``.
+def sole_waiting_task(context: ExecutionContext) -> asyncio.Task[Any] | None:
+    """Return the task that waits for ``context`` alone, with ``await`` or ``wait_for()``.
 
-    This is the quick case of :func:`waiter`, for programs that make a task for each record.
+    This is the quick case of :func:`find_waiter`, for programs that make a task for each record.
     """
-    callbacks = getattr(flow, "_callbacks", None)
+    callbacks = getattr(context, "_callbacks", None)
     if not callbacks or len(callbacks) > 1:
         return None
     callback = callbacks[0][0]
-    if type(callback) is partial and callback.func is _RELEASE:
-        return awaiting_task(callback.args[0])
+    if type(callback) is partial and callback.func is _WAIT_FOR_CALLBACK:
+        return sole_waiting_task(callback.args[0])
     owner = getattr(callback, "__self__", None)
     return owner if isinstance(owner, asyncio.Task) else None
 
 
-def task_above(future: Ending) -> tuple[asyncio.Task[Any] | None, bool]:
-    """Return a task that waits for ``future``, and whether it waits for nothing else.
+def find_waiting_task(future: AnyFuture) -> tuple[asyncio.Task[Any] | None, bool]:
+    """Return a task that waits for ``future``, and whether that task waits for nothing else.
 
-    Unlike :func:`waiter`, this takes the same time for any number of other futures.
+    Unlike :func:`find_waiter`, this takes constant time for any number of sibling futures.
     """
     is_job = isinstance(future, Job)
     for item in list(getattr(future, "_done_callbacks" if is_job else "_callbacks", None) or ()):
@@ -160,15 +186,18 @@ def task_above(future: Ending) -> tuple[asyncio.Task[Any] | None, bool]:
         if isinstance(owner, asyncio.TaskGroup):
             return vars(owner).get("_parent_task"), False
         name = getattr(callback, "__qualname__", "")
-        has_limit = type(callback) is partial and callback.func is _RELEASE
-        following = callback.args[0] if has_limit else _completed_by(callback, name)
-        if following is not None and (found := task_above(following))[0] is not None:
-            has_others = name.startswith("_wait.") or len(getattr(following, "_children", ())) > 1
-            return found[0], found[1] and not has_others
+        is_wait_for = type(callback) is partial and callback.func is _WAIT_FOR_CALLBACK
+        outer = callback.args[0] if is_wait_for else _future_completed_by(callback, name)
+        if outer is None:
+            continue
+        task, waits_alone = find_waiting_task(outer)
+        if task is not None:
+            has_siblings = name.startswith("_wait.") or len(getattr(outer, "_children", ())) > 1
+            return task, waits_alone and not has_siblings
     return None, False
 
 
-def only_function(task: asyncio.Task[Any]) -> object:
+def sole_function_callback(task: asyncio.Task[Any]) -> object:
     """Return the only callback of a task if that is a function, as with ``gather()``."""
     callbacks = getattr(task, "_callbacks", None)
     if callbacks and len(callbacks) == 1 and type(callback := callbacks[0][0]) is FunctionType:
@@ -179,13 +208,18 @@ def only_function(task: asyncio.Task[Any]) -> object:
 def block_until_chained(job: Job[Any], seconds: float) -> bool:
     """Block until an event loop has asked for the result of a job, at most ``seconds``."""
     deadline = time.monotonic() + seconds
-    while not (found := getattr(job, "_done_callbacks", ())) and time.monotonic() < deadline:
+    while not (callbacks := getattr(job, "_done_callbacks", ())) and time.monotonic() < deadline:
         time.sleep(0.00002)
-    return any(_completed_by(item, getattr(item, "__qualname__", "")) for item in list(found))
+    return any(
+        _future_completed_by(item, getattr(item, "__qualname__", "")) for item in list(callbacks)
+    )
 
 
-def runs_alone(job: Job[Any]) -> bool:
-    """Is the job of this thread still running, without an event loop? ``running()`` is slow."""
+def is_running_without_loop(job: Job[Any]) -> bool:
+    """Is this thread's job still running, outside any event loop?
+
+    This reads the private state of the job, because ``Future.running()`` is slow.
+    """
     return job._state == "RUNNING" and running_loop() is None
 
 
@@ -200,61 +234,66 @@ def waits_for_own_lock(task: asyncio.Task[Any]) -> bool:
         return False
     if not isinstance(lock := frame.f_locals["self"], asyncio.Lock):
         return False
-    if (above := awaiting_task(task)) is not None:
-        calls += _coroutines(above)
+    if (waiting_task := sole_waiting_task(task)) is not None:
+        calls += _coroutines(waiting_task)
     # A block keeps its `__aexit__` on the stack: bound, or since Python 3.14 next to its object.
-    leave = lock.__aexit__
+    exit_method = lock.__aexit__
     blocks = sum(
-        item == leave if type(item) is MethodType else item is type(lock).__aexit__ and at is lock
-        for item, at in pairwise([*gc.get_referents(*calls), None])
+        item == exit_method
+        if type(item) is MethodType
+        else item is type(lock).__aexit__ and after is lock
+        for item, after in pairwise([*gc.get_referents(*calls), None])
     )
     return blocks > 1  # one is the block that it wants to enter
 
 
-def relay(method: _Method) -> _Method:
-    """Mark a coroutine function that returns records at once, for :func:`is_relay`."""
-    _relays.append(method.__code__)
+def read_method(method: _Method) -> _Method:
+    """Mark a coroutine function that only reads records and returns them to its caller."""
+    _read_methods.append(method.__code__)
     return method
 
 
-def is_relay(flow: object) -> TypeGuard[asyncio.Task[Any]]:
-    """Is this a task that only returns records?"""
-    return isinstance(flow, asyncio.Task) and getattr(flow.get_coro(), "cr_code", None) in _relays
+def is_read_task(context: object) -> TypeGuard[asyncio.Task[Any]]:
+    """Is this a task that runs only a :func:`read_method`, as in ``wait_for(consumer.get())``?"""
+    return (
+        isinstance(context, asyncio.Task)
+        and getattr(context.get_coro(), "cr_code", None) in _read_methods
+    )
 
 
-def waiter(flow: Flow, unawaited: list[Job[Any]]) -> Wait | None:
-    """Return the one flow that waits for ``flow``, if there is exactly one.
+def find_waiter(context: ExecutionContext, unawaited: list[Job[Any]]) -> Wait | None:
+    """Return how ``context`` is awaited, or ``None`` unless exactly one other context waits for it.
 
-    A thread begins to wait only after it has handed out a job. So a job at which the search ends
-    is added to ``unawaited``, and is worth another look.
+    A thread begins to wait for a job only after it has submitted the job, so the search can come
+    too early. Jobs that have no waiter yet are appended to ``unawaited``, for the caller to retry.
     """
-    if isinstance(flow, Thread):
+    if isinstance(context, Thread):
         return None
-    found = _waits(flow, unawaited)
-    if len(found) > 1 and any(wait.flow is not found[0].flow for wait in found):
+    waits = _find_waits(context, unawaited)
+    if len(waits) > 1 and any(wait.context is not waits[0].context for wait in waits):
         return None
-    return found[-1] if found else None
+    return waits[-1] if waits else None
 
 
 def block_until_awaited(job: Job[Any], seconds: float) -> bool:
     """Block until somebody waits for the job, at most ``seconds``. Return whether somebody does."""
     deadline = time.monotonic() + seconds
-    while not (found := _waits_for_job(job)) and time.monotonic() < deadline:
+    while not (waits := _waits_for_job(job)) and time.monotonic() < deadline:
         time.sleep(0.00002)
-    return bool(found)
+    return bool(waits)
 
 
 async def until_awaited(job: Job[Any], seconds: float) -> bool:
     """Like :func:`block_until_awaited`, but the other tasks go on."""
     deadline, pause = time.monotonic() + seconds, 0.0
-    while not (found := _waits_for_job(job)) and time.monotonic() < deadline:
+    while not (waits := _waits_for_job(job)) and time.monotonic() < deadline:
         await asyncio.sleep(pause)
         pause = 0.001
-    return bool(found)
+    return bool(waits)
 
 
-class _Result:
-    """Stands in for the ``result()`` of one job, and tells the newest listeners of each call."""
+class _ResultHook:
+    """Replaces the ``result()`` method of a job, and notifies the newest listeners of each call."""
 
     def __init__(self, job: Job[Any]) -> None:
         self.listeners: deque[Callable[[], object]] = deque(maxlen=64)
@@ -266,133 +305,163 @@ class _Result:
         return self._result(timeout)
 
 
-def when_asked(job: Job[Any], listener: Callable[[], object]) -> None:
-    """Report a thread that asks for a job's result. It leaves no frame if the job has ended."""
-    if not isinstance(result := vars(job).get("result"), _Result):
-        result = vars(job)["result"] = _Result(job)
+def call_on_result_request(job: Job[Any], listener: Callable[[], object]) -> None:
+    """Call ``listener`` in each thread that calls ``job.result()``.
+
+    If the job is already done, that call returns at once, so a search of stack frames would miss
+    it.
+    """
+    if not isinstance(result := vars(job).get("result"), _ResultHook):
+        result = vars(job)["result"] = _ResultHook(job)
     result.listeners.append(listener)
 
 
-def _waits(future: Ending, unawaited: list[Job[Any]]) -> list[Wait]:
+def _find_waits(future: AnyFuture, unawaited: list[Job[Any]]) -> list[Wait]:
+    """Return all waits for a future. Append it to ``unawaited`` if it is a job without any."""
     if isinstance(future, Job):
-        if not (found := _waits_for_job(future)):
+        if not (waits := _waits_for_job(future)):
             unawaited.append(future)
-        return found
-    found = []
+        return waits
+    waits = []
     for callback, _context in getattr(future, "_callbacks", None) or ():
-        found += _woken_by(callback, future, unawaited)
-    return found
+        waits += _waits_woken_by(callback, future, unawaited)
+    return waits
 
 
 def _waits_for_job(job: Job[Any]) -> list[Wait]:
+    """Return the waits of tasks for a job, or else those of threads in ``job.result()``."""
     callbacks = list(getattr(job, "_done_callbacks", ()))
-    found = [wait for callback in callbacks for wait in _woken_by(callback, job, [])]
-    for thread in () if found else threading.enumerate():
-        for frame in _frames(_top(thread)):
+    waits = [wait for callback in callbacks for wait in _waits_woken_by(callback, job, [])]
+    for thread in () if waits else threading.enumerate():
+        for frame in _walk_stack(_top_frame(thread)):
             if frame.f_code is Job.result.__code__ and frame.f_locals.get("self") is job:
-                found.append(Wait(_flow_in(thread, frame), thread))
-    return found
+                waits.append(Wait(_context_of_thread(thread, frame), thread))
+    return waits
 
 
-def _woken_by(callback: Any, future: Ending, unawaited: list[Job[Any]]) -> list[Wait]:
+def _waits_woken_by(callback: Any, future: AnyFuture, unawaited: list[Job[Any]]) -> list[Wait]:
+    """Return the waits that end when ``future`` runs this done callback."""
     owner = getattr(callback, "__self__", None)
     if isinstance(owner, asyncio.Task):
         return [Wait(owner)]
     if isinstance(callback, partial):
-        return _waits_with_limit(callback.args[0], unawaited) if callback.func is _RELEASE else []
+        return (
+            _waits_in_wait_for(callback.args[0], unawaited)
+            if callback.func is _WAIT_FOR_CALLBACK
+            else []
+        )
     if isinstance(owner, asyncio.TaskGroup) and (parent := vars(owner).get("_parent_task")):
         wait = Wait(parent)
-        wait.site = owner
-        wait.others = tuple(vars(owner)["_tasks"] - {future})
-        wait.busy = vars(owner).get("_on_completed_fut") is None
+        wait.combinator = owner
+        wait.siblings = tuple(vars(owner)["_tasks"] - {future})
+        wait.in_group_body = vars(owner).get("_on_completed_fut") is None
         return [wait]
     name = getattr(callback, "__qualname__", "")
-    if name in _STOPS_LOOP and not isinstance(future, Job):
+    if name in _LOOP_STOP_CALLBACKS and not isinstance(future, Job):
         return _waits_for_loop(future.get_loop())
-    if (following := _completed_by(callback, name)) is not None and not following.done():
-        waits = _waits(following, unawaited)
-        return [wait for wait in waits if _passes(wait, future, following, name)]
+    if (outer := _future_completed_by(callback, name)) is not None and not outer.done():
+        waits = _find_waits(outer, unawaited)
+        return [wait for wait in waits if _note_indirect_wait(wait, future, outer, name)]
     return []
 
 
-def _completed_by(callback: Any, name: str) -> Ending | None:
+def _future_completed_by(callback: Any, name: str) -> AnyFuture | None:
     """Return the future that a callback of asyncio with this qualified name completes."""
-    if name not in _COMPLETES or _COMPLETES[name] not in callback.__code__.co_freevars:
+    if (
+        name not in _OUTER_FUTURE_VARIABLES
+        or _OUTER_FUTURE_VARIABLES[name] not in callback.__code__.co_freevars
+    ):
         return None
-    cell = callback.__closure__[callback.__code__.co_freevars.index(_COMPLETES[name])]
-    return cast("Ending | None", cell.cell_contents)
+    cell = callback.__closure__[callback.__code__.co_freevars.index(_OUTER_FUTURE_VARIABLES[name])]
+    return cast("AnyFuture | None", cell.cell_contents)
 
 
 def _waits_for_loop(loop: asyncio.AbstractEventLoop) -> list[Wait]:
-    """The thread that runs a loop waits for its main task."""
+    """Return the wait of the thread that runs ``loop``, which waits for the loop's main task."""
     if loop is running_loop():
         thread = threading.current_thread()
-        return [Wait(_flow_in(thread, inspect.currentframe()), thread)]
-    tops = [(thread, _top(thread)) for thread in threading.enumerate()]
-    return [Wait(_flow_in(thread, top), thread) for thread, top in tops if _runs(loop, thread, top)]
+        return [Wait(_context_of_thread(thread, inspect.currentframe()), thread)]
+    tops = [(thread, _top_frame(thread)) for thread in threading.enumerate()]
+    return [
+        Wait(_context_of_thread(thread, top), thread)
+        for thread, top in tops
+        if _is_running_loop(loop, thread, top)
+    ]
 
 
-def _runs(loop: asyncio.AbstractEventLoop, thread: threading.Thread, top: FrameType | None) -> bool:
-    """Does the thread run the loop? uvloop does not tell, but the frame of ``run()`` does."""
+def _is_running_loop(
+    loop: asyncio.AbstractEventLoop, thread: threading.Thread, top: FrameType | None
+) -> bool:
+    """Does the thread run the loop? uvloop hides its thread, so look for ``Runner.run()``."""
     if hasattr(loop, "_thread_id"):
         return top is not None and loop._thread_id == thread.ident
-    runners = (frame for frame in _frames(top) if frame.f_code is asyncio.Runner.run.__code__)
+    runners = (frame for frame in _walk_stack(top) if frame.f_code is asyncio.Runner.run.__code__)
     return any(getattr(frame.f_locals["self"], "_loop", None) is loop for frame in runners)
 
 
-def _waits_with_limit(alarm: asyncio.Future[Any], unawaited: list[Job[Any]]) -> list[Wait]:
-    """``wait_for()`` still returns a result that comes between its time-out and its waking."""
-    if not alarm.done():
-        return _waits(alarm, unawaited)
-    tasks = asyncio.all_tasks(alarm.get_loop())
-    return [Wait(task) for task in tasks if getattr(task, "_fut_waiter", None) is alarm]
+def _waits_in_wait_for(wakeup: asyncio.Future[Any], unawaited: list[Job[Any]]) -> list[Wait]:
+    """Return the waits in a ``wait_for()`` of Python 3.11, which sleeps on ``wakeup``.
+
+    ``wait_for()`` still returns a result that arrives between its timeout and the moment it
+    resumes.
+    """
+    if not wakeup.done():
+        return _find_waits(wakeup, unawaited)
+    tasks = asyncio.all_tasks(wakeup.get_loop())
+    return [Wait(task) for task in tasks if getattr(task, "_fut_waiter", None) is wakeup]
 
 
-def _passes(wait: Wait, future: Ending, following: Ending, callback: str) -> bool:
-    """Add what it means that ``wait`` is for ``future`` only by way of ``following``."""
-    if isinstance(future, Job) or isinstance(following, Job):
-        wait.bridge = following
+def _note_indirect_wait(wait: Wait, future: AnyFuture, outer: AnyFuture, callback: str) -> bool:
+    """Record in ``wait`` that it waits for ``future`` indirectly, through ``outer``.
+
+    Return False if the details of an ``asyncio.wait()`` call cannot be found.
+    """
+    if isinstance(future, Job) or isinstance(outer, Job):
+        wait.bridge = outer
         return True
-    others = getattr(following, "_children", ())
+    siblings = getattr(outer, "_children", ())
     if callback.startswith("_wait."):
-        calls = [item for item in _coroutines(wait.flow) if isinstance(item, CoroutineType)]
+        calls = [item for item in _coroutines(wait.context) if isinstance(item, CoroutineType)]
         frames = [item.cr_frame for item in calls if item.cr_code is asyncio.wait.__code__]
         if not frames or frames[0] is None:
             return False
-        others = frames[0].f_locals["fs"]
-        wait.first |= frames[0].f_locals["return_when"] == asyncio.FIRST_COMPLETED
-    wait.others += tuple(other for other in others if other is not future)
-    wait.site = wait.site or following
-    wait.loose = future, getattr(wait.flow, "_fut_waiter", None)
+        siblings = frames[0].f_locals["fs"]
+        wait.resumes_on_first |= frames[0].f_locals["return_when"] == asyncio.FIRST_COMPLETED
+    wait.siblings += tuple(other for other in siblings if other is not future)
+    wait.combinator = wait.combinator or outer
+    wait.detachable = DetachableWait(future, getattr(wait.context, "_fut_waiter", None))
     return True
 
 
-def _coroutines(flow: Flow) -> Iterator[object]:
-    """Yield the coroutines in which a task is suspended, from the outside."""
-    item: object = flow.get_coro() if isinstance(flow, asyncio.Task) else None
+def _coroutines(context: ExecutionContext) -> Iterator[object]:
+    """Yield the coroutines in which a task is suspended, outermost first."""
+    item: object = context.get_coro() if isinstance(context, asyncio.Task) else None
     while item is not None:
-        if type(item) in _INNER:
+        if type(item) in _AWAITED_ATTRIBUTES:
             yield item
-            item = getattr(item, _INNER[type(item)])
+            item = getattr(item, _AWAITED_ATTRIBUTES[type(item)])
         else:  # such as the step of an asynchronous generator
-            item = next((inner for inner in gc.get_referents(item) if type(inner) in _INNER), None)
+            item = next(
+                (inner for inner in gc.get_referents(item) if type(inner) in _AWAITED_ATTRIBUTES),
+                None,
+            )
 
 
-def _top(thread: threading.Thread) -> FrameType | None:
+def _top_frame(thread: threading.Thread) -> FrameType | None:
     if thread is threading.current_thread():
         return sys._getframe(1)
     return sys._current_frames().get(thread.ident or 0)
 
 
-def _frames(frame: FrameType | None) -> Iterator[FrameType]:
+def _walk_stack(frame: FrameType | None) -> Iterator[FrameType]:
     while frame is not None:
         yield frame
         frame = frame.f_back
 
 
-def _flow_in(thread: threading.Thread, top: FrameType | None) -> Flow:
-    """A thread of a pool works for a different caller in each job."""
-    for frame in _frames(top):
+def _context_of_thread(thread: threading.Thread, top: FrameType | None) -> ExecutionContext:
+    """Return the job that a pool thread is running, or else the thread itself."""
+    for frame in _walk_stack(top):
         pool = frame.f_globals.get("__name__") == "concurrent.futures.thread"
         if pool and isinstance(job := getattr(frame.f_locals.get("self"), "future", None), Job):
             return job
@@ -400,48 +469,52 @@ def _flow_in(thread: threading.Thread, top: FrameType | None) -> Flow:
 
 
 def is_interrupted(thread: threading.Thread) -> bool:
-    """Is the thread in a signal handler or an ``atexit`` function?
+    """Is the thread running a signal handler or an ``atexit`` function?
 
-    These know as little about its work as another thread does. Python passes a handler the frame
-    that it interrupts. Under gevent, it can interrupt any greenlet.
+    Such code cannot know whether the thread has finished processing a record. A handler is
+    recognised by its argument, which is the frame that it interrupted. Under gevent, a handler can
+    interrupt any greenlet.
     """
     if thread is not threading.main_thread() and threading.Thread is Thread:
         return False
-    for frame in _frames(_top(thread)):
-        names, rest, _, values = inspect.getargvalues(frame)
-        given = [values.get(name) for name in names]
-        if rest is not None and isinstance(values.get(rest), tuple):
-            given += values[rest]
-        if frame.f_back is not None and any(value is frame.f_back for value in given):
+    for frame in _walk_stack(_top_frame(thread)):
+        names, varargs, _, values = inspect.getargvalues(frame)
+        arguments = [values.get(name) for name in names]
+        if varargs is not None and isinstance(values.get(varargs), tuple):
+            arguments += values[varargs]
+        if frame.f_back is not None and any(value is frame.f_back for value in arguments):
             return True
     return not is_alive(thread)
 
 
 def is_alive(thread: threading.Thread) -> bool:
-    """Python raises an exception if a greenlet, or a thread that it did not start, has ended."""
+    """Is the thread alive? ``is_alive()`` raises for an ended greenlet or non-Python thread."""
     try:
         return thread.is_alive()
     except RuntimeError:
         return False
 
 
-def has_failed(future: Ending) -> bool:
-    """Has it ended badly? ``exception()`` would keep asyncio from logging an unseen error."""
+def has_failed(future: AnyFuture) -> bool:
+    """Was this done future cancelled, or did it raise an exception?
+
+    Calling ``exception()`` instead would stop asyncio from logging an unretrieved exception.
+    """
     return future.cancelled() or getattr(future, "_exception", True) is not None
 
 
-def is_ours(future: Ending) -> bool:
+def is_library_task(future: AnyFuture) -> bool:
     """Is this a task that runs only code of this package, and so processes no record?"""
     frame = getattr(next(_coroutines(future), None), "cr_frame", None)
     return frame is not None and frame.f_globals.get("__name__", "").startswith("cursus.")
 
 
-def is_our_close(future: Ending) -> bool:
+def is_library_close_task(future: AnyFuture) -> bool:
     """Is this a task that closes a client, a producer or a consumer?"""
-    return is_ours(future) and getattr(next(_coroutines(future)), "__name__", "") == "close"
+    return is_library_task(future) and getattr(next(_coroutines(future)), "__name__", "") == "close"
 
 
-def when_ended(future: Ending, callback: Callable[[Any], object]) -> None:
+def call_when_done(future: AnyFuture, callback: Callable[[Any], object]) -> None:
     """Add a callback to a future from any thread."""
     if isinstance(future, Job) or future.get_loop() is running_loop():
         future.add_done_callback(callback)

@@ -1,10 +1,13 @@
-"""One owner: an asyncio object of the client belongs to one event loop in one process.
+"""Bind each asyncio object of the client to one event loop in one process.
 
-The first call decides which. A call from elsewhere is refused while the object has connections or
-tasks in that loop. If the loop is closed or in the parent process, the object moves, and opens new
-connections. Only an object whose state would be lost with them, such as an open transaction, stays.
+A client, producer, consumer or transaction has a :class:`LoopAffinity`, and checks it at the start
+of each call. The first call binds the object to the running loop. A call from another loop is
+refused while the object has connections or tasks in the first one. If that loop is closed or
+belongs to the parent process, the object *migrates*: it drops its connections and opens new ones.
+An object whose state depends on its connections, such as an open transaction, is *pinned* and
+refuses the call instead.
 
-A forked child that runs the loop of its parent is a daemon, which goes on in place of the parent.
+A forked child that keeps running its parent's loop is treated as a daemon that replaces the parent.
 """
 
 from __future__ import annotations
@@ -23,95 +26,104 @@ from cursus.client.introspection import running_loop
 from cursus.system import SAME_PROCESS, call_after_fork, detect_fork
 
 #: How long the close of a daemon waits for the parent to end.
-_PARENT_SECONDS: Final = 0.5
-_NOWHERE: Final = object()
+_PARENT_EXIT_SECONDS: Final = 0.5
+_NO_LOOP: Final = object()
 
 
-class Pin(Protocol):
-    """Marks a thread. Asking it takes a quarter of the time of comparing ``get_ident()``."""
+class ThreadMarker(Protocol):
+    """Identifies a thread. Checking it takes a quarter of the time of comparing ``get_ident()``."""
 
     def _is_owned(self) -> bool:
-        """Is the caller running in the thread?"""
+        """Is the caller running in the marked thread?"""
 
 
-NO_THREAD: Final = cast(Pin, _thread.RLock())
+NO_THREAD: Final = cast(ThreadMarker, _thread.RLock())
 
 
-def pin_thread() -> Pin:
-    """Return a mark for the running thread."""
+def mark_current_thread() -> ThreadMarker:
+    """Return a marker for the running thread, which is a lock that this thread holds."""
     lock = _thread.RLock()
     lock.acquire()
-    return cast(Pin, lock)
+    return cast(ThreadMarker, lock)
 
 
-class Move(NamedTuple):
+class Migration(NamedTuple):
     """What has changed since the last call of an object."""
 
     new_loop: bool
     new_process: bool
 
 
-class Owner:
-    """The event loop and the process of an object, which messages call ``name``.
+class LoopAffinity:
+    """The event loop and the process to which an object is bound.
 
-    ``is_busy`` tells whether the object has anything in its loop. If so, one that ``stays`` cannot
-    move. ``move`` is called when it does, and ``forked`` in the child of each fork.
+    ``name`` describes the object in error messages. ``is_busy`` returns whether it has connections
+    or tasks in its loop. A busy object that is ``pinned`` cannot migrate. ``on_migration`` is
+    called when the object migrates, and ``on_fork`` in the child of each fork. ``client`` is the
+    affinity of the client that the object uses, which is checked too.
     """
 
     def __init__(
         self,
         name: str,
         is_busy: Callable[[], bool],
-        move: Callable[[Move], None],
+        on_migration: Callable[[Migration], None],
         *,
-        client: Owner | None = None,
-        stays: bool = False,
-        forked: Callable[[], None] = lambda: None,
+        client: LoopAffinity | None = None,
+        pinned: bool = False,
+        on_fork: Callable[[], None] = lambda: None,
     ) -> None:
         detect_fork()
         #: The loop of the last call.
         self.loop: asyncio.AbstractEventLoop | None = None
         self._name = name
         self._is_busy = is_busy
-        self._move = move
+        self._on_migration = on_migration
         self._client = client
-        self._stays = stays
-        self._forked = forked
+        self._stays = pinned
+        self._on_fork = on_fork
         #: The loop whose calls need no check.
-        self._admitted: object = _NOWHERE
+        self._checked_loop: object = _NO_LOOP
         #: The process of the last call, if that is not this one.
-        self._parent: int | None = None
-        self._changing = threading.RLock()
-        _owners.add(self)
+        self._parent_pid: int | None = None
+        self._bind_lock = threading.RLock()
+        _affinities.add(self)
 
-    def enter(self) -> None:
-        """Begin a call. Raises :class:`InvalidRequest` or :class:`ClientClosed` to refuse it."""
+    def check_call(self) -> None:
+        """Check that this loop and process may use the object, and migrate it if necessary.
+
+        Raises :class:`InvalidRequest` or :class:`ClientClosed` to refuse the call.
+        """
         if not SAME_PROCESS:
             detect_fork()
         loop, client = running_loop(), self._client
-        if loop is not self._admitted or (client is not None and loop is not client._admitted):
-            self._change(loop, self._stays)
+        if loop is not self._checked_loop or (
+            client is not None and loop is not client._checked_loop
+        ):
+            self._bind(loop, self._stays)
 
-    def enter_to_close(self) -> bool:
-        """Begin a close. Return False if the object is a copy that its parent will close."""
+    def check_close(self) -> bool:
+        """Check the caller of a close. Return False in a forked child whose parent will close."""
         detect_fork()
         loop = running_loop()
-        if self._parent is not None and self.loop is not None:
-            is_daemon = loop is self.loop and self._is_busy() and _ends_soon(self._parent)
+        if self._parent_pid is not None and self.loop is not None:
+            is_daemon = (
+                loop is self.loop and self._is_busy() and _wait_for_parent_exit(self._parent_pid)
+            )
             if not is_daemon:
                 return False
         if loop is not None:  # otherwise the garbage collector is ending a coroutine
-            self._change(loop, stays=False)
-        return loop is not None or self._parent is None
+            self._bind(loop, pinned=False)
+        return loop is not None or self._parent_pid is None
 
     @property
     def is_inherited(self) -> bool:
         """Was the last call made before this process was forked?"""
         detect_fork()
-        return self._parent is not None and self.loop is not None
+        return self._parent_pid is not None and self.loop is not None
 
     @property
-    def is_gone(self) -> bool:
+    def is_loop_closed(self) -> bool:
         """Is the loop of the last call closed?"""
         return self.loop is not None and self.loop.is_closed()
 
@@ -119,32 +131,33 @@ class Owner:
         """Call a function in the loop, from any thread."""
         loop = self.loop
         if self.is_inherited:
-            self.enter()
+            self.check_call()
         if loop is None or loop is running_loop() or not loop.is_running():
             function()
         else:
             loop.call_soon_threadsafe(function)
 
-    def _change(self, loop: asyncio.AbstractEventLoop | None, stays: bool) -> None:
-        with self._changing:
-            old, is_forked = self.loop, self._parent is not None
-            is_new = old is not None and old is not loop
-            if old is not None and is_new:
-                is_gone = is_forked or old.is_closed()
-                if loop is None or ((stays or not is_gone) and self._is_busy()):
+    def _bind(self, loop: asyncio.AbstractEventLoop | None, pinned: bool) -> None:
+        """Bind the object to ``loop`` and this process, or raise an error if it cannot migrate."""
+        with self._bind_lock:
+            old_loop, is_forked = self.loop, self._parent_pid is not None
+            is_new_loop = old_loop is not None and old_loop is not loop
+            if old_loop is not None and is_new_loop:
+                is_gone = is_forked or old_loop.is_closed()
+                if loop is None or ((pinned or not is_gone) and self._is_busy()):
                     raise self._refusal(is_gone)
             if loop is None:
                 return
             if self._client is not None:
-                self._client.enter()
-            self.loop, self._admitted, self._parent = loop, loop, None
-            if is_new or is_forked:
-                self._move(Move(is_new, is_forked))
+                self._client.check_call()
+            self.loop, self._checked_loop, self._parent_pid = loop, loop, None
+            if is_new_loop or is_forked:
+                self._on_migration(Migration(is_new_loop, is_forked))
 
     def _refusal(self, is_gone: bool) -> CursusError:
         name = self._name
-        if self._parent is not None:
-            return belongs_to_parent(name)
+        if self._parent_pid is not None:
+            return forked_error(name)
         if is_gone:
             text = f"the event loop of the {name} is closed; create a new {name} in this loop"
         else:
@@ -154,54 +167,60 @@ class Owner:
             )
         return InvalidRequest(text, code="other_event_loop")
 
-    def _after_fork(self, parent: int) -> None:
-        self._changing = threading.RLock()
-        self._admitted = _NOWHERE
-        self._parent = self._parent or parent
+    def _after_fork(self, parent_pid: int) -> None:
+        self._bind_lock = threading.RLock()
+        self._checked_loop = _NO_LOOP
+        self._parent_pid = self._parent_pid or parent_pid
         if self.loop is not None:
-            keep_for_parent(self.loop)
-        self._forked()
+            keep_alive_after_fork(self.loop)
+        self._on_fork()
 
 
-def belongs_to_parent(name: str) -> ClientClosed:
+def forked_error(name: str) -> ClientClosed:
     """Return the error for an object that a forked child cannot use."""
     text = f"the {name} belongs to the parent process; create a new {name} after fork"
     return ClientClosed(text, code="forked")
 
 
-def keep_for_parent(thing: object) -> None:
-    """Keep a forked child from collecting something whose end would affect the parent."""
-    _kept[id(thing)] = thing
+def keep_alive_after_fork(value: object) -> None:
+    """Keep an object alive in a forked child, because its finalizer would affect the parent."""
+    _kept_alive[id(value)] = value
 
 
-async def cancel(tasks: Iterable[asyncio.Task[Any] | None]) -> None:
-    """Cancel tasks and wait for their end. Those of an earlier loop never run again."""
+async def cancel_and_wait(tasks: Iterable[asyncio.Task[Any] | None]) -> None:
+    """Cancel tasks and wait until they end. Skip those of an earlier loop, which never run."""
     loop = running_loop()
-    ours = [task for task in tasks if task is not None and task.get_loop() is loop]
-    for task in ours:
+    in_this_loop = [task for task in tasks if task is not None and task.get_loop() is loop]
+    for task in in_this_loop:
         task.cancel()
-    if ours:
-        await asyncio.wait(ours)
+    if in_this_loop:
+        await asyncio.wait(in_this_loop)
 
 
-def _ends_soon(parent: int) -> bool:
-    """This blocks the loop, whose tasks are those of the parent for as long as that lives."""
-    deadline = time.monotonic() + _PARENT_SECONDS
-    while os.getppid() == parent and time.monotonic() < deadline:
+def _wait_for_parent_exit(parent_pid: int) -> bool:
+    """Wait briefly for the parent process to exit, and return whether it has.
+
+    This blocks the loop on purpose: while the parent lives, the loop's tasks must run only there.
+    """
+    deadline = time.monotonic() + _PARENT_EXIT_SECONDS
+    while os.getppid() == parent_pid and time.monotonic() < deadline:
         time.sleep(0.005)
-    return os.getppid() != parent
+    return os.getppid() != parent_pid
 
 
-_owners: Final[WeakSet[Owner]] = WeakSet()
-_kept: Final[dict[int, object]] = {}
-_forking = os.getpid()
+_affinities: Final[WeakSet[LoopAffinity]] = WeakSet()
+_kept_alive: Final[dict[int, object]] = {}
+_last_pid = os.getpid()
 
 
 def _after_fork() -> None:
-    global _forking
-    parent, _forking = _forking, os.getpid()  # getppid() is wrong if the parent has ended already
-    for owner in list(_owners):
-        owner._after_fork(parent)
+    global _last_pid
+    parent_pid, _last_pid = (
+        _last_pid,
+        os.getpid(),
+    )  # getppid() is wrong if the parent has ended already
+    for affinity in list(_affinities):
+        affinity._after_fork(parent_pid)
 
 
 call_after_fork(_after_fork)

@@ -1,7 +1,10 @@
-"""The event loop behind the client for programs without asyncio.
+"""Run an event loop in a background thread, for the blocking client in ``cursus.client.sync``.
+
+Each blocking client owns one :class:`Portal`, through which application threads run coroutines in
+that loop and wait for their results.
 
 A signal handler may interrupt the main thread anywhere, and then wait for this loop. So the loop
-never waits for a lock that a caller can hold.
+never waits for a lock that an application thread can hold.
 """
 
 from __future__ import annotations
@@ -20,13 +23,13 @@ from weakref import WeakSet
 
 from cursus.client import gevent_support
 from cursus.client.errors import ClientClosed, InvalidRequest
-from cursus.client.loop_affinity import belongs_to_parent
+from cursus.client.loop_affinity import forked_error
 from cursus.system import call_after_fork, detect_fork
 
 log = logging.getLogger("cursus.client")
 _Result = TypeVar("_Result")
 _THREAD_NAME: Final = "cursus-client"
-_LOG_SECONDS: Final = 0.5
+_LOG_WAIT_SECONDS: Final = 0.5
 
 
 class _Call(Generic[_Result]):
@@ -48,9 +51,9 @@ class _Call(Generic[_Result]):
 
     def start(self) -> None:
         self._task = asyncio.create_task(self._work)
-        self._task.add_done_callback(self._end)
+        self._task.add_done_callback(self._on_done)
 
-    def _end(self, task: asyncio.Task[_Result]) -> None:
+    def _on_done(self, task: asyncio.Task[_Result]) -> None:
         if not task.cancelled():
             task.exception()  # an interrupted caller does not ask for it
         self.ended.release()
@@ -69,23 +72,24 @@ class _Call(Generic[_Result]):
 
 
 class Portal:
-    """An event loop that runs in a separate thread."""
+    """An event loop in a background thread, with methods to call into it from other threads."""
 
     def __init__(self) -> None:
         detect_fork()
         self._inherited = False
-        self._in_greenlet = gevent_support.replace_threads()
+        self._in_greenlet = gevent_support.has_patched_threads()
         # The program's own choice of a loop, such as uvloop, could block gevent.
         self.loop = (
             gevent_support.GreenletLoop() if self._in_greenlet else asyncio.SelectorEventLoop()
         )
         self._stopped = False
         _portals.add(self)
-        self._ending = False
-        #: Would :meth:`require_running` pass? This is quicker to ask, but needs ``SAME_PROCESS``.
+        self._is_closing = False
+        #: A faster form of :meth:`require_running`. It misses a fork from C code, so the caller
+        #: must check ``cursus.system.SAME_PROCESS`` too.
         self.is_open = True
-        #: No call may begin after the last tasks were cancelled, because it would wait for ever.
-        self._beginning = threading.RLock()
+        #: Keeps a call from starting after :meth:`close` has cancelled all tasks. It would hang.
+        self._submit_lock = threading.RLock()
         self._thread = threading.Thread(target=self._run, name=_THREAD_NAME, daemon=True)
         self._thread.start()
 
@@ -116,8 +120,8 @@ class Portal:
     def require_running(self) -> None:
         """Raise :class:`ClientClosed` unless the loop runs in this process."""
         if self.inherited:
-            raise belongs_to_parent("client")
-        if self._ending:
+            raise forked_error("client")
+        if self._is_closing:
             raise ClientClosed("the client is closed", code="client_closed")
 
     def require_other_thread(self) -> None:
@@ -137,12 +141,13 @@ class Portal:
 
     def begin(self, work: Coroutine[Any, Any, _Result]) -> Future[_Result]:
         """Start a coroutine in the loop. Raises :class:`ClientClosed` if the loop does not run."""
-        return self._hand_over(work, lambda: asyncio.run_coroutine_threadsafe(work, self.loop))
+        return self._submit(work, lambda: asyncio.run_coroutine_threadsafe(work, self.loop))
 
-    def _hand_over(self, work: Coroutine[Any, Any, Any], start: Callable[[], _Result]) -> _Result:
+    def _submit(self, work: Coroutine[Any, Any, Any], start: Callable[[], _Result]) -> _Result:
+        """Call ``start`` to schedule ``work``. If the loop is closed, discard it and raise."""
         try:
             self.require_running()  # a forked process may have inherited a held lock
-            with nullcontext() if self.is_current else self._beginning:
+            with nullcontext() if self.is_current else self._submit_lock:
                 self.require_running()
                 return start()
         except ClientClosed:
@@ -164,8 +169,8 @@ class Portal:
             raise
         call = _Call(work)
         try:
-            self._hand_over(work, lambda: self.loop.call_soon_threadsafe(call.start))
-            if self._stopped and not call.has_started:  # by a signal handler, in the hand-over
+            self._submit(work, lambda: self.loop.call_soon_threadsafe(call.start))
+            if self._stopped and not call.has_started:  # a signal handler closed the loop just now
                 work.close()
                 self.require_running()
             call.ended.acquire()
@@ -188,19 +193,19 @@ class Portal:
         try:
             return self.call(work)
         except ClientClosed as error:
-            if error.code != "client_closed" or not self._ending:
+            if error.code != "client_closed" or not self._is_closing:
                 raise
             return None
 
     def close(self) -> None:
         """Cancel all waiting calls, and stop the loop and its thread."""
-        if self._ending or self.inherited:
+        if self._is_closing or self.inherited:
             return
-        with self._beginning:
-            self._ending, self.is_open = True, False
-            if self._stopped:  # by a signal handler, since the check above
+        with self._submit_lock:
+            self._is_closing, self.is_open = True, False
+            if self._stopped:  # a signal handler has closed it since the check above
                 return
-            ended = asyncio.run_coroutine_threadsafe(_end_others(), self.loop)
+            ended = asyncio.run_coroutine_threadsafe(_cancel_other_tasks(), self.loop)
         try:
             ended.result()
         finally:
@@ -212,23 +217,23 @@ class Portal:
 _portals: Final[WeakSet[Portal]] = WeakSet()
 
 
-def _forked() -> None:
+def _mark_inherited() -> None:
     for portal in _portals:
         portal._inherited, portal.is_open = True, False
 
 
-call_after_fork(_forked)
+call_after_fork(_mark_inherited)
 
 
-def _log_elsewhere(record: logging.LogRecord) -> bool:
-    """Let another thread write what a portal's loop logs, and wait for that only briefly.
+def _log_in_other_thread(record: logging.LogRecord) -> bool:
+    """Hand log records of the loop's thread to another thread, and wait only briefly for it.
 
     A signal may have interrupted the program while it held the lock of a logging handler.
     """
     if threading.current_thread().name != _THREAD_NAME:
         return True
     write = partial(copy_context().run, log.handle, record)
-    if gevent_support.replace_threads():  # waiting would run other greenlets inside a task
+    if gevent_support.has_patched_threads():  # waiting would run other greenlets inside a task
         _thread.start_new_thread(write, ())
         return False
     writer = threading.Thread(target=write, name="cursus-log", daemon=False)
@@ -236,14 +241,14 @@ def _log_elsewhere(record: logging.LogRecord) -> bool:
         writer.start()
     except RuntimeError:  # Python 3.12 starts no thread in an atexit function
         return True
-    writer.join(_LOG_SECONDS)
+    writer.join(_LOG_WAIT_SECONDS)
     return False
 
 
-log.addFilter(_log_elsewhere)
+log.addFilter(_log_in_other_thread)
 
 
-async def _end_others() -> None:
+async def _cancel_other_tasks() -> None:
     others = asyncio.all_tasks() - {asyncio.current_task()}
     for task in others:
         task.cancel()

@@ -8,9 +8,10 @@
         for bill in bills:
             print(bill.value)
 
-This client runs the asyncio client in a separate thread. So heartbeats continue while the program
-processes a record, and Ctrl-C interrupts every call immediately. Several threads can use the same
-client, producer or consumer. A forked process does not have the thread, so it needs a new client.
+Each class here wraps the asyncio class of the same name (``inner``), and runs its coroutines in an
+event loop in a background thread (``portal``). So heartbeats continue while the program processes a
+record, and Ctrl-C interrupts every call immediately. Several threads can use the same client,
+producer or consumer. A forked process does not have the thread, so it needs a new client.
 """
 
 from __future__ import annotations
@@ -48,19 +49,19 @@ from cursus.client.producer import producer as producing
 from cursus.client.producer.callers import find_caller
 from cursus.client.producer.delivery_failures import Flush
 from cursus.client.producer.record_queue import (
-    NOTHING,
-    RECEIPT,
-    ROOM,
+    WAIT_NONE,
+    WAIT_RECEIPT,
+    WAIT_SPACE,
     Entry,
-    closed,
-    entry_for,
-    invalid,
+    make_entry,
+    make_invalid_entry,
+    producer_closed_error,
 )
 from cursus.client.producer.sender import Receipt
 from cursus.system import SAME_PROCESS
 
 _Result = TypeVar("_Result")
-_Given = ParamSpec("_Given")
+_Params = ParamSpec("_Params")
 
 
 class ClientOptions(TypedDict, total=False):
@@ -103,13 +104,13 @@ class ConsumerOptions(TypedDict, total=False):
     on_rebalance: Callable[[Sequence[int], Sequence[int]], None] | None
 
 
-def _waits(
-    method: Callable[Concatenate[Any, _Given], Coroutine[Any, Any, _Result]],
-) -> Callable[Concatenate[Any, _Given], _Result]:
+def _blocking(
+    method: Callable[Concatenate[Any, _Params], Coroutine[Any, Any, _Result]],
+) -> Callable[Concatenate[Any, _Params], _Result]:
     """Make a blocking method from a method of the asyncio class."""
 
     @wraps(method)
-    def call(self: Any, /, *args: _Given.args, **options: _Given.kwargs) -> _Result:
+    def call(self: Any, /, *args: _Params.args, **options: _Params.kwargs) -> _Result:
         return cast(Portal, self.portal).call(method(self.inner, *args, **options))
 
     return call
@@ -160,19 +161,19 @@ class Client:
         if portal is not None and not portal.loop.is_closed() and not portal.inherited:
             warnings.warn(f"{self!r} was not closed", ResourceWarning, source=self, stacklevel=2)
 
-    create_topic = _waits(core.Client.create_topic)
-    delete_topic = _waits(core.Client.delete_topic)
-    truncate_topic = _waits(core.Client.truncate_topic)
-    topics = _waits(core.Client.topics)
-    topic = _waits(core.Client.topic)
-    describe = _waits(core.Client.describe)
-    offsets = _waits(core.Client.offsets)
-    register_group = _waits(core.Client.register_group)
-    groups = _waits(core.Client.groups)
-    group = _waits(core.Client.group)
-    committed = _waits(core.Client.committed)
-    transaction_status = _waits(core.Client.transaction_status)
-    fence = _waits(core.Client.fence)
+    create_topic = _blocking(core.Client.create_topic)
+    delete_topic = _blocking(core.Client.delete_topic)
+    truncate_topic = _blocking(core.Client.truncate_topic)
+    topics = _blocking(core.Client.topics)
+    topic = _blocking(core.Client.topic)
+    describe = _blocking(core.Client.describe)
+    offsets = _blocking(core.Client.offsets)
+    register_group = _blocking(core.Client.register_group)
+    groups = _blocking(core.Client.groups)
+    group = _blocking(core.Client.group)
+    committed = _blocking(core.Client.committed)
+    transaction_status = _blocking(core.Client.transaction_status)
+    fence = _blocking(core.Client.fence)
 
     def transaction(
         self, transactional_id: str, *, consumer: Consumer | None = None
@@ -184,21 +185,21 @@ class Client:
 class Producer:
     """The producer for programs without asyncio; see :class:`cursus.client.Producer`.
 
-    The calling thread puts each record into the line of the asyncio producer, which has all rules.
+    The calling thread appends each record to the queue of the asyncio producer, which batches it.
     A signal handler may use the producer at any time, so no call holds a lock.
     """
 
-    #: How many records may wait in the line of a full buffer before :meth:`put` waits too.
+    #: How many records may be queued while the buffer is full, before :meth:`put` waits too.
     _backlog = 0
 
     def __init__(self, client: Client, **options: Unpack[ProducerOptions]) -> None:
         self.portal = client.portal
         self.inner = producing.Producer(client.inner, **options)
-        self._line = self.inner._line
+        self._record_queue = self.inner._record_queue
         self._callers = threading.local()
         self._find_caller = partial(find_caller, self._callers)
-        self._open = client.producers
-        self._open.add(self)
+        self._open_in_client = client.producers
+        self._open_in_client.add(self)
 
     def __enter__(self) -> Self:
         return self
@@ -214,15 +215,18 @@ class Producer:
         self.portal.require_other_thread()
         flush = Flush()
         try:
-            self.portal.end(self.inner._end(partial(self.inner._settle, flush, None)))
+            self.portal.end(
+                self.inner._shut_down_producer(partial(self.inner._wait_for_flush, flush, None))
+            )
         finally:
-            self._open.discard(self)
-        self.inner._losses.note_caller(flush, self._caller)
+            self._open_in_client.discard(self)
+        self.inner._losses.note_caller(flush, self._current_caller)
         self.inner._report_at_end(flush, error)
 
-    def _caller(self) -> object:
-        holds, answer, caller = getattr(self._callers, "known", (bool, True, None))
-        return caller if holds() is answer else self._find_caller()
+    def _current_caller(self) -> object:
+        """Return the calling thread or task, so that its own flush reports its lost records."""
+        probe, expected, caller = getattr(self._callers, "cached_caller", (bool, True, None))
+        return caller if probe() is expected else self._find_caller()
 
     @property
     def acknowledged(self) -> int:
@@ -241,14 +245,16 @@ class Producer:
         """Send a record and return its :class:`Receipt`. Raises a :class:`CursusError`."""
         self.portal.require_other_thread()
         self._require_open()
-        entry = entry_for(topic, value, key, partition, extras, RECEIPT, self._caller())
+        entry = make_entry(
+            topic, value, key, partition, extras, WAIT_RECEIPT, self._current_caller()
+        )
         try:
-            self._line.enter(entry)
-            self._require_in_time(entry)
-            self.portal.call(self._line.follow(entry))
+            self._record_queue.append(entry)
+            self._require_queued_before_close(entry)
+            self.portal.call(self._record_queue.wait_for_entry(entry))
         except BaseException as error:
             # A signal handler may have closed the client, which has then sent the record.
-            if not (isinstance(error, ClientClosed) and entry.is_answered):
+            if not (isinstance(error, ClientClosed) and entry.has_result):
                 self._abandon(entry)
                 raise
         return entry.result()
@@ -263,54 +269,58 @@ class Producer:
     ) -> None:
         """Add a record to a batch.
 
-        Waits only if the buffer is full. Does not wait for the broker's answer.
+        Waits only if the buffer is full. Does not wait for the broker's response.
 
         :meth:`flush` raises an error if records were lost or invalid.
         """
-        line, portal = self._line, self.portal
-        if line.closed or not (portal.is_open and SAME_PROCESS):
+        queue, portal = self._record_queue, self.portal
+        if queue.closed or not (portal.is_open and SAME_PROCESS):
             self._require_open()
-        wants = NOTHING
-        if line.bytes >= self.inner._room and line.holds(self._backlog) and not portal.is_current:
-            wants = ROOM
-        try:  # this is _caller(), without the time for a call
-            holds, answer, caller = self._callers.known
-            if holds() is not answer:
+        wait_for = WAIT_NONE
+        if (
+            queue.bytes >= self.inner._free_buffer_bytes
+            and queue.has_at_least(self._backlog)
+            and not portal.is_current
+        ):
+            wait_for = WAIT_SPACE
+        try:  # this inlines _current_caller() for speed
+            probe, expected, caller = self._callers.cached_caller
+            if probe() is not expected:
                 caller = self._find_caller()
         except AttributeError:
             caller = self._find_caller()
         try:
-            entry = entry_for(topic, value, key, partition, None, wants, caller)
+            entry = make_entry(topic, value, key, partition, None, wait_for, caller)
         except Exception as error:
-            entry = invalid(error, wants, caller)
-        line.enter(entry)
-        if line.closed:
-            self._require_in_time(entry)
-        elif wants:
-            self._wait_for_room(entry)
-        elif not line.announced:
+            entry = make_invalid_entry(error, wait_for, caller)
+        queue.append(entry)
+        if queue.closed:
+            self._require_queued_before_close(entry)
+        elif wait_for:
+            self._wait_for_space(entry)
+        elif not queue.is_drain_scheduled:
             try:
-                line.announced = True
-                portal.loop.call_soon_threadsafe(line.admit)
+                queue.is_drain_scheduled = True
+                portal.loop.call_soon_threadsafe(queue.drain)
             except RuntimeError:  # the loop has ended, after the close that sent the record
                 pass
             except BaseException:
-                line.announced = False
+                queue.is_drain_scheduled = False
                 raise
 
     def _require_open(self) -> None:
         self.portal.require_running()
-        if self._line.closed:
-            raise closed()
+        if self._record_queue.closed:
+            raise producer_closed_error()
 
-    def _require_in_time(self, entry: Entry) -> None:
+    def _require_queued_before_close(self, entry: Entry) -> None:
         """Raise :class:`ClientClosed` if another thread or a signal handler has closed first."""
-        if self._line.closed and self._line.is_late(entry):
-            raise closed()
+        if self._record_queue.closed and self._record_queue.is_late(entry):
+            raise producer_closed_error()
 
-    def _wait_for_room(self, entry: Entry) -> None:
+    def _wait_for_space(self, entry: Entry) -> None:
         try:
-            self.portal.call(self._line.follow(entry))
+            self.portal.call(self._record_queue.wait_for_entry(entry))
         except BaseException as error:
             if not (isinstance(error, ClientClosed) and entry.done):
                 self._abandon(entry)
@@ -318,7 +328,7 @@ class Producer:
 
     def _abandon(self, entry: Entry) -> None:
         with suppress(RuntimeError):  # the loop has ended
-            self.portal.loop.call_soon_threadsafe(self._line.abandon, entry)
+            self.portal.loop.call_soon_threadsafe(self._record_queue.abandon, entry)
 
     def flush(self, timeout: float | None = None) -> None:
         """Wait until every earlier record has been acknowledged or has failed.
@@ -327,8 +337,8 @@ class Producer:
         of this thread or task, or one that no call has reported.
         """
         flush = Flush()
-        self.portal.call(self.inner._settle(flush, timeout))
-        self.inner._losses.note_caller(flush, self._caller)
+        self.portal.call(self.inner._wait_for_flush(flush, timeout))
+        self.inner._losses.note_caller(flush, self._current_caller)
         self.inner._losses.report(flush)
 
     def close(self) -> None:
@@ -344,13 +354,13 @@ class Consumer:
         self.inner = consuming.Consumer(client.inner, topic, **options)
         self.inner.wrapped = True
         self._cursor = self.inner.cursor
-        #: The last reader, if it is a thread that runs no tasks or jobs of others.
+        #: The last reader, if it is an ordinary thread and not a task or a job of a thread pool.
         self._thread: threading.Thread | None = None
         #: The last reader that is a job of a thread pool.
         self._job: tuple[threading.Thread | None, Future[Any] | None] = None, None
-        self._taking = threading.RLock()
-        self._open = client.consumers
-        self._open.add(self)
+        self._read_lock = threading.RLock()
+        self._open_in_client = client.consumers
+        self._open_in_client.add(self)
 
     def __enter__(self) -> Self:
         self.start()
@@ -377,25 +387,30 @@ class Consumer:
         return self.portal.end(self.inner.close(timeout)) or {}
 
     def let_go(self, *, failed: bool) -> None:
-        """Decide about the records in hand, because the calling thread is about to close."""
-        if self._cursor.unfinished and not self.portal.inherited:
+        """Decide whether the last records count as processed, before the calling thread closes.
+
+        ``failed`` means that an exception has ended the work of this thread.
+        """
+        if self._cursor.has_unprocessed and not self.portal.inherited:
             interrupted = introspection.is_interrupted(threading.current_thread())
-            self._cursor.closed_by(None if interrupted else introspection.current(), failed=failed)
-        if not self._cursor.unfinished:
-            self._open.discard(self)
+            self._cursor.resolve_at_close(
+                None if interrupted else introspection.current_context(), failed=failed
+            )
+        if not self._cursor.has_unprocessed:
+            self._open_in_client.discard(self)
 
     def __iter__(self) -> Iterator[Record]:
         """Iterate over records until the consumer is closed or reaches the end."""
-        portal, taking, take = self.portal, self._taking, self._cursor.take
+        portal, read_lock, take = self.portal, self._read_lock, self._cursor.take
         current_thread = threading.current_thread
-        self._thread = None  # it may have begun to run tasks
+        self._thread = None  # the cached thread may have begun to run tasks
         while (portal.is_open and SAME_PROCESS) or not portal.inherited:
             thread = current_thread()
-            with taking:
-                record = take(thread if thread is self._thread else self._reader(thread))
+            with read_lock:
+                record = take(thread if thread is self._thread else self._current_reader(thread))
             if record is not None:
                 yield record
-            elif not self._ready(None):
+            elif not self._wait_until_ready(None):
                 return
         portal.require_running()
 
@@ -405,8 +420,8 @@ class Consumer:
         Raises ``TimeoutError``, or :class:`ClientClosed` if the consumer has ended.
         """
         for record in (records := self.get_many(timeout, max_records=1)):
-            return self._cursor.custody.instead_of(records, record)
-        raise consuming.ended()
+            return self._cursor.commit_tracker.transfer_watch(records, record)
+        raise consuming.consumer_ended_error()
 
     def get_many(
         self, timeout: float | None = None, *, max_records: int | None = None
@@ -420,30 +435,38 @@ class Consumer:
         deadline = None if timeout is None else time.monotonic() + timeout
         thread = threading.current_thread()
         while True:
-            with self._taking:
-                records = self._cursor.take_many(self._reader(thread), max_records)
+            with self._read_lock:
+                records = self._cursor.take_many(self._current_reader(thread), max_records)
             if records is not None:
                 return records
-            if not self._ready(None if deadline is None else deadline - time.monotonic()):
+            if not self._wait_until_ready(
+                None if deadline is None else deadline - time.monotonic()
+            ):
                 return ()
 
-    def _reader(self, thread: threading.Thread) -> introspection.Flow:
-        """Return the running flow. Searching the stack for each record would be slow."""
+    def _current_reader(self, thread: threading.Thread) -> introspection.ExecutionContext:
+        """Return the task, job or thread that is reading, from a cache if possible.
+
+        Searching the stack for each record would be slow.
+        """
         if introspection.running_loop() is None:
             if thread is self._thread:
                 return thread
-            known, job = self._job
-            if known is thread and job is not None and not job.done():
+            job_thread, job = self._job
+            if job_thread is thread and job is not None and not job.done():
                 return job
-        flow = introspection.current()
-        if flow is thread:
+        context = introspection.current_context()
+        if context is thread:
             self._thread = thread
-        elif isinstance(flow, Future):
-            self._job = thread, flow
-        return flow
+        elif isinstance(context, Future):
+            self._job = thread, context
+        return context
 
-    def _ready(self, timeout: float | None) -> bool:
-        """The loop only waits, and this thread takes the records. So Ctrl-C loses none."""
+    def _wait_until_ready(self, timeout: float | None) -> bool:
+        """Wait until records are available. Return False if the consumer has ended.
+
+        The event loop only waits, and the calling thread takes the records. So Ctrl-C loses none.
+        """
         return self.portal.call(self.inner.ready(timeout))
 
     @property
@@ -456,8 +479,8 @@ class Consumer:
         self.portal.require_running()
         self.portal.loop.call_soon_threadsafe(self.inner.commit_soon)
 
-    start = _waits(consuming.Consumer.start)
-    commit = _waits(consuming.Consumer.commit)
+    start = _blocking(consuming.Consumer.start)
+    commit = _blocking(consuming.Consumer.commit)
 
 
 class Transaction:
@@ -485,15 +508,15 @@ class Transaction:
         if error is None or not self.portal.inherited:  # a forked child may leave with sys.exit()
             self.portal.call(self.inner.__aexit__(kind, error, trace))
 
-    initialise = _waits(transacting.Transaction.initialise)
-    begin = _waits(transacting.Transaction.begin)
-    put = _waits(transacting.Transaction.put)
-    send = _waits(transacting.Transaction.send)
-    send_offsets = _waits(transacting.Transaction.send_offsets)
-    flush = _waits(transacting.Transaction.flush)
-    commit = _waits(transacting.Transaction.commit)
-    abort = _waits(transacting.Transaction.abort)
-    close = _waits(transacting.Transaction.close)
+    initialise = _blocking(transacting.Transaction.initialise)
+    begin = _blocking(transacting.Transaction.begin)
+    put = _blocking(transacting.Transaction.put)
+    send = _blocking(transacting.Transaction.send)
+    send_offsets = _blocking(transacting.Transaction.send_offsets)
+    flush = _blocking(transacting.Transaction.flush)
+    commit = _blocking(transacting.Transaction.commit)
+    abort = _blocking(transacting.Transaction.abort)
+    close = _blocking(transacting.Transaction.close)
 
 
 class EventStore:
@@ -503,8 +526,8 @@ class EventStore:
         self.portal = client.portal
         self.inner = events.EventStore(client.inner, topic)
 
-    append = _waits(events.EventStore.append)
-    read = _waits(events.EventStore.read)
-    version = _waits(events.EventStore.version)
-    save_snapshot = _waits(events.EventStore.save_snapshot)
-    snapshot = _waits(events.EventStore.snapshot)
+    append = _blocking(events.EventStore.append)
+    read = _blocking(events.EventStore.read)
+    version = _blocking(events.EventStore.version)
+    save_snapshot = _blocking(events.EventStore.save_snapshot)
+    snapshot = _blocking(events.EventStore.snapshot)

@@ -1,14 +1,14 @@
-"""A transaction publishes records and commits offsets, completely or not at all.
+"""The public asyncio transaction, which publishes records and commits offsets atomically.
 
-::
+``Client.transaction()`` creates it. It sends these requests, of which the middle ones are *steps*::
 
     INIT_PRODUCER_ID    a new epoch, which fences earlier producers with the same ID
     steps               BEGIN_TXN, TXN_PUBLISH and SEND_OFFSETS_TO_TXN, sent without waiting
-    END_TXN             commit or abort, after the broker has answered all steps
+    END_TXN             commit or abort, after the broker has responded to all steps
 
-If answers to steps are lost, the client cannot find out which steps the broker has executed. So it
-never repeats a step in the same epoch. It aborts the transaction, takes a new epoch and sends all
-steps again. It does this only if the new epoch directly follows the old one. Otherwise another
+If responses to steps are lost, the client cannot find out which steps the broker has executed. So
+it never repeats a step in the same epoch. It aborts the transaction, takes a new epoch and sends
+all steps again. It does this only if the new epoch directly follows the old one. Otherwise another
 producer has used the ID in between, and relies on the old transaction being aborted.
 
 ``END_TXN`` can safely be repeated, because the broker remembers the result until the next epoch.
@@ -36,20 +36,20 @@ from cursus.client.errors import (
     OutcomeUnknown,
     TransactionAborted,
     Unavailable,
-    recast,
+    convert_error,
 )
-from cursus.client.loop_affinity import Move, Owner
+from cursus.client.loop_affinity import LoopAffinity, Migration
 from cursus.client.network import responses
 from cursus.client.network.connection import Link
-from cursus.client.network.requests import Attempts, Caller, Shared, exact, sendable
+from cursus.client.network.requests import Attempts, ClientProtocol, Shared, sendable, to_bytes
 from cursus.wire import reasons
 from cursus.wire.arguments import MAX_OFFSET_PAIRS, format_offsets
 from cursus.wire.command import CommandPayload
 from cursus.wire.frame import Command
 
 State = Literal["new", "open", "unknown", "committed", "aborted"]
-#: Maximum number of steps without an answer.
-_WINDOW: Final = 1024
+#: Maximum number of steps without a response.
+_MAX_PENDING_STEPS: Final = 1024
 #: Time limit in seconds for an abort that the application has not asked for. If the abort fails,
 #: the transaction still never commits, and the broker aborts it later.
 _CLOSE_SECONDS: Final = 2.0
@@ -65,7 +65,7 @@ class Progress(NamedTuple):
     offsets: Mapping[int, int]
 
 
-class Source(Protocol):
+class TransactionalConsumer(Protocol):
     """The methods of :class:`cursus.client.Consumer` that a transaction calls."""
 
     def require_transactional(self) -> None:
@@ -107,11 +107,15 @@ class Transaction:
     records again.
 
     ``state`` is ``new``, ``open``, ``committed``, ``aborted``, or ``unknown`` after a commit
-    without an answer. The client keeps all records in memory until the transaction ends.
+    without a response. The client keeps all records in memory until the transaction ends.
     """
 
     def __init__(
-        self, client: Caller, transactional_id: str, *, consumer: Source | None = None
+        self,
+        client: ClientProtocol,
+        transactional_id: str,
+        *,
+        consumer: TransactionalConsumer | None = None,
     ) -> None:
         if consumer is not None:
             consumer.require_transactional()
@@ -123,28 +127,28 @@ class Transaction:
         self._consumer = consumer
         self._progress: Progress | None = None
         self._lock = asyncio.Lock()
-        self._shared: Shared | None = None
+        self._lazy_connection: Shared | None = None
         self._steps: list[_Step] = []
-        #: Number of steps that were sent in this epoch, and their missing answers.
+        #: Number of steps that were sent in this epoch, and their missing responses.
         self._sent = 0
-        self._answers: deque[tuple[Link, asyncio.Future[bytes]]] = deque()
+        self._pending_responses: deque[tuple[Link, asyncio.Future[bytes]]] = deque()
         #: The reason why the transaction cannot commit.
         self._failure: CursusError | None = None
-        self._owner = Owner(
-            "transaction", self._uses_loop, self._move_in, client=client._owner, stays=True
+        self._affinity = LoopAffinity(
+            "transaction", self._uses_loop, self._migrate, client=client._affinity, pinned=True
         )
 
     def _uses_loop(self) -> bool:
         return self.state == "open"
 
-    def _move_in(self, move: Move) -> None:
-        if move.new_loop:
+    def _migrate(self, migration: Migration) -> None:
+        if migration.new_loop:
             self._lock = asyncio.Lock()
-            self._answers.clear()
+            self._pending_responses.clear()
 
-    def _turn(self) -> asyncio.Lock:
+    def _checked_lock(self) -> asyncio.Lock:
         """Return the lock for a call, or refuse a call from another event loop or process."""
-        self._owner.enter()
+        self._affinity.check_call()
         return self._lock
 
     @property
@@ -169,44 +173,46 @@ class Transaction:
         finally:
             await self.close()
 
-    # -- the beginning ---------------------------------------------------------------------
+    # -- begin -----------------------------------------------------------------------------
 
     async def initialise(self, *, timeout: float | None = None) -> None:
         """Get a new epoch, which fences earlier producers. :meth:`begin` does this if necessary."""
-        self._owner.enter()
-        self._require("new")
+        self._affinity.check_call()
+        self._require_state("new")
         self.producer_id, self.epoch = await self._new_epoch(Attempts(self._client, timeout))
 
     async def _new_epoch(self, attempts: Attempts) -> tuple[str, int]:
         payload = sendable(Command.INIT_PRODUCER_ID, {"transactional_id": self.transactional_id})
         while True:
             try:
-                answer = await self._connection().ask(
+                response = await self._own_connection().ask(
                     Command.INIT_PRODUCER_ID, payload, attempts.deadline
                 )
             except CursusError as error:
                 reason = _reason(error)
-                found = recast(error, InvalidRequest) if reasons.is_invalid(reason) else error
+                converted = (
+                    convert_error(error, InvalidRequest) if reasons.is_invalid(reason) else error
+                )
                 # A new epoch without a transaction has no effect on records or offsets.
                 if isinstance(error, OutcomeUnknown) or reasons.STILL_COMMITTING in reason:
-                    found = recast(error, Unavailable)
-                if not await attempts.again(found):
-                    raise found from found.__cause__
+                    converted = convert_error(error, Unavailable)
+                if not await attempts.wait_to_retry(converted):
+                    raise converted from converted.__cause__
             else:
-                session = responses.converted(responses.fields(answer), _Session)
+                session = responses.convert_fields(responses.fields(response), _Session)
                 return session.producer, session.epoch
 
     async def begin(self, *, timeout: float | None = None) -> None:
         """Begin the transaction. Raises :class:`NotAccepted` or one of its subclasses."""
-        async with self._turn():
-            self._require("new")
+        async with self._checked_lock():
+            self._require_state("new")
             attempts = Attempts(self._client, timeout)
             try:
                 if not self.producer_id:
                     self.producer_id, self.epoch = await self._new_epoch(attempts)
                 self.state = "open"
                 self._steps.append(_Step(Command.BEGIN_TXN, {}))
-                await self._deliver(0, attempts)
+                await self._send_steps(0, attempts)
             except BaseException:
                 await self._end("aborted")
                 raise
@@ -221,16 +227,16 @@ class Transaction:
         key: bytes | str = b"",
         partition: int | None = None,
     ) -> None:
-        """Add a record without waiting for the broker's answer.
+        """Add a record without waiting for the broker's response.
 
         If the broker refuses the record, a later call raises the error. The protocol cannot carry
         a key that contains whitespace, or a value that is empty or has whitespace at either end.
         This method raises :class:`InvalidRequest` for them. The broker also refuses keys and values
         that are not valid UTF-8. After any error, the transaction cannot commit.
         """
-        async with self._adding():
+        async with self._adding_step():
             self._add_record(topic, value, key, partition)
-            await self._deliver(_WINDOW, Attempts(self._client, None))
+            await self._send_steps(_MAX_PENDING_STEPS, Attempts(self._client, None))
 
     async def send(
         self,
@@ -242,16 +248,18 @@ class Transaction:
         timeout: float | None = None,
     ) -> None:
         """Do the same as :meth:`put`, but wait until the broker has accepted the record."""
-        async with self._adding():
+        async with self._adding_step():
             self._add_record(topic, value, key, partition)
-            await self._deliver(0, Attempts(self._client, timeout))
+            await self._send_steps(0, Attempts(self._client, timeout))
 
     @asynccontextmanager
-    async def _adding(self) -> AsyncIterator[None]:
+    async def _adding_step(self) -> AsyncIterator[None]:
         """Hold the lock. After any error, a step is missing, so the transaction must not commit."""
-        turn = self._turn()  # a refused caller must not spoil the owner's transaction
+        lock = (
+            self._checked_lock()
+        )  # a call from the wrong event loop must not fail the transaction
         try:
-            async with turn:
+            async with lock:
                 yield
         except BaseException as error:
             if self.state == "open" and self._failure is None:
@@ -260,20 +268,20 @@ class Transaction:
                     self._failure = InvalidRequest(text, code="transaction_incomplete")
                     self._failure.__cause__ = error
                 else:
-                    self._failure = self._aborted("a call was cancelled", "call_cancelled")
+                    self._failure = self._aborted_error("a call was cancelled", "call_cancelled")
             raise
 
     def _add_record(
         self, topic: str, value: bytes | str, key: bytes | str, partition: int | None
     ) -> None:
-        given = {
+        fields = {
             "topic": topic,
             "partition": partition,
             "seqNum": len(self._steps),
-            "key": exact(key) or None,
-            "message": exact(value),
+            "key": to_bytes(key) or None,
+            "message": to_bytes(value),
         }
-        self._add(Command.TXN_PUBLISH, given)
+        self._add_step(Command.TXN_PUBLISH, fields)
 
     async def send_offsets(
         self,
@@ -289,79 +297,80 @@ class Transaction:
 
         Raises :class:`TransactionAborted` if the member does not own the partitions.
         """
-        async with self._adding():
+        async with self._adding_step():
             self._add_offsets(Progress(topic, group, member, generation, offsets))
-            await self._deliver(0, Attempts(self._client, timeout))
+            await self._send_steps(0, Attempts(self._client, timeout))
 
     def _add_offsets(self, progress: Progress) -> None:
         pairs = sorted(progress.offsets.items())
         for start in range(0, len(pairs), MAX_OFFSET_PAIRS):
-            part = format_offsets(dict(pairs[start : start + MAX_OFFSET_PAIRS]))
-            self._add(Command.SEND_OFFSETS_TO_TXN, {**progress._asdict(), "offsets": part})
+            chunk = format_offsets(dict(pairs[start : start + MAX_OFFSET_PAIRS]))
+            self._add_step(Command.SEND_OFFSETS_TO_TXN, {**progress._asdict(), "offsets": chunk})
 
-    def _add(self, command: Command, fields: Mapping[str, object]) -> None:
-        self._require("open")
+    def _add_step(self, command: Command, fields: Mapping[str, object]) -> None:
+        self._require_state("open")
         self._steps.append(_Step(command, sendable(command, fields).fields))
 
     async def flush(self, *, timeout: float | None = None) -> None:
         """Wait until the broker has accepted all records. They are still not visible."""
-        async with self._turn():
-            self._require("open")
-            await self._deliver(0, Attempts(self._client, timeout))
+        async with self._checked_lock():
+            self._require_state("open")
+            await self._send_steps(0, Attempts(self._client, timeout))
 
-    async def _deliver(self, unanswered: int, attempts: Attempts) -> None:
-        """Send the new steps, and wait until at most ``unanswered`` answers are missing."""
+    async def _send_steps(self, max_pending: int, attempts: Attempts) -> None:
+        """Send the new steps, and wait until at most ``max_pending`` responses are missing."""
         try:
             while True:
                 try:
-                    return await self._exchange(unanswered, attempts.deadline)
+                    return await self._exchange(max_pending, attempts.deadline)
                 except CursusError as error:
-                    if not await attempts.again(error):
+                    if not await attempts.wait_to_retry(error):
                         raise
-                await self._start_over(attempts)
+                await self._restart_in_new_epoch(attempts)
         except CursusError as error:
-            self._failure = self._explained(error)
+            self._failure = self._classify_error(error)
             raise self._failure from self._failure.__cause__
         except BaseException:
             # A cancelled request may or may not have been sent.
-            self._failure = self._aborted("a call was cancelled", "call_cancelled")
+            self._failure = self._aborted_error("a call was cancelled", "call_cancelled")
             raise
 
-    async def _exchange(self, unanswered: int, deadline: float) -> None:
-        waiting = self._answers
+    async def _exchange(self, max_pending: int, deadline: float) -> None:
+        """Send steps and read responses until at most ``max_pending`` responses are missing."""
+        pending = self._pending_responses
         while True:
             unsent = self._sent < len(self._steps)
-            most = _WINDOW - 1 if unsent else unanswered
-            if waiting and (len(waiting) > most or waiting[0][1].done()):
-                link, answer = waiting.popleft()
-                await link.until(answer, deadline)
+            limit = _MAX_PENDING_STEPS - 1 if unsent else max_pending
+            if pending and (len(pending) > limit or pending[0][1].done()):
+                connection, response = pending.popleft()
+                await connection.wait_for_response(response, deadline)
                 self._client.backoff.served()
             elif unsent:
                 command, fields = self._steps[self._sent]
-                payload = await self._client.shared.named(self._payload(fields), deadline)
-                link = await self._connection().link(deadline)
-                waiting.append((link, link.send(command, payload)))
+                payload = await self._client.shared.resolve_names(self._payload(fields), deadline)
+                connection = await self._own_connection().link(deadline)
+                pending.append((connection, connection.send(command, payload)))
                 self._sent += 1
             else:
                 return
 
-    async def _start_over(self, attempts: Attempts) -> None:
+    async def _restart_in_new_epoch(self, attempts: Attempts) -> None:
         """Replace the transaction at the broker with an empty one. See the module's docstring."""
-        self._forget_answers()
-        await self._ask_to_abort(attempts)
+        self._discard_responses()
+        await self._send_abort(attempts)
         _, epoch = await self._new_epoch(attempts)
         if epoch != self.epoch + 1:
             text = "answers were lost, and another producer may have used the ID since then"
-            raise self._aborted(text, "transaction_interrupted")
+            raise self._aborted_error(text, "transaction_interrupted")
         self.epoch, self._sent = epoch, 0
 
-    def _forget_answers(self) -> None:
-        while self._answers:
-            answer = self._answers.pop()[1]
-            if not (answer.cancel() or answer.cancelled()):
-                answer.exception()  # otherwise asyncio logs the error
+    def _discard_responses(self) -> None:
+        while self._pending_responses:
+            response = self._pending_responses.pop()[1]
+            if not (response.cancel() or response.cancelled()):
+                response.exception()  # otherwise asyncio logs the error
 
-    # -- the end ---------------------------------------------------------------------------
+    # -- commit and abort ------------------------------------------------------------------
 
     async def commit(self, *, timeout: float | None = None) -> None:
         """Commit, and return when the records and offsets are durable and visible.
@@ -369,86 +378,88 @@ class Transaction:
         Raises :class:`OutcomeUnknown` if the broker may have committed the transaction. You can
         then call this method again. After every other error, the transaction has no effect.
         """
-        async with self._turn():
+        async with self._checked_lock():
             if self.state == "committed":
                 return
             attempts = Attempts(self._client, timeout)
             try:
                 if self.state != "unknown":
                     await self._prepare(attempts)
-                await self._decide(attempts)
+                await self._send_commit(attempts)
             except BaseException:
                 if self.state == "open":
-                    await self._give_up()
+                    await self._abort_quietly()
                 raise
 
     async def _prepare(self, attempts: Attempts) -> None:
-        self._require("open")
+        """Add the consumer's offsets, and wait until the broker has accepted all steps."""
+        self._require_state("open")
         if self._consumer is not None:
             try:
                 self._progress = await self._consumer.progress()
             except CursusError as error:
-                self._failure = self._explained(error)
+                self._failure = self._classify_error(error)
                 raise self._failure from self._failure.__cause__
             self._add_offsets(self._progress)
-        await self._deliver(0, attempts)
+        await self._send_steps(0, attempts)
 
-    async def _decide(self, attempts: Attempts) -> None:
-        doubt = self.state == "unknown"
+    async def _send_commit(self, attempts: Attempts) -> None:
+        """Send the commit. If it fails, find out whether an earlier attempt has committed."""
+        may_be_committed = self.state == "unknown"
         self.state = "unknown"  # also if this call is cancelled
         while True:
             try:
                 payload = self._payload({"result": "commit"})
-                await self._connection().ask(Command.END_TXN, payload, attempts.deadline)
+                await self._own_connection().ask(Command.END_TXN, payload, attempts.deadline)
                 return await self._end("committed")
             except CursusError as error:
                 refusal = error
-            doubt |= _may_be_decided(refusal)
+            may_be_committed |= _may_be_decided(refusal)
             # A commit that the broker refuses before its decision would be refused again.
-            if refusal.fields.get("state") == "open" or not await attempts.again(refusal):
+            if refusal.fields.get("state") == "open" or not await attempts.wait_to_retry(refusal):
                 break
-        if doubt and refusal.code != "transaction_aborted":
+        if may_be_committed and refusal.code != "transaction_aborted":
             # Only a successful abort proves that no earlier attempt has committed, or will commit.
             try:
-                await self._ask_to_abort(attempts)
+                await self._send_abort(attempts)
             except CursusError as error:
                 if error.code == "transaction_already_committed":
                     return await self._end("committed")
                 text = f"transaction {self._id_name} may have been committed"
-                raise recast(refusal, OutcomeUnknown, text) from refusal
+                raise convert_error(refusal, OutcomeUnknown, text) from refusal
         self.state = "open"
-        self._failure = self._explained(refusal)
+        self._failure = self._classify_error(refusal)
         raise self._failure from self._failure.__cause__
 
     async def abort(self, *, timeout: float | None = None) -> None:
         """Discard the records and offsets.
 
         If the broker cannot be reached, this method raises an error, but the transaction still
-        never commits. After a commit without an answer, it raises :class:`Conflict` if the broker
+        never commits. After a commit without a response, it raises :class:`Conflict` if the broker
         has committed, and :class:`OutcomeUnknown` if the result is still unknown.
         """
-        async with self._turn():
+        async with self._checked_lock():
             self._failure = None  # the application knows that nothing will be committed
             if self.state in {"new", "aborted"}:
                 return await self._end("aborted")
-            doubt = self.state == "unknown"
-            if not doubt:
-                self._require("open")
-            self._forget_answers()
+            may_be_committed = self.state == "unknown"
+            if not may_be_committed:
+                self._require_state("open")
+            self._discard_responses()
             try:
-                await self._ask_to_abort(Attempts(self._client, timeout))
+                await self._send_abort(Attempts(self._client, timeout))
             except CursusError as error:
                 if error.code == "transaction_already_committed":
                     await self._end("committed")
                     raise
-                if doubt:
-                    raise recast(error, OutcomeUnknown) from error
+                if may_be_committed:
+                    raise convert_error(error, OutcomeUnknown) from error
                 if error.code != "transaction_not_found":  # a new epoch has aborted it already
                     raise
             finally:
-                if not doubt:
+                if not may_be_committed:
                     await self._end("aborted")
-            if doubt:
+            if may_be_committed:
                 await self._end("aborted")
 
     async def close(self) -> None:
@@ -456,31 +467,32 @@ class Transaction:
 
         Raises no error, unless the transaction is in use in another event loop.
         """
-        if not self._owner.enter_to_close():
+        if not self._affinity.check_close():
             return
         async with self._lock:
             if self.state == "open":
-                await self._give_up()
+                await self._abort_quietly()
             else:
                 await self._end(self.state)
 
-    async def _give_up(self) -> None:
-        self._forget_answers()
+    async def _abort_quietly(self) -> None:
+        """Abort within a short time limit, and ignore errors."""
+        self._discard_responses()
         try:
             with suppress(CursusError):
                 seconds = min(_CLOSE_SECONDS, self._client.timeout)
-                await self._ask_to_abort(Attempts(self._client, seconds))
+                await self._send_abort(Attempts(self._client, seconds))
         finally:
             await self._end("aborted")
 
     async def _end(self, state: State) -> None:
         """Release the connection, and tell the consumer the result."""
         self.state = state
-        self._forget_answers()
+        self._discard_responses()
         self._steps.clear()
-        if self._shared is not None:
-            self._client.spare.append(self._shared)
-            self._shared = None
+        if self._lazy_connection is not None:
+            self._client.spare.append(self._lazy_connection)
+            self._lazy_connection = None
             self._client.leave(self)
         consumer, self._consumer = self._consumer, None
         if consumer is None:
@@ -493,34 +505,34 @@ class Transaction:
 
     # -- requests and errors ---------------------------------------------------------------
 
-    def _connection(self) -> Shared:
+    def _own_connection(self) -> Shared:
         """Return a separate connection, because a commit delays the requests behind it."""
-        if self._shared is None:
+        if self._lazy_connection is None:
             spare = self._client.spare
-            self._shared = spare.pop() if spare else Shared(self._client)
+            self._lazy_connection = spare.pop() if spare else Shared(self._client)
             self._client.join(self)
-        return self._shared
+        return self._lazy_connection
 
     def _payload(self, fields: Mapping[str, str]) -> CommandPayload:
-        owner = {"producerId": self.producer_id, "epoch": str(self.epoch)}
-        return CommandPayload({"transactional_id": self.transactional_id, **owner, **fields})
+        identity = {"producerId": self.producer_id, "epoch": str(self.epoch)}
+        return CommandPayload({"transactional_id": self.transactional_id, **identity, **fields})
 
-    async def _ask_to_abort(self, attempts: Attempts) -> None:
+    async def _send_abort(self, attempts: Attempts) -> None:
         payload = self._payload({"result": "abort"})
-        await attempts.repeat(self._connection(), Command.END_TXN, payload)
+        await attempts.repeat(self._own_connection(), Command.END_TXN, payload)
 
-    def _require(self, state: State) -> None:
+    def _require_state(self, state: State) -> None:
         if self._failure is not None:
             raise self._failure
         if self.state != state:
             text = f"transaction {self._id_name} is {self.state}, not {state}"
             raise ClientClosed(text, code=f"transaction_not_{state}")
 
-    def _aborted(self, reason: str, code: str) -> TransactionAborted:
+    def _aborted_error(self, reason: str, code: str) -> TransactionAborted:
         text = f"transaction {self._id_name} was aborted: {reason}"
         return TransactionAborted(text, code=code, host=str(self._client.address))
 
-    def _explained(self, error: CursusError) -> CursusError:
+    def _classify_error(self, error: CursusError) -> CursusError:
         """Return the exception for an error that has ended the transaction before its commit.
 
         The broker has no codes for a fenced producer and an aborted transaction in most commands.
@@ -530,23 +542,30 @@ class Transaction:
         fenced = error.code in {"producer_fenced", "stale_producer_epoch"}
         if fenced or reasons.PRODUCER_FENCED in reason:
             text = f"another producer or an operator has taken over the ID {self._id_name}"
-            return recast(error, Fenced, text)
+            return convert_error(error, Fenced, text)
         if reasons.is_invalid(reason):
-            return recast(error, InvalidRequest)
+            return convert_error(error, InvalidRequest)
         if timeout_ms := error.fields.get(reasons.TIMEOUT_FIELD):
             why = reasons.timed_out(timeout_ms)
             text = f"transaction {self._id_name} was aborted, because {why}"
-            found = TransactionAborted(text, code=error.code, fields=error.fields, host=error.host)
-            found.__cause__ = error
-            return found
-        regrouped = isinstance(error, Fenced) or error.fields.get("state") == "open"
-        if regrouped and self._consumer is not None:
+            aborted = TransactionAborted(
+                text, code=error.code, fields=error.fields, host=error.host
+            )
+            aborted.__cause__ = error
+            return aborted
+        group_changed = isinstance(error, Fenced) or error.fields.get("state") == "open"
+        if group_changed and self._consumer is not None:
             self._consumer.rejoin()
-        ended = error.code == "transaction_aborted" or reasons.is_aborted(reason)
-        crowded = reason.startswith(reasons.OPEN_LIMIT)
-        if regrouped or ended or crowded or isinstance(error, OutcomeUnknown | Unavailable):
+        is_aborted = error.code == "transaction_aborted" or reasons.is_aborted(reason)
+        at_open_limit = reason.startswith(reasons.OPEN_LIMIT)
+        if (
+            group_changed
+            or is_aborted
+            or at_open_limit
+            or isinstance(error, OutcomeUnknown | Unavailable)
+        ):
             text = f"transaction {self._id_name} was aborted"
-            return recast(error, TransactionAborted, text)
+            return convert_error(error, TransactionAborted, text)
         return error
 
 

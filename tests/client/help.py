@@ -164,7 +164,7 @@ class Faults:
 
         def faulty_link() -> Link:
             link = make_link()
-            take, encode = link._take, link._wire.request
+            take, encode = link._dispatch_reply, link._wire.request
 
             def request(command: Command, payload: Any) -> Any:
                 number, pieces = encode(command, payload)
@@ -179,7 +179,7 @@ class Faults:
                 elif link.usable:
                     take(reply)
 
-            link._take, link._wire.request = receive, request
+            link._dispatch_reply, link._wire.request = receive, request
             return link
 
         await dial(address, faulty_link, seconds)

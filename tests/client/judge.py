@@ -161,7 +161,7 @@ class Programs(RuleBasedStateMachine):
         if bystander:
             self.runner.add_bystander()
         self.mode, self.push = mode, push
-        self.limit = patch.object(fetcher, "_CONNECTIONS", connections, create=True)
+        self.limit = patch.object(fetcher, "_MAX_CONNECTIONS", connections, create=True)
         self.limit.start()
         for topic in (self.topic, self.out):
             await call(self.outside.create_topic(topic, len(PARTITIONS)))

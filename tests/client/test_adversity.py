@@ -51,7 +51,7 @@ def test_a_publish_that_is_cut_anywhere_is_reported_truly(tmp_path: Path, way: s
                 value = f"{way} {cut}".encode()
                 client = Client(proxy.address, timeout=0.4)
                 producer = Producer(client, acks="1")
-                producer._counts["t"] = 1  # no other request goes over the proxy
+                producer._partition_counts["t"] = 1  # no other request goes over the proxy
                 try:
                     await producer.send("t", value)
                     outcome = "there"
@@ -205,7 +205,7 @@ def test_flush_and_leaving_say_how_many_records_were_lost() -> None:
     async def main() -> None:
         client = Client(f"127.0.0.1:{free_port()}", timeout=0.3)
         producer = Producer(client)
-        producer._counts["t"] = 2
+        producer._partition_counts["t"] = 2
 
         async def lose() -> None:
             async with producer:

@@ -18,7 +18,7 @@ def test_every_encoder_writes_the_same_batch(count, keyed):
         value = random.randbytes(random.choice([0, 1, 300]))
         key = random.randbytes(3) if random.random() < keyed else b""
         records.values.append(value)
-        records.add_rare(key, None)
+        records.add_optional_fields(key, None)
         expected.append(
             WireRecord(payload=value, key=key, producer_id=b"me", sequence=7 + number, epoch=2)
         )

@@ -41,9 +41,9 @@ def test_columns_give_the_page_of_single_records(seed, monkeypatch):
         ]
         data = encode_batch(Batch(BatchHead(b"bills", 3), records))
         end = random.choice([None, 7])
-        monkeypatch.setattr(batches, "_FEW", 2**31)
+        monkeypatch.setattr(batches, "_MIN_COLUMNAR_DECODE", 2**31)
         expected = seen(data, end)
-        monkeypatch.setattr(batches, "_FEW", 1)
+        monkeypatch.setattr(batches, "_MIN_COLUMNAR_DECODE", 1)
         assert seen(data, end) == expected
 
 

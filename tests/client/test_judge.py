@@ -42,17 +42,17 @@ def test_a_loop_that_drops_its_page_is_found(blocking, monkeypatch):
 
 
 def test_a_reused_sequence_number_is_found(monkeypatch):
-    deliver = sender.Lane._deliver
+    deliver = sender.PartitionSender._deliver
 
     async def forgetful(self, batch):
-        numbers = self._epoch, self._next
+        numbers = self._epoch, self._next_sequence
         try:
             return await deliver(self, batch)
         except asyncio.CancelledError:
             self.loop.call_soon(vars(self).update, {"_epoch": numbers[0], "_next": numbers[1]})
             raise
 
-    monkeypatch.setattr(sender.Lane, "_deliver", forgetful)
+    monkeypatch.setattr(sender.PartitionSender, "_deliver", forgetful)
     with pytest.raises(BrokenLawError, match=r"^receipt"):
         judge(50, shrink=False, only=["publish", "cancel_all_tasks"])
 

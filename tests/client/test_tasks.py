@@ -44,9 +44,9 @@ def test_a_task_that_somebody_ends_is_an_error_of_the_next_call(tmp_path: Path) 
                         await consumer.get(1)
             producer = Producer(client)
             delivery = await producer.put("t", "x")
-            for lane in producer._lanes.values():
-                assert lane._task is not None
-                lane._task.cancel()
+            for sender in producer._partition_senders.values():
+                assert sender._task is not None
+                sender._task.cancel()
             with pytest.raises(CursusError):
                 await delivery
             assert (await producer.send("t", "y")).offset is not None, "the next one goes"

@@ -1,13 +1,22 @@
-"""The rule for the records in hand at a close (docs/client.md, "When a record is processed").
+"""Decide whether closing a consumer commits the records that it delivered last.
 
-1. The task or thread that received the records holds them.
-2. A holder that ends well passes them to the one that waited for it. If nobody did for certain,
-   and they are its result, they pass to the one that first uses them.
-3. A close commits them if their holder closes, or waits for nothing but the close, and no
-   exception is in flight that was raised after they were received.
+Records are *unprocessed* from their delivery until the application asks for more or commits. If it
+closes the consumer instead, it may have finished them (``break`` after the work) or not (an
+exception, or a close from another thread). Committing unfinished records would lose them. So the
+consumer's cursor reports each new reader and each close to a :class:`CommitTracker`.
 
-In every other case they are delivered again, unless the holder still asks for more or closes. One
-warning says so, except after a close with an exception in flight.
+A *context* is an asyncio task, a job in a thread pool, or a thread. The tracker applies these rules
+(docs/client.md, "When a record is processed"):
+
+1. The context that received the records is their *owner*.
+2. If the owner finishes without an error, the context that waits for it (its *waiter*) becomes the
+   owner. If no waiter is known for certain, and the records are the old owner's return value, the
+   context that first uses this value becomes the owner.
+3. A close commits the records if their owner calls it, or waits for nothing but the close, and no
+   exception that was raised after their delivery is being handled.
+
+In every other case the group receives the records again, unless their owner later asks for more or
+closes the consumer itself. One warning says so, except after a close during an exception.
 """
 
 from __future__ import annotations
@@ -23,394 +32,458 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from cursus.client import introspection
-from cursus.client.consumer.earlier_exceptions import OlderExceptions
-from cursus.client.consumer.first_use import Watch
-from cursus.client.introspection import Ending, Flow, Thread, Wait
+from cursus.client.consumer.earlier_exceptions import EarlierExceptions
+from cursus.client.consumer.first_use import FirstUseWatch
+from cursus.client.introspection import AnyFuture, ExecutionContext, Thread, Wait
 
 log = logging.getLogger("cursus.client")
 
 _Result = TypeVar("_Result")
-#: How long a thread may take to begin its wait for a job.
-_PATIENCE_SECONDS: Final = 0.25
-#: The part of that time for which a call that the program makes on its event loop is delayed.
-_MOMENT_SECONDS: Final = 0.02
-_LOOK_SECONDS: Final = 0.005
-#: Ends a chain of tasks that wait for each other.
-_LONGEST_CHAIN: Final = 32
+#: How long a thread may take between submitting a job and waiting for its result.
+_SEARCH_SECONDS: Final = 0.25
+#: The longest delay that this may add to a call on the application's event loop.
+_MAX_LOOP_DELAY_SECONDS: Final = 0.02
+_POLL_SECONDS: Final = 0.005
+#: Limits the search along a chain of tasks that wait for each other.
+_MAX_CHAIN_LENGTH: Final = 32
 
 
-def _has_ended(flow: Flow) -> bool:
-    if isinstance(flow, Thread):  # before Python 3.13, an ended greenlet claims to be alive
-        return flow not in threading.enumerate() or not introspection.is_alive(flow)
-    return flow.done()
+def _has_ended(context: ExecutionContext) -> bool:
+    if isinstance(context, Thread):  # before Python 3.13, an ended greenlet claims to be alive
+        return context not in threading.enumerate() or not introspection.is_alive(context)
+    return context.done()
 
 
-def _has_failed(flow: Flow) -> bool:
-    return not isinstance(flow, Thread) and flow.done() and introspection.has_failed(flow)
+def _has_failed(context: ExecutionContext) -> bool:
+    return not isinstance(context, Thread) and context.done() and introspection.has_failed(context)
 
 
-def _is_idle(future: Ending, harmless: Callable[[Ending], bool] = introspection.is_ours) -> bool:
-    """Is it certain that this neither works on a record nor has failed to?"""
+def _is_idle(
+    future: AnyFuture, harmless: Callable[[AnyFuture], bool] = introspection.is_library_task
+) -> bool:
+    """Is it certain that ``future`` is not processing a record, and has not failed?
+
+    A future that is still running counts as idle only if ``harmless`` returns True for it.
+    """
     return not introspection.has_failed(future) if future.done() else harmless(future)
 
 
-class Holder:
-    """A flow that holds records, or will if another ends well. ``heir`` waits for it."""
+class RecordOwner:
+    """A context that owns unprocessed records, or waits for one that does.
 
-    heir: Holder | None = None
-    #: Was the heir still waiting when the flow ended?
+    If the context finishes without an error, ``waiter`` becomes the owner. So these objects form a
+    chain from the reader to the outermost context that waits for it.
+    """
+
+    waiter: RecordOwner | None = None
+    #: Was the waiter still waiting when the context ended?
     _awaited = True
     _wait: Wait | None = None
-    _is_heir_seen = False
-    #: What the heir may have looked at instead of the flow's result.
-    _rivals: tuple[Ending, ...] = ()
-    #: Without an heir: the tasks that may have begun to wait for the flow before it ended.
-    _bystanders: tuple[Ending, ...] | None = None
+    _has_checked_waiter = False
+    #: Futures that may have woken the waiter first, so that it ignores this context's result.
+    _siblings: tuple[AnyFuture, ...] = ()
+    #: If no waiter is known: the active tasks when this one ended. Any may have waited for it.
+    _other_tasks: tuple[AnyFuture, ...] | None = None
 
-    def __init__(self, flow: Flow) -> None:
-        self.flow = flow
-        self._thread = threading.current_thread() if isinstance(flow, Job) else None
+    def __init__(self, context: ExecutionContext) -> None:
+        self.context = context
+        self._thread = threading.current_thread() if isinstance(context, Job) else None
 
-    def watch(self, wait: Wait | None) -> None:
-        """Note at the end of the flow what cannot be seen later."""
+    def track_wait(self, wait: Wait | None) -> None:
+        """Remember ``wait``, and arrange to record the state of the waiter when the context ends.
+
+        That state cannot be reconstructed at the time of the close.
+        """
         if wait is None:
-            if isinstance(self.flow, asyncio.Task):
-                introspection.when_ended(self.flow, self._note_bystanders)
+            if isinstance(self.context, asyncio.Task):
+                introspection.call_when_done(self.context, self._note_other_tasks)
             return
         self._wait = wait
-        self._awaited = not wait.busy and wait.loose is None
-        if wait.loose is not None:
-            self._rivals = wait.others if wait.first else ()
-            introspection.when_ended(wait.loose[0], lambda _: self._note_wait(wait))
+        self._awaited = not wait.in_group_body and wait.detachable is None
+        if wait.detachable is not None:
+            self._siblings = wait.siblings if wait.resumes_on_first else ()
+            introspection.call_when_done(wait.detachable.future, lambda _: self._note_wait(wait))
 
-    def _note_bystanders(self, task: asyncio.Task[Any]) -> None:
+    def _note_other_tasks(self, task: asyncio.Task[Any]) -> None:
         if not introspection.has_failed(task) and task.result() is None:
-            self._bystanders = tuple(other for other in asyncio.all_tasks() if not _is_idle(other))
+            self._other_tasks = tuple(other for other in asyncio.all_tasks() if not _is_idle(other))
 
     def _note_wait(self, wait: Wait) -> None:
-        self._awaited = wait.lasts
-        if self._rivals:  # the heir gets those that are done when it wakes
-            asyncio.get_running_loop().call_soon(self._drop_late_rivals)
+        self._awaited = wait.is_still_waiting
+        if self._siblings:  # the waiter sees the siblings that are done when it resumes
+            asyncio.get_running_loop().call_soon(self._drop_pending_siblings)
 
-    def _drop_late_rivals(self) -> None:
-        self._rivals = tuple(rival for rival in self._rivals if rival.done())
+    def _drop_pending_siblings(self) -> None:
+        self._siblings = tuple(sibling for sibling in self._siblings if sibling.done())
 
-    def exceptions_of_heirs(self) -> list[BaseException]:
-        """Return the exceptions that are in flight where the flow is awaited.
+    def exceptions_of_waiters(self) -> list[BaseException]:
+        """Return the exceptions that the chain of waiters is handling, on the first call only.
 
-        An heir waits until the flow ends, so one look is enough.
+        A waiter stays suspended until this context ends, so its exceptions cannot change.
         """
-        heir, wait = self.heir, self._wait
-        if heir is None or self._is_heir_seen:
+        waiter, wait = self.waiter, self._wait
+        if waiter is None or self._has_checked_waiter:
             return []
-        self._is_heir_seen = True
+        self._has_checked_waiter = True
         return (
-            introspection.in_flight((wait and wait.thread) or heir.flow)
-            + heir.exceptions_of_heirs()
+            introspection.active_exceptions((wait and wait.thread) or waiter.context)
+            + waiter.exceptions_of_waiters()
         )
 
-    def last(self) -> Holder:
-        """Return who holds the records now."""
-        flow = self.flow
-        if self.heir is None or isinstance(flow, Thread):
+    def current_owner(self) -> RecordOwner:
+        """Return the present owner, by following the chain past contexts that have succeeded."""
+        context = self.context
+        if self.waiter is None or isinstance(context, Thread):
             return self
-        if not flow.done() or introspection.has_failed(flow):
+        if not context.done() or introspection.has_failed(context):
             return self
-        collected = self._awaited and not any(rival.done() for rival in self._rivals)
+        collected = self._awaited and not any(sibling.done() for sibling in self._siblings)
         collected &= not self.is_abandoned
-        return self.heir.last() if collected or flow.result() is None else self
+        return self.waiter.current_owner() if collected or context.result() is None else self
 
     @property
     def is_abandoned(self) -> bool:
-        """Has an exception ended the heir's wait?"""
-        return self._wait is not None and self._wait.is_broken
+        """Has an exception made the waiter stop waiting?"""
+        return self._wait is not None and self._wait.has_raised
 
     def may_go_uncollected(self) -> bool:
-        """If the records become a result, may the program leave it uncollected?"""
-        if isinstance(self.flow, Thread):
+        """If this context returns the records, might no waiter retrieve that result?"""
+        if isinstance(self.context, Thread):
             return False
-        if self.heir is None or not self._awaited or (self._wait and self._wait.site):
+        if self.waiter is None or not self._awaited or (self._wait and self._wait.combinator):
             return True
-        return self.heir.may_go_uncollected()
+        return self.waiter.may_go_uncollected()
 
     def has_returned(self, result: object) -> bool:
-        """Has the flow ended with this result, also as in ``return topic, record``?"""
-        flow = self.flow
-        if isinstance(flow, Thread) or not flow.done() or introspection.has_failed(flow):
+        """Has the context ended with this result, also as in ``return topic, record``?"""
+        context = self.context
+        if isinstance(context, Thread) or not context.done() or introspection.has_failed(context):
             return False
-        returned = flow.result()
+        returned = context.result()
         if result is not None and isinstance(returned, tuple):
             return any(item is result for item in returned)
         return returned is result
 
-    def pass_to(self, heir: Holder) -> None:
-        """Note that ``heir`` has collected the result."""
-        self.heir, self._awaited, self._wait, self._rivals = heir, True, None, ()
+    def pass_to(self, waiter: RecordOwner) -> None:
+        """Note that ``waiter`` has collected the result."""
+        self.waiter, self._awaited, self._wait, self._siblings = waiter, True, None, ()
 
-    def is_passed_in(self, wait: Wait) -> bool:
-        """Will the waiting flow see the records only after this wait?"""
-        if self.heir is None or wait.site is None:
-            return False
-        here = self._wait is not None and self._wait.site is wait.site
-        return here or self.heir.is_passed_in(wait)
+    def is_handed_over_by(self, wait: Wait) -> bool:
+        """Does the waiter receive the records only when ``wait`` is over?
 
-    def leaves_only(self, askers: list[Flow]) -> bool:
-        """Has it ended well without a result, and can only ``askers`` go on with its work?
-
-        After a job that nobody awaited, that is the next job of its thread.
+        This is the case if the read and the close are in the same ``gather()`` or task group.
         """
-        if isinstance(self.flow, Job) and self.heir is None:
-            return self.has_returned(None) and self._thread is threading.current_thread()
-        if self._bystanders is None or not isinstance(self.flow, asyncio.Task):
+        if self.waiter is None or wait.combinator is None:
             return False
-        tasks = (*self._bystanders, *asyncio.all_tasks(self.flow.get_loop()))
-        return all(task in askers or _is_idle(task) for task in tasks)
+        same_combinator = self._wait is not None and self._wait.combinator is wait.combinator
+        return same_combinator or self.waiter.is_handed_over_by(wait)
+
+    def is_continued_only_by(self, close_waiters: list[ExecutionContext]) -> bool:
+        """Did the context return ``None``, leaving only ``close_waiters`` to continue its work?
+
+        After a job that nobody awaited, the next job in the same thread continues its work.
+        """
+        if isinstance(self.context, Job) and self.waiter is None:
+            return self.has_returned(None) and self._thread is threading.current_thread()
+        if self._other_tasks is None or not isinstance(self.context, asyncio.Task):
+            return False
+        tasks = (*self._other_tasks, *asyncio.all_tasks(self.context.get_loop()))
+        return all(task in close_waiters or _is_idle(task) for task in tasks)
 
 
-def _askers(closer: Flow, unawaited: list[Job[Any]]) -> Iterator[Wait]:
-    """Yield the flows that wait for nothing but this close, beginning with the nearest."""
-    for _ in range(_LONGEST_CHAIN):
-        wait = introspection.waiter(closer, unawaited)
-        if wait is None or wait.busy:
+def _find_close_waiters(closer: ExecutionContext, unawaited: list[Job[Any]]) -> Iterator[Wait]:
+    """Yield the waits of the contexts that wait for nothing but this close, nearest first."""
+    for _ in range(_MAX_CHAIN_LENGTH):
+        wait = introspection.find_waiter(closer, unawaited)
+        if wait is None or wait.in_group_body:
             return
-        if not all(_is_idle(other, introspection.is_our_close) for other in wait.others):
+        if not all(_is_idle(other, introspection.is_library_close_task) for other in wait.siblings):
             return
         if wait.thread is not None and introspection.is_interrupted(wait.thread):
             return
         yield wait
-        closer = wait.flow
+        closer = wait.context
 
 
-class _Search(NamedTuple):
-    """A task on an event loop runs for ``job``, for which a thread may yet begin to wait."""
+class _WaiterSearch(NamedTuple):
+    """A pending search for the thread that waits for ``job``.
 
-    holder: Holder
+    The reader (``owner``) is a task that another thread has submitted to the event loop as ``job``.
+    That thread may not have called ``job.result()`` yet.
+    """
+
+    owner: RecordOwner
     job: Job[Any]
-    began: float
+    started_at: float
     depth: int
 
 
-class Custody:
-    """Applies the rule for a consumer. ``in_hand`` tells whether there are records to decide on.
+class CommitTracker:
+    """Tracks the owner of one consumer's unprocessed records, and applies the rules above.
 
-    ``name`` is for the warning. It is ``None`` if the consumer does not commit when it closes.
+    ``has_unprocessed`` returns whether there are such records. ``name`` identifies the consumer in
+    warnings. It is ``None`` if the consumer does not commit when it closes.
     """
 
-    def __init__(self, name: str | None, in_hand: Callable[[], bool]) -> None:
+    def __init__(self, name: str | None, has_unprocessed: Callable[[], bool]) -> None:
         self.name = name
-        self.holder: Holder | None = None
-        self._in_hand = in_hand
-        #: Used up by searches in vain, or a program that never waits would be slow at each read.
-        self._patience = _PATIENCE_SECONDS
-        self._search: _Search | None = None
-        #: The holder of the last search. A reader that was early finds it here when it comes back.
-        self._sought: Holder | None = None
-        #: Has the reader come before the thread that may wait for it? See :meth:`await_heir`.
-        self.is_early = False
-        self.older = OlderExceptions()
+        self.owner: RecordOwner | None = None
+        self._has_unprocessed = has_unprocessed
+        #: Remaining seconds for finding a waiting thread. Failed searches reduce it, so they
+        #: cannot slow down every read.
+        self._search_seconds_left = _SEARCH_SECONDS
+        self._search: _WaiterSearch | None = None
+        #: The owner from the last search, which is reused when the same reader retries its read.
+        self._searched_owner: RecordOwner | None = None
+        #: Must the reader call :meth:`wait_for_search` first, because a search has just begun?
+        self.is_search_pending = False
+        self.earlier_exceptions = EarlierExceptions()
         self._warned = False
-        #: Of the records in hand, if they may become a result that nobody collects.
-        self.watch: Watch[Any] | None = None
-        #: Who has collected and used the result of the holder, and that of the one before.
-        self._user: Holder | None = None
-        self._expected: Holder | None = None
+        #: Reports the first use of the records, if they may become a result that nobody retrieves.
+        self.watch: FirstUseWatch[Any] | None = None
+        #: The contexts that used the result of the current reader and of the previous reader.
+        self._result_user: RecordOwner | None = None
+        self._previous_result_user: RecordOwner | None = None
 
-    def follow(self, flow: Flow, depth: int = 0) -> Holder:
-        """Return a holder for a running flow. Who waits for it cannot be seen after its end."""
-        known = self.holder
-        while known is not None and known.flow is not flow:
-            known = known.heir
-        if self._sought is not None and self._sought.flow is flow:
-            known = self._sought
+    def owner_for(self, context: ExecutionContext, depth: int = 0) -> RecordOwner:
+        """Return the :class:`RecordOwner` for a running context, with its chain of waiters.
+
+        The waiters must be found now, because they cannot be seen after the context has ended. A
+        thread may not be waiting yet for the job that it has submitted. In an event loop, the
+        search for it continues in the background; elsewhere, this call blocks briefly.
+        """
+        known = self.owner
+        while known is not None and known.context is not context:
+            known = known.waiter
+        if self._searched_owner is not None and self._searched_owner.context is context:
+            known = self._searched_owner
         if known is not None:
             return known
-        holder = Holder(flow)
-        if self.name is None or depth == _LONGEST_CHAIN:
-            return holder
-        if (task := introspection.awaiting_task(flow)) is not None:
-            holder.heir = self.follow(task, depth + 1)
-            return holder
+        owner = RecordOwner(context)
+        if self.name is None or depth == _MAX_CHAIN_LENGTH:
+            return owner
+        if (task := introspection.sole_waiting_task(context)) is not None:
+            owner.waiter = self.owner_for(task, depth + 1)
+            return owner
         unawaited: list[Job[Any]] = []
-        wait = introspection.waiter(flow, unawaited)
-        if wait is None and unawaited and self._patience > 0:
+        wait = introspection.find_waiter(context, unawaited)
+        if wait is None and unawaited and self._search_seconds_left > 0:
             if (loop := introspection.running_loop()) is not None:
                 self._give_up_search()
-                search = self._search = _Search(holder, unawaited[0], time.monotonic(), depth)
-                self._sought, self.is_early = holder, True
-                introspection.when_asked(search.job, partial(self._asked, search))
-                loop.call_soon(self._search_on, search)
-            elif introspection.block_until_awaited(unawaited[0], self._patience):
-                wait = introspection.waiter(flow, [])
+                search = self._search = _WaiterSearch(owner, unawaited[0], time.monotonic(), depth)
+                self._searched_owner, self.is_search_pending = owner, True
+                introspection.call_on_result_request(
+                    search.job, partial(self._on_result_requested, search)
+                )
+                loop.call_soon(self._poll_search, search)
+            elif introspection.block_until_awaited(unawaited[0], self._search_seconds_left):
+                wait = introspection.find_waiter(context, [])
             else:
-                self._patience = 0
-        self._bequeath(holder, wait, depth)
-        return holder
+                self._search_seconds_left = 0
+        self._set_waiter(owner, wait, depth)
+        return owner
 
-    def _bequeath(self, holder: Holder, wait: Wait | None, depth: int) -> None:
+    def _set_waiter(self, owner: RecordOwner, wait: Wait | None, depth: int) -> None:
         if wait is not None:
-            holder.heir = self.follow(wait.flow, depth + 1)
-        holder.watch(wait)
+            owner.waiter = self.owner_for(wait.context, depth + 1)
+        owner.track_wait(wait)
 
-    def _asked(self, search: _Search) -> None:
-        """A job that the search does not hold up can end before its thread begins to wait."""
-        if search.holder.heir is None and time.monotonic() - search.began < _PATIENCE_SECONDS:
-            wait = Wait(introspection.current(), threading.current_thread())
+    def _on_result_requested(self, search: _WaiterSearch) -> None:
+        """Make the thread that is calling ``job.result()`` the waiter.
+
+        A quick job can end before its thread begins to wait, and then polling would not find the
+        thread.
+        """
+        if search.owner.waiter is None and time.monotonic() - search.started_at < _SEARCH_SECONDS:
+            wait = Wait(introspection.current_context(), threading.current_thread())
             wait.bridge = search.job
-            self._bequeath(search.holder, wait, search.depth)
+            self._set_waiter(search.owner, wait, search.depth)
 
-    def _search_on(self, search: _Search) -> None:
-        """Look for the waiting thread between the other callbacks of the loop."""
-        if search is self._search and not self._has_found(search):
-            if time.monotonic() - search.began < self._patience and not search.job.done():
-                asyncio.get_running_loop().call_later(_LOOK_SECONDS, self._search_on, search)
+    def _poll_search(self, search: _WaiterSearch) -> None:
+        """Poll for the waiting thread, without blocking the event loop."""
+        if search is self._search and not self._try_finish_search(search):
+            if (
+                time.monotonic() - search.started_at < self._search_seconds_left
+                and not search.job.done()
+            ):
+                asyncio.get_running_loop().call_later(_POLL_SECONDS, self._poll_search, search)
             else:
                 self._give_up_search()
 
     def _give_up_search(self) -> None:
         search, self._search = self._search, None
         if search is not None:
-            self._patience -= time.monotonic() - search.began
+            self._search_seconds_left -= time.monotonic() - search.started_at
 
-    def _has_found(self, search: _Search) -> bool:
-        holder = search.holder
-        if holder.heir is None and (wait := introspection.waiter(holder.flow, [])) is not None:
-            self._bequeath(holder, wait, search.depth)
-        if holder.heir is not None and search is self._search:
-            self._search = None
-        return holder.heir is not None
-
-    async def await_heir(self) -> None:
-        """Give the search a moment, because the reader's job may end with this read.
-
-        A longer delay could exceed a time limit that the program has put around the read.
-        """
-        self.is_early = False
-        if (search := self._search) is not None:
-            await introspection.until_awaited(search.job, min(self._patience, _MOMENT_SECONDS))
-            self._has_found(search)
-
-    def hand_to(self, reader: Flow | Holder) -> bool:
-        """Make a new reader the holder, unless :meth:`await_heir` must come first."""
-        if isinstance(reader, Holder):
-            holder = reader
-        elif self._user is not None and introspection.is_relay(reader):
-            # The program uses its results, which tells more than a search and takes less time.
-            holder = Holder(reader)
-        else:
-            self.is_early = False
-            holder = self.follow(reader)
-            if self.is_early:
-                return False
-        self.holder, self._expected, self._user = holder, self._user, None
-        if holder.heir is not None:
-            if errors := holder.exceptions_of_heirs():
-                self.older.note_heirs(errors)
-        elif self._expected is not None and (
-            errors := introspection.in_flight(self._expected.flow)
+    def _try_finish_search(self, search: _WaiterSearch) -> bool:
+        owner = search.owner
+        if (
+            owner.waiter is None
+            and (wait := introspection.find_waiter(owner.context, [])) is not None
         ):
-            self.older.note_heirs(errors)
+            self._set_waiter(owner, wait, search.depth)
+        if owner.waiter is not None and search is self._search:
+            self._search = None
+        return owner.waiter is not None
+
+    async def wait_for_search(self) -> None:
+        """Wait briefly for the pending search, because the reader's job may end with this read.
+
+        A longer delay could exceed a timeout that the application has put around the read.
+        """
+        self.is_search_pending = False
+        if (search := self._search) is not None:
+            await introspection.until_awaited(
+                search.job, min(self._search_seconds_left, _MAX_LOOP_DELAY_SECONDS)
+            )
+            self._try_finish_search(search)
+
+    def set_reader(self, reader: ExecutionContext | RecordOwner) -> bool:
+        """Make a new reader the owner. Return False if it must first wait for the search."""
+        if isinstance(reader, RecordOwner):
+            owner = reader
+        elif self._result_user is not None and introspection.is_read_task(reader):
+            # The application used the last result. Watching for the next use is faster and more
+            # exact than a search.
+            owner = RecordOwner(reader)
+        else:
+            self.is_search_pending = False
+            owner = self.owner_for(reader)
+            if self.is_search_pending:
+                return False
+        self.owner, self._previous_result_user, self._result_user = owner, self._result_user, None
+        if owner.waiter is not None:
+            if errors := owner.exceptions_of_waiters():
+                self.earlier_exceptions.note_waiters(errors)
+        elif self._previous_result_user is not None and (
+            errors := introspection.active_exceptions(self._previous_result_user.context)
+        ):
+            self.earlier_exceptions.note_waiters(errors)
         return True
 
-    def watched(self, result: _Result) -> _Result:
-        """Return what a new holder receives. If necessary, it reports its first use."""
-        if self.name is None or self.holder is None or not self.holder.may_go_uncollected():
+    def watch_first_use(self, result: _Result) -> _Result:
+        """Return the records for a new owner, watching for their first use if rule 2 needs it."""
+        if self.name is None or self.owner is None or not self.owner.may_go_uncollected():
             return result
-        watch: Watch[_Result] = Watch(result, self._used)
+        watch: FirstUseWatch[_Result] = FirstUseWatch(result, self._on_first_use)
         self.watch = watch
         return watch.value
 
-    def instead_of(self, taken: object, result: _Result) -> _Result:
-        """Return what a wrapping class has made of the records, and watch it in their place."""
-        return self.watched(result) if self.watch and self.watch.value is taken else result
+    def transfer_watch(self, original: object, result: _Result) -> _Result:
+        """Move the watch from ``original`` to the ``result`` made from it, and return that."""
+        return (
+            self.watch_first_use(result) if self.watch and self.watch.value is original else result
+        )
 
-    def _used(self, result: object) -> None:
-        assert self.holder is not None
-        holder, flow = self.holder.last(), introspection.current()
-        if holder.has_returned(result):
-            known = self._expected
-            self._user = known if known is not None and known.flow is flow else self.follow(flow)
-            holder.pass_to(self._user)
-        elif holder.flow is flow and holder is not self.holder:
-            self._user = holder
+    def _on_first_use(self, result: object) -> None:
+        """Pass ownership to the running context, which is the first to use a watched result."""
+        assert self.owner is not None
+        owner, context = self.owner.current_owner(), introspection.current_context()
+        if owner.has_returned(result):
+            known = self._previous_result_user
+            self._result_user = (
+                known if known is not None and known.context is context else self.owner_for(context)
+            )
+            owner.pass_to(self._result_user)
+        elif owner.context is context and owner is not self.owner:
+            self._result_user = owner
 
-    def _waits_for(self, closer: Flow) -> tuple[list[Wait], list[Job[Any]]]:
-        """Return the waits that lead from a close towards the holder, and where they break off."""
-        assert self.holder is not None
-        flow = self.holder.last().flow
+    def _trace_close(self, closer: ExecutionContext) -> tuple[list[Wait], list[Job[Any]]]:
+        """Return the chain of waits from ``closer`` towards the owner.
+
+        The second result lists the jobs at which the chain ends because they have no waiter yet.
+        """
+        assert self.owner is not None
+        context = self.owner.current_owner().context
         waits: list[Wait] = []
         unawaited: list[Job[Any]] = []
-        if flow is closer or self.name is None or _has_failed(flow):
+        if context is closer or self.name is None or _has_failed(context):
             return [], []
-        for wait in _askers(closer, unawaited):
-            if self.holder.is_passed_in(wait):
+        for wait in _find_close_waiters(closer, unawaited):
+            if self.owner.is_handed_over_by(wait):
                 return waits, []
             waits.append(wait)
-            if wait.flow is flow:
+            if wait.context is context:
                 return waits, []
         return waits, unawaited
 
-    async def await_askers(self, closer: Flow) -> None:
-        """Give a thread time to begin its wait for a close on an event loop."""
-        for _ in range(_LONGEST_CHAIN):
-            jobs = self._waits_for(closer)[1]
-            if not (jobs and await introspection.until_awaited(jobs[-1], _PATIENCE_SECONDS)):
+    async def wait_for_close_waiters(self, closer: ExecutionContext) -> None:
+        """Give a thread that has submitted this close to the event loop time to wait for it."""
+        for _ in range(_MAX_CHAIN_LENGTH):
+            _, jobs = self._trace_close(closer)
+            if not (jobs and await introspection.until_awaited(jobs[-1], _SEARCH_SECONDS)):
                 return
 
-    def decide(self, closer: Flow | None, *, failed: bool, blocks: bool = True) -> bool | None:
-        """Are the records processed? Return ``None`` if a later call may still finish them.
+    def decide(
+        self, closer: ExecutionContext | None, *, failed: bool, blocks: bool = True
+    ) -> bool | None:
+        """Return whether the records count as processed at this close.
 
-        ``closer`` is ``None`` in a signal handler. ``failed`` means that an exception has ended its
-        work. A close that does not block has called :meth:`await_askers`.
+        ``None`` means that their owner may still finish them with a later call. ``closer`` is the
+        context that closes, or ``None`` in a signal handler. ``failed`` means that an exception has
+        ended its work. With ``blocks=False``, the caller must have awaited
+        :meth:`wait_for_close_waiters`.
         """
-        assert self.holder is not None
+        assert self.owner is not None
         waits: list[Wait] = []
         if closer is not None:
-            waits, jobs = self._waits_for(closer)
-            seconds = _PATIENCE_SECONDS if introspection.running_loop() is None else _MOMENT_SECONDS
-            for _ in range(_LONGEST_CHAIN if blocks else 0):
+            waits, jobs = self._trace_close(closer)
+            seconds = (
+                _SEARCH_SECONDS if introspection.running_loop() is None else _MAX_LOOP_DELAY_SECONDS
+            )
+            for _ in range(_MAX_CHAIN_LENGTH if blocks else 0):
                 if not (jobs and introspection.block_until_awaited(jobs[-1], seconds)):
                     break
-                waits, jobs = self._waits_for(closer)
-        holder = self.holder.last()
-        flow = holder.flow
-        if _has_failed(flow):
+                waits, jobs = self._trace_close(closer)
+        owner = self.owner.current_owner()
+        context = owner.context
+        if _has_failed(context):
             self.warn("the task that held them ended with an exception or was cancelled")
             return False
-        if closer is not None and (flow is closer or self.name is not None):
-            askers = [closer, *(wait.flow for wait in waits)]
-            if flow in askers or holder.leaves_only(askers):
-                if failed and self.older.includes(sys.exception()):
+        if closer is not None and (context is closer or self.name is not None):
+            close_waiters = [closer, *(wait.context for wait in waits)]
+            if context in close_waiters or owner.is_continued_only_by(close_waiters):
+                if failed and self.earlier_exceptions.includes(sys.exception()):
                     self.warn("an earlier exception was raised again")
                 elif not failed and any(
-                    self.older.is_new(error) for wait in waits for error in wait.exceptions
+                    self.earlier_exceptions.is_new(error)
+                    for wait in waits
+                    for error in wait.exceptions
                 ):
                     self.warn("the task or thread that asked for the close has an exception")
                     return False
                 return not failed
-        self._await_end(flow)
+        self._warn_when_ended(context)
         return None
 
-    def _await_end(self, flow: Flow) -> None:
-        """A holder that is at work usually comes back, so the warning waits for its end."""
-        if _has_ended(flow):
-            self.warn("the client cannot tell whether they were processed")
-        elif not isinstance(flow, Thread):
-            introspection.when_ended(flow, self._holder_ended)
+    def _warn_when_ended(self, context: ExecutionContext) -> None:
+        """Warn about uncommitted records once ``context`` has ended.
 
-    def _holder_ended(self, _flow: object) -> None:
-        assert self.holder is not None
-        flow = self.holder.last().flow
-        if isinstance(flow, Thread):
+        An owner that is still running usually reads or closes again, which makes the warning
+        needless.
+        """
+        if _has_ended(context):
+            self.warn("the client cannot tell whether they were processed")
+        elif not isinstance(context, Thread):
+            introspection.call_when_done(context, self._on_owner_ended)
+
+    def _on_owner_ended(self, _context: object) -> None:
+        assert self.owner is not None
+        context = self.owner.current_owner().context
+        if isinstance(context, Thread):
             self.warn()
         else:
-            self._await_end(flow)
+            self._warn_when_ended(context)
 
-    def pass_over(self) -> None:
-        """Another reader asks for more, which finishes the records even if their holder failed."""
-        if self.name is None or self.holder is None:
+    def warn_if_owner_failed(self) -> None:
+        """Warn if the owner has failed, because another reader now asks for more records.
+
+        That request marks the records of the failed owner as processed.
+        """
+        if self.name is None or self.owner is None:
             return
-        holder = self.holder.last()
-        if _has_failed(holder.flow) or (holder.is_abandoned and _has_ended(holder.flow)):
+        owner = self.owner.current_owner()
+        if _has_failed(owner.context) or (owner.is_abandoned and _has_ended(owner.context)):
             log.warning(
                 "%s: the task that held the last records, or the wait for it, failed or was "
                 "cancelled. They count as processed because the program reads on. Start a new "
@@ -419,8 +492,8 @@ class Custody:
             )
 
     def warn(self, reason: str = "the close did not come from their reader") -> None:
-        """Say once that the records in hand are not committed."""
-        if self.name is not None and self._in_hand() and not self._warned:
+        """Warn once that the unprocessed records were not committed."""
+        if self.name is not None and self._has_unprocessed() and not self._warned:
             self._warned = True
             log.warning(
                 "%s: the close did not commit the last received records, because %s. The group "

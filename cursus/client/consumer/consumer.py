@@ -1,9 +1,13 @@
-"""A consumer reads the records of a topic, alone or as a member of a group.
+"""The public asyncio consumer, which reads a topic alone or as a member of a group.
 
-::
+The blocking consumer and the cursus-client classes wrap it. Records move through these parts::
 
-    fetching: one task per partition  ->  readings  ->  cursor  ->  async for, get, get_many
+    fetcher: one task per partition  ->  partition states  ->  cursor  ->  async for, get, get_many
     membership: joins, heartbeats, assignments  ->  list of partitions to read
+
+A partition state buffers *pages*, each with the records of one fetch response. The cursor hands
+them to the application, and tracks which records are *unprocessed*: delivered, but not yet safe to
+commit.
 
 The membership has its own connection, so a heartbeat never waits for a fetch.
 
@@ -31,7 +35,7 @@ from cursus.client.client import Client
 from cursus.client.consumer.cursor import Cursor, Page, check_max_records
 from cursus.client.consumer.fetcher import Fetcher, Reset
 from cursus.client.consumer.membership import Membership
-from cursus.client.consumer.partition_state import Reading
+from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.consumer.warnings import beyond_the_end, unread_partitions
 from cursus.client.errors import (
     BrokerFailed,
@@ -44,7 +48,7 @@ from cursus.client.errors import (
     OutcomeUnknown,
     TransactionAborted,
 )
-from cursus.client.loop_affinity import Move, Owner, cancel
+from cursus.client.loop_affinity import LoopAffinity, Migration, cancel_and_wait
 from cursus.client.network.requests import overlapped
 from cursus.client.network.responses import Assignment, PartitionOffsets
 from cursus.client.transaction import Progress
@@ -58,15 +62,15 @@ Start = Literal["earliest", "latest"]
 CLOSE_SECONDS: Final = 5.0
 _INTERRUPTED_SECONDS: Final = 2.0
 #: Maximum number of offsets in one commit.
-_MOST_PAIRS: Final = 1024
-#: How often a commit joins a group that keeps changing.
-_MOST_JOINS: Final = 5
+_MAX_COMMIT_OFFSETS: Final = 1024
+#: Maximum number of rejoins for one commit, if the group keeps changing.
+_MAX_REJOINS: Final = 5
 
 
 class PartitionStatus(NamedTuple):
     """The progress of a consumer in one partition.
 
-    ``silence`` is the number of seconds since the last answer from the broker.
+    ``silence`` is the number of seconds since the last response from the broker.
     """
 
     position: int
@@ -74,18 +78,18 @@ class PartitionStatus(NamedTuple):
     silence: float
 
 
-def ended() -> ClientClosed:
+def consumer_ended_error() -> ClientClosed:
     """Return the error of ``get()`` after the last record."""
     return ClientClosed("there are no more records", code="consumer_ended")
 
 
-def _first(found: PartitionOffsets, start: Start | int | Mapping[int, int]) -> int:
+def _start_offset(log_offsets: PartitionOffsets, start: Start | int | Mapping[int, int]) -> int:
     """Return the first offset to read in a partition, for a consumer without a group."""
     if isinstance(start, Mapping):
-        start = start.get(found.partition, "earliest")
+        start = start.get(log_offsets.partition, "earliest")
     if isinstance(start, int):
         return start
-    return found.latest if start == "latest" else found.earliest
+    return log_offsets.latest if start == "latest" else log_offsets.earliest
 
 
 class Consumer:
@@ -99,10 +103,10 @@ class Consumer:
 
     ``commit`` is the interval in seconds at which the consumer commits the offsets of processed
     records. With ``None``, the application must call :meth:`commit`. A record counts as processed
-    when the application requests the next record, commits, or closes the consumer after the work
-    on it has ended well (:mod:`cursus.client.consumer.commit_on_close`). If the next records no
-    longer exist, ``reset`` determines where the consumer continues. With ``push``, the broker sends
-    records as they arrive, and the consumer does not poll.
+    when the application requests the next record, commits, or closes the consumer after
+    handling it without an exception (:mod:`cursus.client.consumer.commit_on_close`). If the next
+    records no longer exist, ``reset`` determines where the consumer continues. With ``push``, the
+    broker sends records as they arrive, and the consumer does not poll.
     """
 
     def __init__(
@@ -136,60 +140,64 @@ class Consumer:
         #: False for the classes of cursus-client, where ``reset`` says where a new group begins.
         self.has_start = True
         #: The first offsets of a group that this consumer has created, until they are committed.
-        self._firsts: dict[int, int] = {}
+        self._initial_offsets: dict[int, int] = {}
         self._until_end = until == "end"
-        self._commit_every = commit if group is not None else None
+        self._auto_commit_seconds = commit if group is not None else None
         self._on_rebalance = on_rebalance
         self._membership = (
             Membership(client, topic, group, heartbeat, self._check_logs, self._assign, self._fail)
             if group is not None
             else None
         )
-        self._readings: dict[int, Reading] = {}
+        self._partition_states: dict[int, PartitionState] = {}
         self._fetchers: dict[int, asyncio.Task[None]] = {}
         #: For the classes that wrap this one; see :meth:`ready`.
-        self.cursor = Cursor(None if self._commit_every is None else f"group {group} of {topic}")
-        #: Does a wrapping class tell the cursor who closes?
+        self.cursor = Cursor(
+            None if self._auto_commit_seconds is None else f"group {group} of {topic}"
+        )
+        #: True if a wrapper, not this class, reports the closing thread to the cursor.
         self.wrapped = False
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._news = asyncio.Event()
+        self._state_changed = asyncio.Event()
         self._fetcher = Fetcher(
             client,
             topic,
             committed_only=committed_only,
             push=push,
             reset=reset,
-            told=self._news.set,
+            on_progress=self._state_changed.set,
         )
-        self._wanted = asyncio.Event()
+        self._commit_requested = asyncio.Event()
         self._error: BaseException | None = None
         #: The tasks that commit offsets and look for new partitions.
         self._tasks: list[asyncio.Task[None]] = []
-        #: The number of partitions that the topic had at the last look.
-        self._count = 0
+        #: The number of partitions that the topic had at the last refresh.
+        self._topic_partition_count = 0
         #: The number of these partitions that the group reads.
-        self._group_count = 0
+        self._group_partition_count = 0
         self._started = self._closed = False
         self._closing = asyncio.Lock()
-        #: The offsets that a close has tried to commit in vain.
-        self._given_up: dict[int, int] = {}
+        #: The offsets that a close has failed to commit.
+        self._failed_commits: dict[int, int] = {}
         #: Has the application received uncommitted records of a partition that is now revoked?
-        self._overtaken = False
-        self._owner = Owner(
-            "consumer", self._uses_loop, self._move_in, client=client._owner, stays=True
+        self._has_revoked_records = False
+        self._affinity = LoopAffinity(
+            "consumer", self._uses_loop, self._migrate, client=client._affinity, pinned=True
         )
 
-    # -- life ------------------------------------------------------------------------------
+    # -- lifecycle---------------------------------------------------------------------------
 
     def _uses_loop(self) -> bool:
         # A forked child that completes a close would make its parent leave the group.
-        return self._started and (self._owner.is_inherited or not self._closed)
+        return self._started and (self._affinity.is_inherited or not self._closed)
 
-    def _move_in(self, move: Move) -> None:
-        if move.new_loop and self._started:  # only to close
-            self._loop, self._closing = self._owner.loop, asyncio.Lock()
-            self._news = asyncio.Event()
-        if move.new_process and not self._started and self._membership is not None:
+    def _migrate(self, migration: Migration) -> None:
+        if (
+            migration.new_loop and self._started
+        ):  # a started consumer changes its loop only to close
+            self._loop, self._closing = self._affinity.loop, asyncio.Lock()
+            self._state_changed = asyncio.Event()
+        if migration.new_process and not self._started and self._membership is not None:
             self._membership.rename()
 
     @property
@@ -211,7 +219,7 @@ class Consumer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if not self._owner.enter_to_close():
+        if not self._affinity.check_close():
             return
         await self.await_askers()
         self.let_go(failed=error is not None)
@@ -220,7 +228,7 @@ class Consumer:
 
     async def start(self) -> None:
         """Join the group, or get the list of partitions. Raises a :class:`CursusError`."""
-        self._owner.enter()
+        self._affinity.check_call()
         if self._started or self._closed:
             return
         self._started = True
@@ -229,19 +237,23 @@ class Consumer:
         try:
             if self._membership is not None:
                 await self._membership.start()
-                if self._commit_every is not None:
-                    self._tasks.append(self._task(self._commit_often(self._commit_every)))
+                if self._auto_commit_seconds is not None:
+                    self._tasks.append(
+                        self._spawn_task(self._auto_commit_loop(self._auto_commit_seconds))
+                    )
             else:
-                await self._read_alone(self._partitions, self._start)
+                await self._start_without_group(self._partitions, self._start)
             definition = await self.client.topic(self.topic)
-            self._fetcher.continuity.epoch = definition.lifecycle_epoch
+            self._fetcher.truncation_check.epoch = definition.lifecycle_epoch
             if self._partitions is None and not self._closed:
-                self._tasks.append(self._task(self._watch_partitions()))
-                await self._grown_to(definition.partitions)
+                self._tasks.append(self._spawn_task(self._watch_partitions()))
+                await self._handle_partition_count(definition.partitions)
         except BaseException:
             await self._shut_down(_INTERRUPTED_SECONDS)
             raise
-        if self._closed:  # by another task, which could not yet undo all of this
+        if (
+            self._closed
+        ):  # another task closed it during the start, and could not clean up all of it
             await self._shut_down(CLOSE_SECONDS)
 
     async def close(self, timeout: float = CLOSE_SECONDS) -> Mapping[int, int]:
@@ -250,7 +262,7 @@ class Consumer:
         Waits for a close that has already begun. Returns the processed offsets that could not be
         committed in time, by partition.
         """
-        if not self._owner.enter_to_close():
+        if not self._affinity.check_close():
             return {}
         await self.await_askers()
         self.let_go(failed=self.cursor.has_new_exception())
@@ -258,24 +270,33 @@ class Consumer:
             return await self._shut_down(timeout)
         finally:
             if self.client.closing:  # so the reader cannot commit later
-                self.cursor.custody.warn()
+                self.cursor.commit_tracker.warn()
 
     async def await_askers(self) -> None:
-        """Stop delivering, and give a thread time to begin its wait for this close."""
-        if not self._owner.enter_to_close():
+        """Stop delivering records, as the first step of a close.
+
+        If another thread has submitted the close to the event loop, give that thread time to begin
+        waiting for it. The last records are committed only if their reader waits for the close.
+        """
+        if not self._affinity.check_close():
             return
         self._closed = True
         self._stop_delivering()
-        if self.cursor.unfinished and not self.wrapped:
-            await self.cursor.custody.await_askers(introspection.current())
+        if self.cursor.has_unprocessed and not self.wrapped:
+            await self.cursor.commit_tracker.wait_for_close_waiters(introspection.current_context())
 
     def let_go(self, *, failed: bool) -> None:
-        """Decide about the records in hand, because the running task is about to close."""
-        if not (self.wrapped or self._owner.is_inherited):
-            self.cursor.closed_by(introspection.current(), failed=failed, blocks=False)
+        """Decide whether the last records count as processed, before the running task closes.
+
+        ``failed`` means that an exception has ended the work of this task.
+        """
+        if not (self.wrapped or self._affinity.is_inherited):
+            self.cursor.resolve_at_close(
+                introspection.current_context(), failed=failed, blocks=False
+            )
 
     async def _shut_down(self, timeout: float) -> Mapping[int, int]:
-        """Do what is left of closing.
+        """Stop the tasks, commit, and leave the group. Return the offsets that were not committed.
 
         Every step can be repeated. So a later call completes a cancelled one, and commits a record
         that the reader has finished after another task closed the consumer.
@@ -286,25 +307,31 @@ class Consumer:
         tasks = [*self._fetchers.values(), *self._tasks, *(membership.stop() if membership else ())]
         async with self._closing:
             deadline = asyncio.get_running_loop().time() + timeout
-            await cancel([task for task in tasks if not task.done()])
-            for reading in self._readings.values():
-                reading.drop()
+            await cancel_and_wait([task for task in tasks if not task.done()])
+            for state in self._partition_states.values():
+                state.drop()
             await self._fetcher.close()
-            while (due := self._due()) and due != self._given_up:
+            while (pending := self._auto_commit_offsets()) and pending != self._failed_commits:
                 try:
                     if timeout:
                         async with asyncio.timeout_at(deadline):
-                            await self._commit_last(due, timeout)
+                            await self._commit_last(pending, timeout)
                 except (CursusError, TimeoutError) as error:
                     log.warning(
-                        "%s: offsets %s were not committed: %s", self._group_name, due, error
+                        "%s: offsets %s were not committed: %s", self._group_name, pending, error
                     )
-                self._given_up = {n: at for n, at in self._due().items() if due.get(n) == at}
+                self._failed_commits = {
+                    partition: offset
+                    for partition, offset in self._auto_commit_offsets().items()
+                    if pending.get(partition) == offset
+                }
             if membership is not None:
                 await membership.leave(deadline)
-            if not self.cursor.unfinished:  # otherwise the reader may end by closing the client
+            if (
+                not self.cursor.has_unprocessed
+            ):  # otherwise the reader may end by closing the client
                 self.client.leave(self)
-        return due
+        return pending
 
     def abandon(self) -> None:
         """Do not commit the offset of the last record that the application received."""
@@ -317,10 +344,10 @@ class Consumer:
         self._stop_delivering()
 
     def _stop_delivering(self) -> None:
-        self.cursor.reading = None
-        self._news.set()
+        self.cursor.partition_state = None
+        self._state_changed.set()
 
-    def _task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _spawn_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.ensure_future(work)
         task.add_done_callback(self._task_ended)
         return task
@@ -337,167 +364,186 @@ class Consumer:
 
     # -- which partitions ------------------------------------------------------------------
 
-    async def _read_alone(
+    async def _start_without_group(
         self, partitions: Iterable[int] | None, start: Start | int | Mapping[int, int]
     ) -> None:
+        """Start fetching partitions (default: all) for a consumer without a group."""
         offsets = {item.partition: item for item in await self.client.offsets(self.topic)}
         for partition in offsets if partitions is None else partitions:
             if partition not in offsets:
                 text = f"{self._topic_name} has no partition {partition}"
                 raise NotFound(text, code="partition_not_found", host=str(self.client.address))
-            if partition not in self._readings:
-                self._begin(offsets[partition], _first(offsets[partition], start))
+            if partition not in self._partition_states:
+                self._begin_partition(offsets[partition], _start_offset(offsets[partition], start))
 
     async def _watch_partitions(self) -> None:
         while True:
             await asyncio.sleep(self.client.refresh)
             with suppress(CursusError):  # the fetchers report a lost broker or a deleted topic
-                await self._grown_to((await self.client.topic(self.topic)).partitions)
+                await self._handle_partition_count((await self.client.topic(self.topic)).partitions)
 
-    async def _grown_to(self, count: int) -> None:
+    async def _handle_partition_count(self, count: int) -> None:
         """Read new partitions from their beginning, or warn that the group does not read them."""
-        if count <= self._count:
+        if count <= self._topic_partition_count:
             return
         if self.group is not None and count > len(self.assignment.partitions):
             group = await self.client.group(self.group)
-            self._group_count = min(count, group.partition_count)
+            self._group_partition_count = min(count, group.partition_count)
             if group.partition_count < count:
                 log.warning("%s", unread_partitions(group, self._topic_name, count))
         elif self.group is not None:
-            self._group_count = count
-        elif count > len(self._readings) and not self._until_end:
-            await self._read_alone(None, "earliest")
-        self._count = count
+            self._group_partition_count = count
+        elif count > len(self._partition_states) and not self._until_end:
+            await self._start_without_group(None, "earliest")
+        self._topic_partition_count = count
 
     async def _check_logs(self) -> None:
-        """Keep the offsets of a deleted log out of the new group that a join would create."""
-        ahead = [item for item in self._readings.values() if item.fetched > item.committed]
-        await overlapped(self._fetcher.continuity.check, ahead)
+        """Raise an error if the topic was truncated or recreated. Called before each join.
 
-    async def _committed(self, partitions: Sequence[int]) -> dict[int, int]:
+        Otherwise the join would create a new group, which would get the offsets of the deleted log.
+        """
+        uncommitted = [
+            item for item in self._partition_states.values() if item.fetched > item.committed
+        ]
+        await overlapped(self._fetcher.truncation_check.check, uncommitted)
+
+    async def _fetch_committed(self, partitions: Sequence[int]) -> dict[int, int]:
         assert self.group is not None
-        ask = partial(self.client.committed, self.group, self.topic)
-        return dict(zip(partitions, await overlapped(ask, partitions), strict=True))
+        fetch_committed = partial(self.client.committed, self.group, self.topic)
+        return dict(zip(partitions, await overlapped(fetch_committed, partitions), strict=True))
 
     async def _assign(self, partitions: Sequence[int], is_new: bool) -> None:
         """Read the partitions that the group has assigned. ``is_new`` is True for a new group."""
         if self._closed:
             return
-        revoked = [partition for partition in self._readings if partition not in partitions]
-        await cancel([self._fetchers.pop(partition) for partition in revoked])
-        repeated = []
+        revoked = [partition for partition in self._partition_states if partition not in partitions]
+        await cancel_and_wait([self._fetchers.pop(partition) for partition in revoked])
+        redelivered = []
         for partition in revoked:
-            lost = self._readings.pop(partition)
-            lost.drop()
-            if lost.position > lost.committed:
-                repeated.append(partition)
-        if repeated:
-            self._overtaken = True
+            revoked_state = self._partition_states.pop(partition)
+            revoked_state.drop()
+            if revoked_state.position > revoked_state.committed:
+                redelivered.append(partition)
+        if redelivered:
+            self._has_revoked_records = True
             log.warning(
                 "group %s of %s: partitions %s have moved to another member, which gets their "
                 "uncommitted records again. This consumer can no longer commit them",
                 self._group_name,
                 self._topic_name,
-                repeated,
+                redelivered,
             )
-        gained = [partition for partition in partitions if partition not in self._readings]
-        # The offsets come before the ends of the logs, or a new commit could seem beyond the end.
-        commits = await self._committed(partitions)
+        gained = [partition for partition in partitions if partition not in self._partition_states]
+        # Read the committed offsets first. Otherwise a new commit could seem beyond the log end.
+        commits = await self._fetch_committed(partitions)
         logs = await self.client.offsets(self.topic) if gained else []
         for partition, committed in commits.items():
-            reading = self._readings.get(partition)
-            if reading is None:
+            state = self._partition_states.get(partition)
+            if state is None:
                 # A group on a pattern can have more partitions than one of its topics.
                 missing = partition >= len(logs)
-                found = PartitionOffsets(partition, 0, 0, 0, 0) if missing else logs[partition]
+                log_offsets = (
+                    PartitionOffsets(partition, 0, 0, 0, 0) if missing else logs[partition]
+                )
                 if is_new and not committed:
-                    committed = self._firsts[partition] = self._choose_first_offset(found)
-                self._begin(found, committed)
-            elif committed > max(reading.position, reading.committed):
-                reading.seek(committed)  # another member has read records in the meantime
+                    committed = self._initial_offsets[partition] = self._choose_first_offset(
+                        log_offsets
+                    )
+                self._begin_partition(log_offsets, committed)
+            elif committed > max(state.position, state.committed):
+                state.seek(committed)  # another member has read records in the meantime
         await self._commit_first_offsets(commits)
         if self._on_rebalance is not None and (revoked or gained):
             result = self._on_rebalance(revoked, gained)
             if isinstance(result, Coroutine):
                 result.close()
                 log.warning("on_rebalance was not run: it must be a plain function, not async def")
-        self._news.set()
+        self._state_changed.set()
 
-    def _choose_first_offset(self, found: PartitionOffsets) -> int:
+    def _choose_first_offset(self, log_offsets: PartitionOffsets) -> int:
         """Return the offset at which a new group begins in a partition."""
         if self.has_start:
-            return found.latest if self._start == "latest" else found.earliest
-        if found.earliest == 0 or self._reset_policy == "error":
+            return log_offsets.latest if self._start == "latest" else log_offsets.earliest
+        if log_offsets.earliest == 0 or self._reset_policy == "error":
             return 0
-        return _first(found, self._reset_policy)
+        return _start_offset(log_offsets, self._reset_policy)
 
     async def _commit_first_offsets(self, commits: Mapping[int, int]) -> None:
-        """Commit where a new group begins, or it would stand at offset 0 after a restart.
+        """Commit the start offsets of a new group, which would otherwise restart at offset 0.
 
         If another member has joined meanwhile, the next join tries again.
         """
-        self._firsts = {n: at for n, at in self._firsts.items() if commits.get(n) == 0}
-        if any(self._firsts.values()):
+        self._initial_offsets = {
+            partition: offset
+            for partition, offset in self._initial_offsets.items()
+            if commits.get(partition) == 0
+        }
+        if any(self._initial_offsets.values()):
             try:
-                await self._commit(self._firsts, None)
+                await self._commit(self._initial_offsets, None)
             except CursusError as error:
                 # A regression means that the application has just committed a later offset.
                 if not isinstance(error, CommitFenced) and error.code != "offset_regression":
                     raise
 
-    def _begin(self, found: PartitionOffsets, position: int) -> None:
-        partition = found.partition
-        if position > found.leo:
+    def _begin_partition(self, log_offsets: PartitionOffsets, position: int) -> None:
+        partition = log_offsets.partition
+        if position > log_offsets.leo:
             text = beyond_the_end(
-                self._topic_name, partition, position, found.latest, self._group_name
+                self._topic_name, partition, position, log_offsets.latest, self._group_name
             )
             log.warning("%s", text)
-        self._read(partition, position, found.latest if self._until_end else None)
+        self._start_fetcher(partition, position, log_offsets.latest if self._until_end else None)
 
-    def _read(self, partition: int, position: int, end: int | None) -> None:
-        reading = self._readings[partition] = Reading(partition, position, end)
-        reading.last_answer = asyncio.get_running_loop().time()
-        self._fetchers[partition] = self._task(self._fetcher.fetch(reading))
+    def _start_fetcher(self, partition: int, position: int, end: int | None) -> None:
+        state = self._partition_states[partition] = PartitionState(partition, position, end)
+        state.last_response_time = asyncio.get_running_loop().time()
+        self._fetchers[partition] = self._spawn_task(self._fetcher.fetch(state))
 
     # -- records ---------------------------------------------------------------------------
 
     def __aiter__(self) -> Self:
         return self
 
-    @introspection.relay
+    @introspection.read_method
     async def __anext__(self) -> Record:
-        # The same reader goes on in the same page. Calling take() and current_task() for each
-        # record would make the loop a fifth slower.
+        # Fast path: the same task reads the next record of the same page. Calling take() and
+        # current_task() for each record would make the loop a fifth slower.
         cursor = self.cursor
-        reading = cursor.in_hand
-        looping = cursor.looping
-        if reading is cursor.reading and reading and looping is not None and looping.cr_running:
+        state = cursor.unprocessed_partition
+        loop_coroutine = cursor.loop_coroutine
+        if (
+            state is cursor.partition_state
+            and state
+            and loop_coroutine is not None
+            and loop_coroutine.cr_running
+        ):
             if exception() is not None:
-                cursor.custody.older.note_reader()
-            for found in reading.rest:
-                reading.processed = reading.position
-                reading.position = found.offset + 1
-                return found
-        self._owner.enter()
+                cursor.commit_tracker.earlier_exceptions.note_reader()
+            for next_record in state.undelivered:
+                state.processed = state.position
+                state.position = next_record.offset + 1
+                return next_record
+        self._affinity.check_call()
         task = asyncio.current_task(self._loop)
-        while (record := cursor.take(task or introspection.current())) is None:
+        while (record := cursor.take(task or introspection.current_context())) is None:
             if not await self.ready():
                 raise StopAsyncIteration
         if task is not None and isinstance(coroutine := task.get_coro(), CoroutineType):
-            cursor.looping = coroutine
+            cursor.loop_coroutine = coroutine
         return record
 
-    @introspection.relay
+    @introspection.read_method
     async def get(self, timeout: float | None = None) -> Record:
         """Return the next record.
 
         Raises ``TimeoutError``, or :class:`ClientClosed` if the consumer has ended.
         """
-        self._owner.enter()
-        reader = asyncio.current_task(self._loop) or introspection.current()
+        self._affinity.check_call()
+        reader = asyncio.current_task(self._loop) or introspection.current_context()
         while (record := self.cursor.take(reader)) is None:
             if not await self.ready(timeout):
-                raise ended()
+                raise consumer_ended_error()
         return record
 
     async def get_many(
@@ -508,8 +554,8 @@ class Consumer:
         The result is empty only when the consumer has ended. Raises ``TimeoutError``.
         """
         check_max_records(max_records)
-        self._owner.enter()
-        reader = asyncio.current_task(self._loop) or introspection.current()
+        self._affinity.check_call()
+        reader = asyncio.current_task(self._loop) or introspection.current_context()
         while (records := self.cursor.take_many(reader, max_records)) is None:
             if not await self.ready(timeout):
                 return ()
@@ -517,11 +563,11 @@ class Consumer:
 
     async def page(self) -> Page | None:
         """Return the next records of one partition, or ``None`` if the consumer has ended."""
-        self._owner.enter()
-        self.cursor.go_on(reader := introspection.current())
+        self._affinity.check_call()
+        self.cursor.request_more(reader := introspection.current_context())
         while await self.ready():
             page = Page(self.cursor, reader)
-            if not self.cursor.custody.is_early:
+            if not self.cursor.commit_tracker.is_search_pending:
                 return page
         return None
 
@@ -534,18 +580,19 @@ class Consumer:
 
         Returns False if the consumer has ended.
         """
-        self._owner.enter()
-        if self.cursor.custody.is_early:
-            await self.cursor.custody.await_heir()
+        self._affinity.check_call()
+        if self.cursor.commit_tracker.is_search_pending:
+            await self.cursor.commit_tracker.wait_for_search()
         if not self._closed:
             async with asyncio.timeout(timeout):
-                if await self._wait():
+                if await self._wait_for_page():
                     return True
         if self._closed:  # the program may end with its loop, so the close must be complete
             await self._shut_down(CLOSE_SECONDS)
         return False
 
-    async def _wait(self) -> bool:
+    async def _wait_for_page(self) -> bool:
+        """Wait until the cursor has a page. Return False if the consumer has ended."""
         if not self._started:
             raise ClientClosed("the consumer was not started", code="not_started")
         while not self._closed:
@@ -553,23 +600,25 @@ class Consumer:
                 raise self._error
             if self.cursor.has_records:
                 return True
-            if (reading := self._next_reading()) is not None:
-                reading.open_page()
-                self.cursor.reading = reading
+            if (state := self._next_ready_partition()) is not None:
+                state.open_page()
+                self.cursor.partition_state = state
                 return True
-            if self._readings and all(item.at_end for item in self._readings.values()):
+            if self._partition_states and all(
+                item.at_end for item in self._partition_states.values()
+            ):
                 break
-            self._news.clear()
-            await self._news.wait()
+            self._state_changed.clear()
+            await self._state_changed.wait()
         return False
 
-    def _next_reading(self) -> Reading | None:
-        """Return a partition that has records. Partitions take turns."""
-        for partition, reading in self._readings.items():
-            if reading.waiting:
-                if len(self._readings) > 1:
-                    self._readings[partition] = self._readings.pop(partition)
-                return reading
+    def _next_ready_partition(self) -> PartitionState | None:
+        """Return a partition that has buffered records, in round-robin order."""
+        for partition, state in self._partition_states.items():
+            if state.has_pages:
+                if len(self._partition_states) > 1:
+                    self._partition_states[partition] = self._partition_states.pop(partition)
+                return state
         return None
 
     @property
@@ -582,18 +631,20 @@ class Consumer:
     @property
     def held_by_others(self) -> tuple[int, ...]:
         """The partitions of the topic that the group has assigned to other members."""
-        if not self._group_count:
+        if not self._group_partition_count:
             return ()
-        return tuple(sorted(set(range(self._group_count)).difference(self.assignment.partitions)))
+        return tuple(
+            sorted(set(range(self._group_partition_count)).difference(self.assignment.partitions))
+        )
 
     def status(self) -> Mapping[int, PartitionStatus]:
         """Return the progress in each partition."""
         now = (self._loop or asyncio.get_running_loop()).time()
         return {
             partition: PartitionStatus(
-                reading.past_markers(reading.position), reading.committed, now - reading.last_answer
+                state.past_markers(state.position), state.committed, now - state.last_response_time
             )
-            for partition, reading in sorted(self._readings.items())
+            for partition, state in sorted(self._partition_states.items())
         }
 
     # -- commits ---------------------------------------------------------------------------
@@ -610,16 +661,17 @@ class Consumer:
         that this member still owns. Raises :class:`CommitFenced` for the others. The consumer
         continues with its new partitions.
         """
-        self._owner.enter()
+        self._affinity.check_call()
         if self._membership is None:
             raise ClientClosed("a consumer without a group commits nothing", code="no_group")
         if offsets is None:
             self.cursor.finish()
-            offsets = self._processed()
+            offsets = self._processed_offsets()
         if offsets:
             await self._commit_owned(offsets, self.client.timeout if timeout is None else timeout)
 
     async def _commit_owned(self, offsets: Mapping[int, int], timeout: float) -> None:
+        """Commit offsets. After a rebalance, rejoin and retry for the partitions still owned."""
         assert self._membership is not None
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
@@ -633,62 +685,68 @@ class Consumer:
             owned: dict[int, int] = {}
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
-                    if joins < _MOST_JOINS and await self._membership.rejoined():
-                        owned = await self._committed_in_own(offsets)
-            lost |= {n: at for n, at in offsets.items() if n not in owned}
-            offsets = {n: at for n, at in offsets.items() if n in owned and at > owned[n]}
+                    if joins < _MAX_REJOINS and await self._membership.rejoin_and_wait():
+                        owned = await self._fetch_committed_if_owned(offsets)
+            lost |= {
+                partition: offset for partition, offset in offsets.items() if partition not in owned
+            }
+            offsets = {
+                partition: offset
+                for partition, offset in offsets.items()
+                if partition in owned and offset > owned[partition]
+            }
         if lost:
             assert isinstance(refusal.__cause__, Fenced)
-            raise self._fenced(lost, refusal.__cause__) from refusal.__cause__
+            raise self._commit_fenced_error(lost, refusal.__cause__) from refusal.__cause__
 
-    async def _committed_in_own(self, partitions: Iterable[int]) -> dict[int, int]:
-        """Return how far any member has got in those partitions that this one still owns."""
-        own = sorted(set(self.assignment.partitions).intersection(partitions))
-        found = await self._committed(own)
-        for partition in found.keys() & self._readings.keys():
-            self._readings[partition].committed = found[partition]
-        return found
+    async def _fetch_committed_if_owned(self, partitions: Iterable[int]) -> dict[int, int]:
+        """Return the group's committed offsets for those partitions that this member still owns."""
+        owned = sorted(set(self.assignment.partitions).intersection(partitions))
+        committed = await self._fetch_committed(owned)
+        for partition in committed.keys() & self._partition_states.keys():
+            self._partition_states[partition].committed = committed[partition]
+        return committed
 
     def commit_soon(self) -> None:
         """Commit the offsets of processed records in the background."""
-        self._owner.call_soon(self._wanted.set)
+        self._affinity.call_soon(self._commit_requested.set)
 
     def stop_committing(self) -> None:
         """Commit no more offsets automatically, as with ``commit=None``."""
-        self._commit_every = self.cursor.custody.name = None
+        self._auto_commit_seconds = self.cursor.commit_tracker.name = None
 
-    def _due(self) -> dict[int, int]:
-        return {} if self._commit_every is None else self._processed()
+    def _auto_commit_offsets(self) -> dict[int, int]:
+        return {} if self._auto_commit_seconds is None else self._processed_offsets()
 
-    def _processed(self) -> dict[int, int]:
+    def _processed_offsets(self) -> dict[int, int]:
         """Return the offsets after the processed records, where they are not committed."""
         return {
             partition: offset
-            for partition, reading in self._readings.items()
-            if (offset := reading.past_markers(reading.processed)) > reading.committed
+            for partition, state in self._partition_states.items()
+            if (offset := state.past_markers(state.processed)) > state.committed
         }
 
     async def _commit(self, offsets: Mapping[int, int], timeout: float | None) -> None:
         membership = self._membership
         assert membership is not None
         pairs = sorted(offsets.items())
-        for start in range(0, len(pairs), _MOST_PAIRS):
-            part = dict(pairs[start : start + _MOST_PAIRS])
+        for start in range(0, len(pairs), _MAX_COMMIT_OFFSETS):
+            chunk = dict(pairs[start : start + _MAX_COMMIT_OFFSETS])
             counters = self.client.counters
             counters["cursus.consumer.commit.count"] += 1
             # Count this commit as failed until it succeeds.
             counters["cursus.consumer.commit.failed"] += 1
             try:
-                await membership.commit(part, timeout)
+                await membership.commit(chunk, timeout)
                 counters["cursus.consumer.commit.failed"] -= 1
             except Fenced as error:
                 membership.rejoin()
-                raise self._fenced(part, error) from error
-            for partition, offset in part.items():
-                if partition in self._readings:
-                    self._readings[partition].committed = offset
+                raise self._commit_fenced_error(chunk, error) from error
+            for partition, offset in chunk.items():
+                if partition in self._partition_states:
+                    self._partition_states[partition].committed = offset
 
-    def _fenced(self, offsets: Mapping[int, int], error: Fenced) -> CommitFenced:
+    def _commit_fenced_error(self, offsets: Mapping[int, int], error: Fenced) -> CommitFenced:
         text = f"offsets {offsets} of {self._topic_name} were not committed: {error.message}"
         fenced = CommitFenced(text, code=error.code, fields=error.fields, host=error.host)
         fenced.offsets = offsets
@@ -698,41 +756,48 @@ class Consumer:
         """Commit the last offsets before leaving the group.
 
         If the group has changed, join it again first. Then commit only the partitions that this
-        member still owns, and in which no other member has got further.
+        member still owns, unless another member has committed a later offset.
         """
         assert self._membership is not None
         try:
             await self._commit(offsets, timeout)
         except CommitFenced:
             await self._membership.join()
-            mine = await self._committed_in_own(offsets)
-            await self._commit({n: at for n, at in self._due().items() if n in mine}, timeout)
-            if len(mine) < len(offsets):
+            owned = await self._fetch_committed_if_owned(offsets)
+            await self._commit(
+                {
+                    partition: offset
+                    for partition, offset in self._auto_commit_offsets().items()
+                    if partition in owned
+                },
+                timeout,
+            )
+            if len(owned) < len(offsets):
                 raise
 
-    async def _commit_often(self, seconds: float) -> None:
+    async def _auto_commit_loop(self, seconds: float) -> None:
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    await self._wanted.wait()
-            self._wanted.clear()
-            due = self._due()
-            if not due:
+                    await self._commit_requested.wait()
+            self._commit_requested.clear()
+            pending = self._auto_commit_offsets()
+            if not pending:
                 continue
             try:
-                await self._commit(due, None)
+                await self._commit(pending, None)
             except CommitFenced as error:
                 log.warning(
                     "%s; joining again. A new owner reads their records again", error.message
                 )
             except (NotAccepted, OutcomeUnknown) as error:
-                log.warning("offsets %s were not committed, and will be later: %s", due, error)
+                log.warning("offsets %s were not committed, and will be later: %s", pending, error)
 
     # -- calls from a transaction ----------------------------------------------------------
 
     def require_transactional(self) -> None:
         """Raise ``ValueError`` unless transactions can commit the offsets of this consumer."""
-        if self._membership is None or self._commit_every is not None:
+        if self._membership is None or self._auto_commit_seconds is not None:
             raise ValueError("the consumer of a transaction needs a group and commit=None")
 
     async def progress(self) -> Progress:
@@ -743,17 +808,17 @@ class Consumer:
         other member can commit them between the check and the commit.
         """
         assert self.group is not None
-        self._owner.enter()
+        self._affinity.check_call()
         assignment = self.assignment
-        ends = {item: item.past_markers(item.position) for item in self._readings.values()}
-        readings = [item for item, end in ends.items() if end > item.committed]
-        offsets = {item.partition: ends[item] for item in readings}
-        overtaken = self._overtaken
-        for reading in readings:
-            committed = await self.client.committed(self.group, self.topic, reading.partition)
-            overtaken |= committed != reading.committed
-            reading.committed = committed
-        if overtaken:
+        ends = {item: item.past_markers(item.position) for item in self._partition_states.values()}
+        states = [item for item, end in ends.items() if end > item.committed]
+        offsets = {item.partition: ends[item] for item in states}
+        may_be_duplicated = self._has_revoked_records
+        for state in states:
+            committed = await self.client.committed(self.group, self.topic, state.partition)
+            may_be_duplicated |= committed != state.committed
+            state.committed = committed
+        if may_be_duplicated:
             group, topic = self._group_name, self._topic_name
             text = f"group {group} has moved on since the records of {topic} were read"
             raise TransactionAborted(text, code="group_changed", host=str(self.client.address))
@@ -762,29 +827,29 @@ class Consumer:
     def advance(self, progress: Progress) -> None:
         """Note that a transaction has committed these offsets."""
         for partition, offset in progress.offsets.items():
-            if (reading := self._readings.get(partition)) is not None:
-                reading.committed = max(reading.committed, offset)
+            if (state := self._partition_states.get(partition)) is not None:
+                state.committed = max(state.committed, offset)
 
     async def rewind(self) -> None:
         """Deliver the uncommitted records again, because their transaction did not commit."""
-        if self._closed or self._owner.is_gone:
+        if self._closed or self._affinity.is_loop_closed:
             return
-        self._owner.enter()
-        self._overtaken = False
+        self._affinity.check_call()
+        self._has_revoked_records = False
         self.cursor.abandon()
         # A fetcher may have ended, or may be waiting for a later offset. So it is replaced.
         replaced = []
         for partition, task in list(self._fetchers.items()):
-            reading = self._readings[partition]
-            if reading.position == reading.committed:
+            state = self._partition_states[partition]
+            if state.position == state.committed:
                 continue
-            reading.drop()
+            state.drop()
             replaced.append(task)
-            self._read(partition, reading.committed, reading.end)
-            self._readings[partition].last = reading.last
-        await cancel(replaced)
+            self._start_fetcher(partition, state.committed, state.end)
+            self._partition_states[partition].last_record = state.last_record
+        await cancel_and_wait(replaced)
 
     def rejoin(self) -> None:
         """Get the current assignment in the background, because the broker refused the old one."""
         assert self._membership is not None
-        self._owner.call_soon(self._membership.rejoin)
+        self._affinity.call_soon(self._membership.rejoin)

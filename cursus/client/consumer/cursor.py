@@ -1,14 +1,17 @@
-"""The cursor of a consumer: what the application has received, and what it has processed.
+"""Hand fetched records to the application, and track which of them it has processed.
 
-Every way of reading takes its records from the cursor, so a record that one loop leaves is the
-first record of the next loop. The records of the last call are *in hand*. They are processed when
-the application asks for more or commits. At a close, :mod:`cursus.client.consumer.commit_on_close`
-decides.
+All read methods of the asyncio and the blocking consumer take their records from one
+:class:`Cursor`. So if a loop stops early, the next read continues with the next record. A *page*
+holds the records of one fetch response, from one partition. The *reader* is the task, thread-pool
+job or thread that calls a read method.
 
-Taking records never waits, so a cancelled call has taken none. The client without asyncio takes
-them in the application's thread, while the event loop adds pages and reads the offsets. The loop
-takes no lock for this, because a signal handler may interrupt the reader and then wait for the
-loop.
+The records of the last read are *unprocessed* until the application asks for more or commits. If it
+closes the consumer instead, :mod:`cursus.client.consumer.commit_on_close` decides whether they
+count as processed. That depends on who read them, so the cursor reports each change of reader.
+
+Taking records never waits, so a cancelled call has taken none. The blocking consumer takes them in
+the application's thread, while the event loop adds pages and reads the offsets. The loop takes no
+lock for this, because a signal handler may interrupt the reader and then wait for the loop.
 """
 
 from __future__ import annotations
@@ -22,118 +25,144 @@ from typing import Any
 
 from cursus.client import introspection
 from cursus.client.batches import Record
-from cursus.client.consumer.commit_on_close import Custody, Holder
-from cursus.client.consumer.partition_state import Reading
-from cursus.client.introspection import Flow
+from cursus.client.consumer.commit_on_close import CommitTracker, RecordOwner
+from cursus.client.consumer.partition_state import PartitionState
+from cursus.client.introspection import ExecutionContext
 
 
 class Cursor:
-    """Hands out the records of one page after another. ``reading`` has the current page.
+    """Hands out the records of one page after another.
 
-    ``name`` is that of :class:`Custody`.
+    ``name`` identifies the consumer in warnings. It is ``None`` if a close does not commit.
     """
 
-    __slots__ = ("_reader", "custody", "in_hand", "looping", "reading")
+    __slots__ = (
+        "_reader",
+        "commit_tracker",
+        "loop_coroutine",
+        "partition_state",
+        "unprocessed_partition",
+    )
 
     def __init__(self, name: str | None) -> None:
-        self.reading: Reading | None = None
-        #: The partition of the records in hand.
-        self.in_hand: Reading | None = None
+        #: The partition whose page is being read.
+        self.partition_state: PartitionState | None = None
+        #: The partition of the unprocessed records, or ``None`` if there are none.
+        self.unprocessed_partition: PartitionState | None = None
         #: The coroutine of the reader, while ``async for`` is the only way of reading.
-        self.looping: CoroutineType[Any, Any, Any] | None = None
-        self.custody = Custody(name, lambda: self.unfinished)
-        self._reader: Flow | Holder | None = None
+        self.loop_coroutine: CoroutineType[Any, Any, Any] | None = None
+        self.commit_tracker = CommitTracker(name, lambda: self.has_unprocessed)
+        self._reader: ExecutionContext | RecordOwner | None = None
 
     @property
     def has_records(self) -> bool:
         """Are records left in the current page?"""
-        return self.reading is not None and length_hint(self.reading.rest) > 0
+        return (
+            self.partition_state is not None and length_hint(self.partition_state.undelivered) > 0
+        )
 
     @property
-    def unfinished(self) -> bool:
-        """Does the reader have records in hand?"""
-        return self.in_hand is not None
+    def has_unprocessed(self) -> bool:
+        """Has the reader received records that do not count as processed yet?"""
+        return self.unprocessed_partition is not None
 
-    def take(self, reader: Flow | Holder) -> Record | None:
-        """Finish the records in hand, and return the next record if the page has one."""
+    def take(self, reader: ExecutionContext | RecordOwner) -> Record | None:
+        """Mark the previous records as processed, and return the next one of the page, if any."""
         if reader is not self._reader:
-            if introspection.is_relay(reader):  # so wait_for() does not change the reader each time
-                reader = introspection.awaiting_task(reader) or reader
-                if errors := introspection.in_flight(reader):
-                    self.custody.older.note_heirs(errors)
+            # wait_for() may create a task for each read. Count the task that awaits it as the
+            # reader.
+            if introspection.is_read_task(reader):
+                reader = introspection.sole_waiting_task(reader) or reader
+                if errors := introspection.active_exceptions(reader):
+                    self.commit_tracker.earlier_exceptions.note_waiters(errors)
             if reader is not self._reader:
-                record = self.take(reader) if self._hand_to(reader) else None
-                return record and self.custody.watched(record)
+                record = self.take(reader) if self._change_reader(reader) else None
+                return record and self.commit_tracker.watch_first_use(record)
         if exception() is not None:
-            self.custody.older.note_reader()
+            self.commit_tracker.earlier_exceptions.note_reader()
         # This method runs for every record, so it repeats finish() instead of calling it.
-        reading = self.in_hand
-        if reading is not None:
-            reading.processed = reading.position
-        reading = self.reading
-        if reading is not None:
-            for record in reading.rest:
-                self.in_hand = reading
-                reading.position = record.offset + 1
+        state = self.unprocessed_partition
+        if state is not None:
+            state.processed = state.position
+        state = self.partition_state
+        if state is not None:
+            for record in state.undelivered:
+                self.unprocessed_partition = state
+                state.position = record.offset + 1
                 return record
-        self.in_hand = None
+        self.unprocessed_partition = None
         return None
 
-    def take_many(self, reader: Flow | Holder, most: int | None) -> list[Record] | None:
-        """Finish the records in hand, and return the rest of the page, or ``most`` records."""
+    def take_many(
+        self, reader: ExecutionContext | RecordOwner, limit: int | None
+    ) -> list[Record] | None:
+        """Like :meth:`take`, but return the rest of the page, or at most ``limit`` records."""
         if reader is not self._reader:
-            records = self.take_many(reader, most) if self._hand_to(reader) else None
-            return records and self.custody.watched(records)
+            records = self.take_many(reader, limit) if self._change_reader(reader) else None
+            return records and self.commit_tracker.watch_first_use(records)
         self.finish()
         if exception() is not None:
-            self.custody.older.note_reader()
-        reading = self.reading
-        if reading is None:
+            self.commit_tracker.earlier_exceptions.note_reader()
+        state = self.partition_state
+        if state is None:
             return None
-        rest = reading.rest
-        records = list(rest if most is None or most >= length_hint(rest) else islice(rest, most))
+        undelivered = state.undelivered
+        records = list(
+            undelivered
+            if limit is None or limit >= length_hint(undelivered)
+            else islice(undelivered, limit)
+        )
         if records:
-            self.in_hand = reading
-            reading.position = records[-1].offset + 1
+            self.unprocessed_partition = state
+            state.position = records[-1].offset + 1
         return records or None
 
-    def _hand_to(self, reader: Flow | Holder) -> bool:
+    def _change_reader(self, reader: ExecutionContext | RecordOwner) -> bool:
         """Change the reader, if the page has records for it.
 
         This may wait for another thread, so it comes before a record is taken.
         """
-        self.go_on(reader)
-        if not (self.has_records and self.custody.hand_to(reader)):
+        self.request_more(reader)
+        if not (self.has_records and self.commit_tracker.set_reader(reader)):
             return False
-        self.looping = None
+        self.loop_coroutine = None
         self._reader = reader
         return True
 
-    def go_on(self, reader: Flow | Holder) -> None:
-        """Finish the records in hand, because ``reader`` asks for more."""
-        if reader is not self._reader and self.in_hand is not None:
-            self.custody.pass_over()
+    def request_more(self, reader: ExecutionContext | RecordOwner) -> None:
+        """Mark the previous records as processed, because ``reader`` asks for more."""
+        if reader is not self._reader and self.unprocessed_partition is not None:
+            self.commit_tracker.warn_if_owner_failed()
         self.finish()
 
     def finish(self) -> None:
-        """Count the records in hand as processed."""
-        reading, self.in_hand, self.custody.watch = self.in_hand, None, None
-        if reading is not None:
-            reading.processed = reading.position
+        """Mark the records of the last read as processed."""
+        state, self.unprocessed_partition, self.commit_tracker.watch = (
+            self.unprocessed_partition,
+            None,
+            None,
+        )
+        if state is not None:
+            state.processed = state.position
 
     def abandon(self) -> None:
-        """Give up the records in hand. Only a later record of their partition passes them."""
-        self.in_hand = None
+        """Forget the records of the last read without marking them as processed.
+
+        Their offsets are committed only when a later record of their partition is processed.
+        """
+        self.unprocessed_partition = None
 
     def has_new_exception(self) -> bool:
-        """Is an exception in flight in the running flow that can have ended the work?"""
-        return self.custody.older.is_new(exception())
+        """Is the caller handling an exception that may have been raised after the last read?"""
+        return self.commit_tracker.earlier_exceptions.is_new(exception())
 
-    def closed_by(self, closer: Flow | None, *, failed: bool, blocks: bool = True) -> None:
-        """Decide about the records in hand at a close; see :meth:`Custody.decide`."""
-        if not self.unfinished:
+    def resolve_at_close(
+        self, closer: ExecutionContext | None, *, failed: bool, blocks: bool = True
+    ) -> None:
+        """Finish or abandon the unprocessed records, as the commit tracker decides."""
+        if not self.has_unprocessed:
             return
-        processed = self.custody.decide(closer, failed=failed, blocks=blocks)
+        processed = self.commit_tracker.decide(closer, failed=failed, blocks=blocks)
         if processed:
             self.finish()
         elif processed is not None:
@@ -141,47 +170,55 @@ class Cursor:
 
 
 class Page:
-    """The rest of the cursor's page. Records that a loop over it leaves are delivered later."""
+    """The remaining records of the cursor's page, as returned by ``Consumer.page()``.
 
-    def __init__(self, cursor: Cursor, reader: Flow) -> None:
-        assert cursor.reading is not None
-        self.reading = cursor.reading
+    If a loop over the page stops early, the consumer delivers the other records later.
+    """
+
+    def __init__(self, cursor: Cursor, reader: ExecutionContext) -> None:
+        assert cursor.partition_state is not None
+        self.partition_state = cursor.partition_state
         self._cursor = cursor
-        self._reader = cursor.custody.follow(reader)
-        self._records = list(self.reading.rest)
-        self._rest = self.reading.rest = iter(self._records)
+        self._reader = cursor.commit_tracker.owner_for(reader)
+        self._records = list(self.partition_state.undelivered)
+        self._remaining = self.partition_state.undelivered = iter(self._records)
         self._empty: Iterator[Record] = iter([])
 
     @property
     def records(self) -> Sequence[Record]:
         """All records. Unless a loop over the page follows, the consumer continues after them."""
-        if self.reading.rest is self._rest and length_hint(self._rest) == len(self._records):
-            self.reading.rest = self._empty
+        if self.partition_state.undelivered is self._remaining and length_hint(
+            self._remaining
+        ) == len(self._records):
+            self.partition_state.undelivered = self._empty
         return self._records
 
     def _is_current(self) -> bool:
-        if self.reading.rest is self._empty:
-            self.reading.rest = self._rest
-        return self._cursor.reading is self.reading and self.reading.rest is self._rest
+        if self.partition_state.undelivered is self._empty:
+            self.partition_state.undelivered = self._remaining
+        return (
+            self._cursor.partition_state is self.partition_state
+            and self.partition_state.undelivered is self._remaining
+        )
 
-    def _holder(self) -> Holder:
-        """A page that was left as the result of a task belongs to the one that uses it."""
-        if (holder := self._reader.last()).has_returned(self):
-            holder.pass_to(self._cursor.custody.follow(introspection.current()))
+    def _resolve_owner(self) -> RecordOwner:
+        """Return the owner of the records. If a task returned this page, the caller takes over."""
+        if (owner := self._reader.current_owner()).has_returned(self):
+            owner.pass_to(self._cursor.commit_tracker.owner_for(introspection.current_context()))
         return self._reader
 
     def __iter__(self) -> Iterator[Record]:
-        holder = self._holder()
-        while self._is_current() and (record := self._cursor.take(holder)) is not None:
+        owner = self._resolve_owner()
+        while self._is_current() and (record := self._cursor.take(owner)) is not None:
             yield record
 
     def take_all(self) -> Sequence[Record]:
         """Return the records that no loop has taken."""
-        records = self._cursor.take_many(self._holder(), None) if self._is_current() else ()
+        records = self._cursor.take_many(self._resolve_owner(), None) if self._is_current() else ()
         return [] if records is None else records
 
 
-def check_max_records(most: int | None) -> None:
-    """Raise ``ValueError`` unless ``most`` is a limit for :meth:`Cursor.take_many`."""
-    if most is not None and not (isinstance(most, int) and most > 0):
-        raise ValueError(f"max_records must be a whole number above 0, not {most!r}")
+def check_max_records(limit: int | None) -> None:
+    """Raise ``ValueError`` unless ``limit`` is a limit for :meth:`Cursor.take_many`."""
+    if limit is not None and not (isinstance(limit, int) and limit > 0):
+        raise ValueError(f"max_records must be a whole number above 0, not {limit!r}")

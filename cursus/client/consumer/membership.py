@@ -1,7 +1,9 @@
-"""Membership of a consumer in its group: join, heartbeats, and rejoin.
+"""Keep a consumer in its group: join, send heartbeats, commit offsets, rejoin and leave.
+
+A consumer with a group owns one :class:`Membership`, and is called back with each assignment.
 
 Each member has a UUID and sends it with every join. So the broker recognises a member that joins
-again, for example after a lost answer, and does not add a second member.
+again, for example after a lost response, and does not add a second member.
 
 One task sends the heartbeats and another joins, because a join takes requests for each partition
 and can last longer than a session.
@@ -20,7 +22,7 @@ from typing import Any, Final
 from cursus.client.client import Client
 from cursus.client.errors import CursusError, Fenced, OutcomeUnknown
 from cursus.client.network import responses
-from cursus.client.network.requests import Shared, name_of
+from cursus.client.network.requests import Shared, resolve_name
 from cursus.client.network.responses import Assignment
 from cursus.wire.arguments import format_offsets
 from cursus.wire.frame import Command
@@ -28,16 +30,18 @@ from cursus.wire.frame import Command
 log = logging.getLogger("cursus.client")
 
 #: Called with the assigned partitions, and with True if the group is new.
-Assign = Callable[[Sequence[int], bool], Awaitable[None]]
+OnAssignment = Callable[[Sequence[int], bool], Awaitable[None]]
 #: If a heartbeat is late by more than this time, the application has blocked the event loop.
 _BLOCKED_SECONDS: Final = 2.0
 _OLD_GENERATION: Final = "GEN_MISMATCH"
 
 
 class Membership:
-    """A group member. If an error ends the membership, ``failed`` is called with this error.
+    """The membership of one consumer in a group.
 
-    ``check`` is called before each join. It raises an error if the consumer must not join.
+    ``before_join`` is called before each join, and raises an error if the consumer must not join.
+    ``on_assignment`` is called after each join. ``on_failure`` is called with the error that ends
+    the membership.
     """
 
     def __init__(
@@ -46,24 +50,24 @@ class Membership:
         topic: str,
         group: str,
         heartbeat: float,
-        check: Callable[[], Awaitable[None]],
-        assign: Assign,
-        failed: Callable[[BaseException], None],
+        before_join: Callable[[], Awaitable[None]],
+        on_assignment: OnAssignment,
+        on_failure: Callable[[BaseException], None],
     ) -> None:
         self._client = client
-        self._given = {"topic": topic, "group": group}
-        self._name = client.unique_name()
-        self._heartbeat = heartbeat
-        self._check = check
-        self._assign = assign
-        self._failed = failed
-        self._shared = Shared(client)
-        self._now: Assignment | None = None
+        self._group_fields = {"topic": topic, "group": group}
+        self._member_name = client.unique_name()
+        self._heartbeat_seconds = heartbeat
+        self._before_join = before_join
+        self._on_assignment = on_assignment
+        self._on_failure = on_failure
+        self._lazy_connection = Shared(client)
+        self._assignment: Assignment | None = None
         #: The member ID that the broker may have registered.
         self._member: str | None = None
-        self._again = asyncio.Event()
-        #: The newest assignment, for heartbeats. The consumer may not have been told of it yet.
-        self._newest: Assignment | None = None
+        self._rejoin_requested = asyncio.Event()
+        #: The newest assignment, for heartbeats. The consumer may not have applied it yet.
+        self._newest_assignment: Assignment | None = None
         self._joining = False
         self._tasks: list[asyncio.Task[None]] = []
         self._closing = False
@@ -71,32 +75,32 @@ class Membership:
         self._waiters: list[asyncio.Future[None]] = []
 
     def rename(self) -> None:
-        """Take a new name before the first join, or all forked children would be one member."""
-        self._name = self._client.unique_name()
+        """Choose a new member name after a fork, so that forked children are distinct members."""
+        self._member_name = self._client.unique_name()
 
     @property
     def assignment(self) -> Assignment:
         """The member ID, the generation and the partitions that the broker has assigned."""
-        assert self._now is not None, "the consumer has not joined its group"
-        return self._now
+        assert self._assignment is not None, "the consumer has not joined its group"
+        return self._assignment
 
     async def start(self) -> None:
         """Join the group and start to send heartbeats."""
-        group = await name_of(self._client, "group", self._given["group"], None)
+        group = await resolve_name(self._client, "group", self._group_fields["group"], None)
         is_new = group not in await self._client.groups()
-        self._run(self._beat())
+        self._start_task(self._heartbeat_loop())
         await self.join(is_new)
-        self._run(self._stay())
+        self._start_task(self._rejoin_loop())
 
-    def _run(self, work: Coroutine[Any, Any, None]) -> None:
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
         self._tasks.append(asyncio.ensure_future(work))
-        self._tasks[-1].add_done_callback(self._ended)
+        self._tasks[-1].add_done_callback(self._on_task_done)
 
     def rejoin(self) -> None:
         """Join the group again in the background, to get a new assignment."""
-        self._again.set()
+        self._rejoin_requested.set()
 
-    async def rejoined(self) -> bool:
+    async def rejoin_and_wait(self) -> bool:
         """Like :meth:`rejoin`, but wait for the join. Return False if the membership has ended."""
         if self._closing or any(task.done() for task in self._tasks):
             return False
@@ -108,92 +112,111 @@ class Membership:
 
     async def commit(self, offsets: Mapping[int, int], timeout: float | None) -> None:
         """Commit the next offset of each given partition."""
-        given = {**self._identity(self.assignment), "offsets": format_offsets(offsets)}
-        await self._client.ask(Command.BATCH_COMMIT, given, timeout=timeout)
+        fields = {**self._member_fields(self.assignment), "offsets": format_offsets(offsets)}
+        await self._client.ask(Command.BATCH_COMMIT, fields, timeout=timeout)
 
-    def _identity(self, now: Assignment) -> dict[str, object]:
-        return {**self._given, "member": now.member, "generation": now.generation}
+    def _member_fields(self, assignment: Assignment) -> dict[str, object]:
+        return {
+            **self._group_fields,
+            "member": assignment.member,
+            "generation": assignment.generation,
+        }
 
     async def join(self, is_new: bool = False) -> None:
         """Join the group, or join it again. Raises a :class:`CursusError`."""
         self._joining = True
         try:
-            await self._check()
-            self._now = await self._register()
-            await self._assign(self._now.partitions, is_new)
+            await self._before_join()
+            self._assignment = await self._register()
+            await self._on_assignment(self._assignment.partitions, is_new)
         finally:
             self._joining = False
 
     async def _register(self) -> Assignment:
-        given = {**self._given, "member": self._name}
+        fields = {**self._group_fields, "member": self._member_name}
         try:
-            answer = await self._client.ask(Command.JOIN_GROUP, given, shared=self._shared)
+            response = await self._client.ask(
+                Command.JOIN_GROUP, fields, shared=self._lazy_connection
+            )
         except asyncio.CancelledError:  # the broker may still execute the request
-            self._member = self._member or self._name
+            self._member = self._member or self._member_name
             raise
-        self._newest = responses.assignment(answer)
-        self._member = self._newest.member
-        return self._newest
+        self._newest_assignment = responses.parse_assignment(response)
+        self._member = self._newest_assignment.member
+        return self._newest_assignment
 
-    async def _stay(self) -> None:
+    async def _rejoin_loop(self) -> None:
+        """Rejoin the group whenever :meth:`rejoin` asks for it, retrying after temporary errors."""
         while True:
-            await self._again.wait()
-            self._again.clear()
-            waiting = len(self._waiters)  # for later ones, this join may bring an old generation
+            await self._rejoin_requested.wait()
+            self._rejoin_requested.clear()
+            waiter_count = len(
+                self._waiters
+            )  # later waiters may need a newer generation than this join's
             try:
                 await self.join()
             except CursusError as error:
-                self._bear(error)
-                self._again.set()
+                self._raise_if_fatal(error)
+                self._rejoin_requested.set()
                 await asyncio.sleep(self._client.backoff.wait(error))
             else:
-                for _ in range(waiting):
+                for _ in range(waiter_count):
                     self._waiters.pop(0).set_result(None)
 
-    async def _beat(self) -> None:
+    async def _heartbeat_loop(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            due = loop.time() + self._heartbeat
-            await asyncio.sleep(self._heartbeat)
-            late = loop.time() - due
-            if late > _BLOCKED_SECONDS:
+            wake_time = loop.time() + self._heartbeat_seconds
+            await asyncio.sleep(self._heartbeat_seconds)
+            delay = loop.time() - wake_time
+            if delay > _BLOCKED_SECONDS:
                 log.warning(
                     "the event loop was blocked for %.0f s, and no heartbeat was sent; "
                     "use cursus.client.sync where records are processed without await",
-                    late + self._heartbeat,
+                    delay + self._heartbeat_seconds,
                 )
-            if (sent := self._newest) is None:
+            if (assignment := self._newest_assignment) is None:
                 continue
             try:
-                await self._client.ask(Command.HEARTBEAT, self._identity(sent), shared=self._shared)
+                await self._client.ask(
+                    Command.HEARTBEAT, self._member_fields(assignment), shared=self._lazy_connection
+                )
             except CursusError as error:
-                if self._bear(error) and sent is self._newest:
-                    await self._keep_up(error)
+                if self._raise_if_fatal(error) and assignment is self._newest_assignment:
+                    await self._rejoin_after_refusal(error)
 
-    async def _keep_up(self, refusal: CursusError) -> None:
-        """Join again. The broker ignores heartbeats of an old generation, also during a join."""
+    async def _rejoin_after_refusal(self, refusal: CursusError) -> None:
+        """Request a rejoin after a refused heartbeat.
+
+        The broker ignores heartbeats of an old generation. So if a join is still in progress, get
+        the new generation at once.
+        """
         if self._joining and refusal.code == _OLD_GENERATION:
             try:
                 await self._register()
             except CursusError as error:
-                self._bear(error)
-        self._again.set()
+                self._raise_if_fatal(error)
+        self._rejoin_requested.set()
 
-    def _bear(self, error: CursusError) -> bool:
-        """Raise an error that will not pass. Return whether the group has changed."""
+    def _raise_if_fatal(self, error: CursusError) -> bool:
+        """Count an error, and raise it unless it is temporary. Return whether the group changed."""
         self._client.counters["cursus.consumer.heartbeat.failed"] += 1
         fenced = isinstance(error, Fenced) or error.code == "group_not_found"
         if not (fenced or error.passing or isinstance(error, OutcomeUnknown)):
             raise error
         return fenced
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
         if not self._closing:
-            for other in self._tasks:  # or a member that cannot join would keep its partitions
+            for (
+                other
+            ) in self._tasks:  # otherwise a member that cannot join would keep its partitions
                 other.cancel()
-            ended = CursusError("the membership in the group has ended", code="membership_ended")
-            self._failed(error or ended)
+            default_error = CursusError(
+                "the membership in the group has ended", code="membership_ended"
+            )
+            self._on_failure(error or default_error)
 
     def stop(self) -> list[asyncio.Task[None]]:
         """Return the tasks that join and send heartbeats, for the caller to cancel."""
@@ -202,12 +225,12 @@ class Membership:
 
     async def leave(self, deadline: float) -> None:
         """Leave the group and close the connection. Call :meth:`stop` first."""
-        left = deadline - asyncio.get_running_loop().time()
-        if self._member is not None and left > 0:
-            given = {**self._given, "member": self._member}
+        remaining = deadline - asyncio.get_running_loop().time()
+        if self._member is not None and remaining > 0:
+            fields = {**self._group_fields, "member": self._member}
             with suppress(CursusError):
                 await self._client.ask(
-                    Command.LEAVE_GROUP, given, timeout=left, shared=self._shared
+                    Command.LEAVE_GROUP, fields, timeout=remaining, shared=self._lazy_connection
                 )
         self._member = None
-        await self._shared.close()
+        await self._lazy_connection.close()

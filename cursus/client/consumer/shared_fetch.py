@@ -1,8 +1,10 @@
-"""One connection for all partitions of a consumer that have none of their own.
+"""Let the partitions of a consumer that have no connection of their own share one.
 
-A connection carries one long poll at a time, so these partitions cannot wait at the broker. One
-task asks for the ends of all logs instead, and wakes the partitions that have new records. They
-then take turns, which also limits the memory for fetched records.
+The fetcher gives a limited number of partitions a dedicated connection, and uses
+:class:`SharedFetcher` for the rest. A connection carries one long poll at a time, so these
+partitions cannot wait at the broker. Instead, one task polls the end offsets of all partitions, and
+wakes those that have new records. A semaphore limits how many of them fetch at once, which also
+limits the memory for fetched records.
 """
 
 from __future__ import annotations
@@ -12,18 +14,18 @@ from typing import Final, NamedTuple
 
 from cursus.client.client import Client
 from cursus.client.errors import CursusError
-from cursus.client.loop_affinity import cancel
+from cursus.client.loop_affinity import cancel_and_wait
 from cursus.client.network import responses
 from cursus.client.network.requests import Shared, sendable
 from cursus.wire.frame import Command
 
-#: Maximum number of pages that are in transit or waiting for the application.
-_PAGES: Final = 16
-#: The pause between two looks at the ends doubles while no record arrives. The shortest pause
-#: grows with the number of partitions, as the cost of a look does.
-_SHORTEST_SECONDS: Final = 0.01
+#: Maximum number of fetch responses that are in transit or waiting for the application.
+_MAX_PAGES: Final = 16
+#: The pause between two polls of the end offsets doubles while no record arrives. The shortest
+#: pause grows with the number of partitions, as the cost of a poll does.
+_MIN_PAUSE_SECONDS: Final = 0.01
 _SECONDS_PER_PARTITION: Final = 0.00005
-_LONGEST_SECONDS: Final = 0.25
+_MAX_PAUSE_SECONDS: Final = 0.25
 
 
 class _Waiter(NamedTuple):
@@ -31,54 +33,59 @@ class _Waiter(NamedTuple):
     offset: int
 
 
-class Turns:
-    """The connection, the room for pages, and the ends of the logs at the last look."""
+class SharedFetcher:
+    """The shared connection, the semaphore for fetches, and the last polled end offsets."""
 
     def __init__(self, client: Client, topic: str) -> None:
-        self.shared = Shared(client)
-        self.room = asyncio.Semaphore(_PAGES)
-        self.ends: dict[int, int] = {}
+        self.connection = Shared(client)
+        self.fetch_slots = asyncio.Semaphore(_MAX_PAGES)
+        self.end_offsets: dict[int, int] = {}
         self._client = client
         self._topic = topic
         self._waiters: dict[asyncio.Future[None], _Waiter] = {}
         self._task: asyncio.Task[None] | None = None
 
-    async def news(self, partition: int, offset: int, seconds: float) -> bool:
-        """Wait for a look that gives a reason to fetch from ``offset``, at most ``seconds``."""
-        woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiters[woken] = _Waiter(partition, offset)
+    async def wait_for_records(self, partition: int, offset: int, seconds: float) -> bool:
+        """Wait until the partition should be fetched from ``offset``. False means a timeout."""
+        wakeup: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiters[wakeup] = _Waiter(partition, offset)
         if self._task is None or self._task.done():
-            self._task = asyncio.ensure_future(self._watch())
+            self._task = asyncio.ensure_future(self._poll_end_offsets())
         try:
-            await asyncio.wait([woken], timeout=seconds)
+            await asyncio.wait([wakeup], timeout=seconds)
         finally:
-            self._waiters.pop(woken, None)
-        return woken.done()
+            self._waiters.pop(wakeup, None)
+        return wakeup.done()
 
-    async def _watch(self) -> None:
+    async def _poll_end_offsets(self) -> None:
+        """Poll the end offsets and wake the partitions, for as long as any of them waits."""
         pause = 0.0
         while self._waiters:
-            before, self.ends = self.ends, await self._look()
-            for woken, (partition, offset) in list(self._waiters.items()):
-                end = self.ends.get(partition)
-                # The fetch reports a lost broker, and a log that is gone or has become shorter.
-                if end is None or end > offset or end < before.get(partition, 0):
-                    del self._waiters[woken]
-                    woken.set_result(None)
-            shortest = max(_SHORTEST_SECONDS, len(self.ends) * _SECONDS_PER_PARTITION)
-            pause = max(shortest, min(2 * pause, _LONGEST_SECONDS) if self.ends == before else 0)
+            previous_ends, self.end_offsets = self.end_offsets, await self._list_end_offsets()
+            for wakeup, (partition, offset) in list(self._waiters.items()):
+                end = self.end_offsets.get(partition)
+                # Also wake it if the end is unknown or went back: its fetch then reports the error.
+                if end is None or end > offset or end < previous_ends.get(partition, 0):
+                    del self._waiters[wakeup]
+                    wakeup.set_result(None)
+            shortest = max(_MIN_PAUSE_SECONDS, len(self.end_offsets) * _SECONDS_PER_PARTITION)
+            pause = max(
+                shortest,
+                min(2 * pause, _MAX_PAUSE_SECONDS) if self.end_offsets == previous_ends else 0,
+            )
             await asyncio.sleep(pause)
 
-    async def _look(self) -> dict[int, int]:
+    async def _list_end_offsets(self) -> dict[int, int]:
+        """Return the end offset of each partition, or nothing if the request fails."""
         payload = sendable(Command.LIST_OFFSETS, {"topic": self._topic})
         deadline = asyncio.get_running_loop().time() + self._client.timeout
         try:
-            answer = await self.shared.ask(Command.LIST_OFFSETS, payload, deadline)
-            return {item.partition: item.latest for item in responses.offsets(answer)}
+            response = await self.connection.ask(Command.LIST_OFFSETS, payload, deadline)
+            return {item.partition: item.latest for item in responses.offsets(response)}
         except CursusError:
             return {}
 
     async def close(self) -> None:
         """End the task and close the connection."""
-        await cancel([self._task])
-        await self.shared.close()
+        await cancel_and_wait([self._task])
+        await self.connection.close()

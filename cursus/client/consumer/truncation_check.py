@@ -1,10 +1,9 @@
-"""Notice that a topic was truncated or created again while a consumer was reading it.
+"""Detect that a topic was truncated or recreated while a consumer was reading it.
 
-The new log uses the old offsets again, so a consumer that just continued would skip its first
-records. An answer does not say from which log it comes, and a new topic has the same definition as
-the old one. But one connection always reads one log (:mod:`cursus.client.consumer.fetcher`). So the
-consumer checks the log after the first answer on each connection, and before it joins its group
-again:
+The new log reuses the old offsets, so a consumer that simply continued would skip its first
+records. A fetch response does not identify its log, and a recreated topic has the same definition
+as the old one. But one connection always reads one log. So the fetcher runs these checks after the
+first response on each connection, and the consumer runs them before it rejoins its group:
 
 - The log does not end before the last record that was read from it.
 - The lifecycle epoch of the topic, which counts its truncations, is the same.
@@ -18,27 +17,30 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from cursus.client.batches import Fetched, Mark
+from cursus.client.batches import Fetched, Fingerprint
 from cursus.client.client import Client
-from cursus.client.consumer.partition_state import Reading
+from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.errors import Conflict, NotFound
 from cursus.client.network import responses
 from cursus.wire.frame import Command
 
-#: The answer to every request while the topic is being deleted or truncated.
-PENDING: Final = "topic_lifecycle_pending"
-_PENDING_SECONDS: Final = 0.05
+#: The error code for every request while the topic is being deleted or truncated.
+LIFECYCLE_PENDING: Final = "topic_lifecycle_pending"
+_RETRY_SECONDS: Final = 0.05
 
 
-def replaced(client: Client, topic: str) -> NotFound:
+def log_replaced_error(client: Client, topic: str) -> NotFound:
     """Return the error for a log that is not the one that the consumer was reading."""
     topic = client.shared.name("topic", topic)
     text = f"topic {topic} was deleted or truncated while it was read; start a new consumer"
     return NotFound(text, code="removed", host=str(client.address))
 
 
-class Continuity:
-    """Checks the logs of a topic. ``reader`` is the name of a group without offsets."""
+class TruncationCheck:
+    """Checks that the logs of a topic were not replaced.
+
+    ``reader`` is the group name for its fetch requests. That group has no committed offsets.
+    """
 
     def __init__(self, client: Client, topic: str, reader: str) -> None:
         #: The lifecycle epoch of the topic when the consumer started.
@@ -47,15 +49,15 @@ class Continuity:
         self._topic = topic
         self._reader = reader
 
-    async def check(self, reading: Reading) -> None:
-        """Raise :class:`NotFound` if the log is not the one from which ``reading`` has read."""
-        last = reading.last
+    async def check(self, state: PartitionState) -> None:
+        """Raise :class:`NotFound` if the partition's log is not the one that was read so far."""
+        last = state.last_record
         if last is None:
             return
-        await self.check_end(reading)
-        now = await self.mark(reading.partition, last.offset)
-        if now is not None and now != last:
-            raise replaced(self._client, self._topic)
+        await self.check_end(state)
+        current = await self.read_fingerprint(state.partition, last.offset)
+        if current is not None and current != last:
+            raise log_replaced_error(self._client, self._topic)
         await self.check_topic()
 
     async def check_topic(self) -> None:
@@ -69,36 +71,36 @@ class Continuity:
             try:
                 epoch = (await self._client.topic(self._topic)).lifecycle_epoch
             except NotFound as error:
-                raise replaced(self._client, self._topic) from error
+                raise log_replaced_error(self._client, self._topic) from error
             except Conflict as error:
-                if error.code != PENDING or loop.time() > deadline:
+                if error.code != LIFECYCLE_PENDING or loop.time() > deadline:
                     raise
-                await asyncio.sleep(_PENDING_SECONDS)
+                await asyncio.sleep(_RETRY_SECONDS)
         if self.epoch not in {None, epoch}:
-            raise replaced(self._client, self._topic)
+            raise log_replaced_error(self._client, self._topic)
 
-    async def check_end(self, reading: Reading) -> None:
+    async def check_end(self, state: PartitionState) -> None:
         """Check only the end of the log, which reads no record."""
-        last = reading.last
+        last = state.last_record
         if last is not None:
-            given = {"topic": self._topic, "partition": reading.partition}
-            found = responses.offsets(await self._client.ask(Command.LIST_OFFSETS, given))
-            if any(item.leo <= last.offset for item in found):
-                raise replaced(self._client, self._topic)
+            fields = {"topic": self._topic, "partition": state.partition}
+            offsets = responses.offsets(await self._client.ask(Command.LIST_OFFSETS, fields))
+            if any(item.leo <= last.offset for item in offsets):
+                raise log_replaced_error(self._client, self._topic)
 
-    async def mark(self, partition: int, offset: int) -> Mark | None:
-        """Return the mark of the record at an offset, or ``None`` if there is no such record."""
-        found = await self.peek(partition, offset, 1)
-        last = None if found is None else found.last
+    async def read_fingerprint(self, partition: int, offset: int) -> Fingerprint | None:
+        """Return the fingerprint of the record at an offset, or ``None`` if there is none."""
+        page = await self.peek(partition, offset, 1)
+        last = None if page is None else page.last
         return last if last is not None and last.offset == offset else None
 
     async def peek(self, partition: int, offset: int, count: int) -> Fetched | None:
         """Return up to ``count`` records, also markers, or ``None`` if the offset is gone."""
-        given: dict[str, object] = {"topic": self._topic, "partition": partition, "offset": offset}
-        given |= {"group": self._reader, "member": self._reader, "generation": 0}
-        given |= {"isolation": "read_uncommitted", "batch": count}
+        fields: dict[str, object] = {"topic": self._topic, "partition": partition, "offset": offset}
+        fields |= {"group": self._reader, "member": self._reader, "generation": 0}
+        fields |= {"isolation": "read_uncommitted", "batch": count}
         try:
-            return Fetched(await self._client.ask(Command.CONSUME, given), self._topic)
+            return Fetched(await self._client.ask(Command.CONSUME, fields), self._topic)
         except Conflict as error:
             if error.code != "OFFSET_OUT_OF_RANGE":
                 raise

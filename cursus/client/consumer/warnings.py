@@ -1,4 +1,6 @@
-"""The warnings about records that a consumer or its group does not read.
+"""Build the warnings about records that a consumer or its group will not read.
+
+The consumer logs these texts, and the command line prints them.
 
 Source: docs/groups-and-offsets.md.
 """
@@ -10,11 +12,12 @@ from cursus.console.shell import quote
 
 
 def unread_partitions(group: GroupStatus, topic: str, partitions: int) -> str:
-    """Name the partitions of a topic that a group does not read, and the way out."""
+    """Name the partitions of a topic that a group does not read, and say how to fix that."""
     first, last = group.partition_count, partitions - 1
-    which = f"partition {last}" if first == last else f"partitions {first} to {last}"
+    partition_text = f"partition {last}" if first == last else f"partitions {first} to {last}"
     return (
-        f"group {group.group_name} does not read {which} of {topic}, because a group cannot grow; "
+        f"group {group.group_name} does not read {partition_text} of {topic}, "
+        "because a group cannot grow; "
         f"move its consumers to a new group: cursus group register NEW {quote(group.topic_name)} "
         f"&& cursus offset reset NEW --from-group {quote(group.group_name)} --execute"
     )
@@ -22,9 +25,11 @@ def unread_partitions(group: GroupStatus, topic: str, partitions: int) -> str:
 
 def beyond_the_end(topic: str, partition: int, offset: int, end: int, group: str | None) -> str:
     """Explain what happens to a reader whose offset is beyond the end of the log."""
-    what, who = ("offset", "this consumer") if group is None else ("commit", f"group {group}")
-    way_out = "" if group is None else "; to read them, use a new group"
+    offset_kind, reader = (
+        ("offset", "this consumer") if group is None else ("commit", f"group {group}")
+    )
+    advice = "" if group is None else "; to read them, use a new group"
     return (
-        f"{topic} partition {partition}: {what} {offset} is beyond the end {end}, "
-        f"so {who} will skip new records below offset {offset}{way_out}"
+        f"{topic} partition {partition}: {offset_kind} {offset} is beyond the end {end}, "
+        f"so {reader} will skip new records below offset {offset}{advice}"
     )

@@ -1,4 +1,4 @@
-"""Connect to a broker. If that fails, the error names the cause.
+"""Parse broker addresses and open connections for the client. A failure names its cause.
 
 The cause can be an unknown host name, a port on which nothing listens, a port that requires TLS, an
 expired certificate, or a server that is not a Cursus broker.
@@ -31,11 +31,11 @@ from cursus.wire.tls import TlsLayer
 DEFAULT_PORT: Final = 9000
 CONNECT_SECONDS: Final = 5.0
 #: Share of the connection time that is reserved for :meth:`Link.probe`.
-_SHARE_OF_PROBE: Final = 0.1
+_PROBE_FRACTION: Final = 0.1
 #: OpenSSL error numbers for a rejected certificate.
 _EXPIRED, _WRONG_HOST = {9, 10}, {62, 63, 64}
 _TLS_ALERT, _HTTP = b"\x15\x03", b"HTTP/"
-_CUT: Final = (ConnectionResetError, BrokenPipeError)
+_RESET_ERRORS: Final = (ConnectionResetError, BrokenPipeError)
 
 
 class Address(msgspec.Struct, frozen=True):
@@ -66,25 +66,25 @@ def parse_address(text: str) -> tuple[str, int]:
     return host, int(port)
 
 
-#: Connects a link. Raises the same errors as ``loop.create_connection``.
+#: Opens the transport for a connection. Raises the same errors as ``loop.create_connection``.
 Dial = Callable[[Address, Callable[[], Link], float], Awaitable[object]]
 
 
-async def dial(address: Address, make_link: Callable[[], Link], seconds: float) -> None:
+async def dial(address: Address, make_connection: Callable[[], Link], seconds: float) -> None:
     """Connect over TCP, with TLS if the address requires it."""
     loop = asyncio.get_running_loop()  # its TCP transports set TCP_NODELAY
     if address.tls is None:
-        await loop.create_connection(make_link, sock=await _connected_socket(address))
+        await loop.create_connection(make_connection, sock=await _connect_socket(address))
     else:
-        layer = TlsLayer(make_link(), address.tls, address.host)
-        await loop.create_connection(lambda: layer, sock=await _connected_socket(address))
+        layer = TlsLayer(make_connection(), address.tls, address.host)
+        await loop.create_connection(lambda: layer, sock=await _connect_socket(address))
         await layer.handshake(seconds)
 
 
-async def _connected_socket(address: Address) -> socket.socket:
+async def _connect_socket(address: Address) -> socket.socket:
     """Connect to the first IP address of the host that accepts. Raises ``OSError``."""
     errors: list[OSError] = []
-    for family, kind, protocol, _name, target in await _resolved(address):
+    for family, kind, protocol, _name, target in await _resolve_host(address):
         with ExitStack() as unless_connected:
             try:
                 sock = unless_connected.enter_context(socket.socket(family, kind, protocol))
@@ -100,7 +100,7 @@ async def _connected_socket(address: Address) -> socket.socket:
     raise (refusals or errors or [socket.gaierror("the host has no address")])[0]
 
 
-async def _resolved(address: Address) -> Sequence[tuple[Any, ...]]:
+async def _resolve_host(address: Address) -> Sequence[tuple[Any, ...]]:
     """Look up the host in a thread of its own.
 
     The event loop would use its thread pool. Python shuts that down when the main thread ends,
@@ -111,61 +111,66 @@ async def _resolved(address: Address) -> Sequence[tuple[Any, ...]]:
         with suppress(OSError):
             socket.inet_pton(family, address.host)
             return [(family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", target)]
-    found: Future[Sequence[tuple[Any, ...]]] = Future()
-    found.set_running_or_notify_cancel()
+    result: Future[Sequence[tuple[Any, ...]]] = Future()
+    result.set_running_or_notify_cancel()
 
     def resolve() -> None:
         try:
-            found.set_result(socket.getaddrinfo(*target, type=socket.SOCK_STREAM))
+            result.set_result(socket.getaddrinfo(*target, type=socket.SOCK_STREAM))
         except Exception as error:
-            found.set_exception(error)
+            result.set_exception(error)
 
     try:  # Thread.start() would wait, and under gevent run other greenlets inside this task
         _thread.start_new_thread(resolve, ())
     except RuntimeError:  # Python 3.12 starts no thread in an atexit function
         resolve()
-    return await asyncio.wrap_future(found)
+    return await asyncio.wrap_future(result)
 
 
-async def connect(address: Address, deadline: float, how: Dial = dial) -> Link:
-    """Connect, negotiate and log in. Returns the open link.
+async def connect(address: Address, deadline: float, dial_function: Dial = dial) -> Link:
+    """Connect, negotiate and log in. Returns the open connection.
 
     Raises :class:`ConnectionFailed` or :class:`AuthenticationFailed`.
     """
     loop = asyncio.get_running_loop()
-    wanted = (address.compression, Compression.NONE)
-    offer = Offer(wanted if address.compression else wanted[:1])
-    link = Link(loop, offer, str(address))
+    compressions = (address.compression, Compression.NONE)
+    offer = Offer(compressions if address.compression else compressions[:1])
+    connection = Link(loop, offer, str(address))
     seconds = max(min(deadline - loop.time(), CONNECT_SECONDS), 0.001)
     connected = False
     try:
-        async with asyncio.timeout(seconds * (1 - _SHARE_OF_PROBE)):
-            await how(address, lambda: link, seconds)
+        async with asyncio.timeout(seconds * (1 - _PROBE_FRACTION)):
+            await dial_function(address, lambda: connection, seconds)
             connected = True
-            await link.opened
+            await connection.opened
             if address.principal or address.token:
                 login = {"principal": address.principal, "token": address.token}
                 payload = command_payload(Command.AUTH, login)
-                await link.ask(Command.AUTH, payload, loop.time() + seconds)
+                await connection.ask(Command.AUTH, payload, loop.time() + seconds)
     except AuthenticationFailed:
-        link.abort()
+        connection.abort()
         raise
     except (OSError, WireError, ConnectionFailed) as error:
-        if connected and isinstance(error, TimeoutError) and not link.first_bytes:
-            await link.probe(seconds * _SHARE_OF_PROBE)
-        link.abort()
-        closed = connected and not link.first_bytes and isinstance(error, ConnectionError)
-        if closed and address.tls is None and how is dial and await _speaks_tls(address, deadline):
-            link.first_bytes = _TLS_ALERT
-        cut = address.tls is not None and not connected and isinstance(error, _CUT)
-        if cut and how is dial and await _speaks_without_tls(address, deadline):
+        if connected and isinstance(error, TimeoutError) and not connection.first_bytes:
+            await connection.probe(seconds * _PROBE_FRACTION)
+        connection.abort()
+        closed = connected and not connection.first_bytes and isinstance(error, ConnectionError)
+        if (
+            closed
+            and address.tls is None
+            and dial_function is dial
+            and await _speaks_tls(address, deadline)
+        ):
+            connection.first_bytes = _TLS_ALERT
+        was_reset = address.tls is not None and not connected and isinstance(error, _RESET_ERRORS)
+        if was_reset and dial_function is dial and await _speaks_without_tls(address, deadline):
             text = "the broker does not use TLS on this port, and the client does"
             raise ConnectionFailed(text, code="tls_not_expected", host=str(address)) from error
-        raise _diagnosed(address, link, error, connected, seconds) from error
+        raise _connection_error(address, connection, error, connected, seconds) from error
     except BaseException:
-        link.abort()
+        connection.abort()
         raise
-    return link
+    return connection
 
 
 async def _speaks_tls(address: Address, deadline: float) -> bool:
@@ -180,7 +185,7 @@ async def _speaks_tls(address: Address, deadline: float) -> bool:
         async with asyncio.timeout_at(min(deadline, loop.time() + 1)):
             transport, _ = await loop.create_connection(
                 asyncio.Protocol,
-                sock=await _connected_socket(address),
+                sock=await _connect_socket(address),
                 ssl=context,
                 server_hostname=address.host,
             )
@@ -196,37 +201,37 @@ async def _speaks_without_tls(address: Address, deadline: float) -> bool:
     Such a broker closes the connection during the TLS handshake, but so does one that is stopping.
     """
     loop = asyncio.get_running_loop()
-    link = Link(loop, Offer((Compression.NONE,)), str(address))
+    connection = Link(loop, Offer((Compression.NONE,)), str(address))
     try:
         async with asyncio.timeout_at(min(deadline, loop.time() + 1)):
-            await loop.create_connection(lambda: link, sock=await _connected_socket(address))
-            await link.opened
+            await loop.create_connection(lambda: connection, sock=await _connect_socket(address))
+            await connection.opened
     except (OSError, WireError, ConnectionFailed):
         return False
     finally:
-        link.abort()
+        connection.abort()
     return True
 
 
-def _diagnosed(
-    address: Address, link: Link, error: Exception, connected: bool, seconds: float
+def _connection_error(
+    address: Address, connection: Link, error: Exception, connected: bool, seconds: float
 ) -> ConnectionFailed:
     """Return an error that names the cause of the failed connection."""
-    code, text = _cause(address, link, error, connected, seconds)
+    code, text = _diagnose(address, connection, error, connected, seconds)
     return ConnectionFailed(text, code=code, host=str(address))
 
 
-def _cause(
-    address: Address, link: Link, error: Exception, connected: bool, seconds: float
+def _diagnose(
+    address: Address, connection: Link, error: Exception, connected: bool, seconds: float
 ) -> tuple[str, str]:
     if isinstance(error, ConnectionFailed):
         return error.code, error.message
-    if link.first_bytes.startswith(_TLS_ALERT):
+    if connection.first_bytes.startswith(_TLS_ALERT):
         return "tls_required", "the broker expects TLS on this port, and the client does not use it"
-    if link.first_bytes.startswith(_HTTP):
+    if connection.first_bytes.startswith(_HTTP):
         return "not_a_broker", "an HTTP server answers on this port, not a Cursus broker"
     if isinstance(error, ssl.SSLCertVerificationError):
-        return _certificate(address, error)
+        return _diagnose_certificate(address, error)
     if isinstance(error, socket.gaierror):
         return "unknown_host", f"the host name {address.host} cannot be resolved"
     if isinstance(error, ConnectionRefusedError):
@@ -245,12 +250,12 @@ def _cause(
         return "not_a_broker", f"the answer is not that of a Cursus broker ({error.message})"
     if connected:
         return "connection_lost", "the connection was closed during the negotiation"
-    if address.tls is not None and isinstance(error, _CUT):
+    if address.tls is not None and isinstance(error, _RESET_ERRORS):
         return "connection_lost", "the connection was closed during the TLS handshake"
     return "connection_lost", str(error.args[-1] if error.args else error)
 
 
-def _certificate(address: Address, error: ssl.SSLCertVerificationError) -> tuple[str, str]:
+def _diagnose_certificate(address: Address, error: ssl.SSLCertVerificationError) -> tuple[str, str]:
     reason = getattr(error, "verify_message", "") or str(error)
     number = getattr(error, "verify_code", 0)
     if number in _EXPIRED:

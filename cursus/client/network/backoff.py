@@ -14,12 +14,12 @@ from typing import Final
 
 log = logging.getLogger("cursus.client")
 
-_FIRST: Final = 0.05
+_FIRST_DELAY: Final = 0.05
 _BETWEEN_WARNINGS: Final = 10.0
 
 
 class Backoff:
-    """Delays that double from 50 ms up to ``most`` seconds.
+    """Delays that double from 50 ms up to ``max_delay`` seconds.
 
     Each delay is shortened by a random factor, so that not all clients reconnect at the same time.
 
@@ -28,30 +28,30 @@ class Backoff:
     """
 
     def __init__(
-        self, clock: Callable[[], float], most: float = 1.0, random: Random | None = None
+        self, clock: Callable[[], float], max_delay: float = 1.0, random: Random | None = None
     ) -> None:
         self._clock = clock
-        self._most = most
-        self._next = _FIRST
+        self._max_delay = max_delay
+        self._next_delay = _FIRST_DELAY
         self._random = random or Random()
-        self._since: float | None = None
-        self._warned = 0.0
+        self._outage_start: float | None = None
+        self._last_warning = 0.0
 
     def served(self) -> None:
-        """Reset the delay, because the broker has answered a request."""
-        self._next = _FIRST
-        if self._since is not None:
-            log.info("the broker answers again after %.1f s", self._clock() - self._since)
-            self._since = None
+        """Reset the delay, because the broker has responded to a request."""
+        self._next_delay = _FIRST_DELAY
+        if self._outage_start is not None:
+            log.info("the broker answers again after %.1f s", self._clock() - self._outage_start)
+            self._outage_start = None
 
     def wait(self, error: BaseException) -> float:
         """Return the delay before the next attempt, in seconds, and log the error."""
         now = self._clock()
-        if self._since is None:
-            self._since, self._warned = now, now - _BETWEEN_WARNINGS
-        if now - self._warned >= _BETWEEN_WARNINGS:
-            self._warned = now
+        if self._outage_start is None:
+            self._outage_start, self._last_warning = now, now - _BETWEEN_WARNINGS
+        if now - self._last_warning >= _BETWEEN_WARNINGS:
+            self._last_warning = now
             log.warning("%s; trying again", error)
-        found = self._next * self._random.uniform(0.5, 1.0)
-        self._next = min(self._next * 2, self._most)
-        return found
+        delay = self._next_delay * self._random.uniform(0.5, 1.0)
+        self._next_delay = min(self._next_delay * 2, self._max_delay)
+        return delay

@@ -1,14 +1,14 @@
-"""One asyncio connection to a broker.
+"""One asyncio connection to a broker, which matches pipelined requests with their responses.
 
-:class:`cursus.wire.connection.ClientConnection` implements the protocol. A link sends and receives
-the bytes. It also records whether each request was sent completely. If a request was not sent
-completely, the broker cannot have executed it.
+``address.connect()`` opens it. :class:`cursus.wire.connection.ClientConnection` implements the
+protocol, and this module sends and receives the bytes. It also records whether each request was
+sent completely. If it was not, the broker cannot have executed it, and a retry is safe.
 
-The link passes a frame to the transport only after all earlier frames were sent. So at most one
-frame is incomplete when the connection is lost, and the broker ignores incomplete frames.
+A frame is passed to the transport only after all earlier frames were sent. So at most one frame is
+incomplete when the connection is lost, and the broker ignores incomplete frames.
 
-A request that expires fails alone. The link drops its late answer, and closes when no other request
-waits for one.
+A request that times out does not fail the others. Its late response is dropped, and the connection
+closes when no other request is waiting.
 
 Source: docs/spec/wire-v2.md, sections 1 and 2.1.
 """
@@ -30,7 +30,7 @@ from cursus.client.errors import (
     ConnectionFailed,
     CursusError,
     OutcomeUnknown,
-    refused,
+    error_from_reply,
     unsendable,
 )
 from cursus.system import detect_fork
@@ -41,8 +41,8 @@ from cursus.wire.errors import WireError
 from cursus.wire.frame import Command, Payload
 from cursus.wire.negotiation import Offer
 
-#: Requests that change no data, so they can be repeated if the answer is missing.
-READS: Final = frozenset(
+#: Requests that change no data, so they can be repeated if the response is missing.
+READ_COMMANDS: Final = frozenset(
     {
         Command.AUTH,
         Command.LIST,
@@ -65,9 +65,9 @@ READS: Final = frozenset(
     }
 )
 #: Requests that close their connection when they expire. The broker keeps a cursor for the fetches
-#: of a connection, and the steps of a transaction depend on each other. So a dropped answer could
+#: of a connection, and the steps of a transaction depend on each other. So a dropped response could
 #: skip records.
-_IN_STEP: Final = frozenset(
+_CLOSE_ON_TIMEOUT: Final = frozenset(
     {
         Command.CONSUME,
         Command.STREAM,
@@ -78,42 +78,44 @@ _IN_STEP: Final = frozenset(
         Command.END_TXN,
     }
 )
-#: Separates the two frames in the answer to ``READ_STREAM``. The first frame is JSON, so it cannot
-#: contain this byte.
+#: Separates the two frames in the response to ``READ_STREAM``. The first frame is JSON, so it
+#: cannot contain this byte.
 SEPARATOR: Final = b"\0"
 _FIRST_BYTES: Final = 16
-_LARGE: Final = 1 << 16
-_LATE: Final = "no answer before the deadline"
+_LARGE_PAYLOAD_BYTES: Final = 1 << 16
+_TIMEOUT_MESSAGE: Final = "no answer before the deadline"
 
 
 class _Status(msgspec.Struct):
     status: str = ""
 
 
-def _batch_follows(frame: bytes) -> bool:
-    """Does a second frame follow? The original broker reports errors as JSON in the first frame."""
+def _has_second_frame(frame: bytes) -> bool:
+    """Does a second frame follow? The upstream broker reports errors as JSON in the first frame."""
     try:
         return msgspec.json.decode(frame, type=_Status).status == "OK"
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return False
 
 
-class _Unanswered:
-    """A request that is waiting for its answer."""
+class _Request:
+    """A request that is waiting for its response."""
 
-    __slots__ = ("answer", "answered", "command", "head", "sent")
+    __slots__ = ("command", "expects_response", "head", "response", "sent")
 
-    def __init__(self, command: Command, answer: asyncio.Future[bytes], answered: bool) -> None:
+    def __init__(
+        self, command: Command, response: asyncio.Future[bytes], expects_response: bool
+    ) -> None:
         self.command = command
-        self.answer = answer
-        self.answered = answered
+        self.response = response
+        self.expects_response = expects_response
         self.sent = False
-        #: The first of the two frames that answer ``READ_STREAM``.
+        #: The first of the two frames of the response to ``READ_STREAM``.
         self.head = b""
 
 
 class Link(asyncio.BufferedProtocol):
-    """A connection to a broker. The future ``opened`` completes when the link accepts requests."""
+    """A connection to a broker. The future ``opened`` completes when it accepts requests."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, offer: Offer, host: str) -> None:
         self.host = host
@@ -121,20 +123,20 @@ class Link(asyncio.BufferedProtocol):
         self.closed = loop.create_future()
         #: First bytes from the server. They show whether the server is a broker.
         self.first_bytes = b""
-        self.last_answer = loop.time()
+        self.last_response_time = loop.time()
         self._loop = loop
         self._wire = ClientConnection(offer)
         self._transport: asyncio.Transport | None = None
         self._encrypted = False
         self._paused = False
-        self._waiting: deque[tuple[_Unanswered, CommandPayload | Payload]] = deque()
-        self._unanswered: deque[_Unanswered] = deque()
-        self._partial: _Unanswered | None = None
-        self._early: deque[Reply] = deque()
+        self._send_queue: deque[tuple[_Request, CommandPayload | Payload]] = deque()
+        self._in_flight: deque[_Request] = deque()
+        self._partly_sent: _Request | None = None
+        self._buffered_frames: deque[Reply] = deque()
         self._reason: BaseException | None = None
-        self._room = memoryview(b"")
-        #: If a request has expired since the last answer: the writes that were waiting then.
-        self._before_expiry: list[asyncio.Future[bytes]] | None = None
+        self._receive_buffer = memoryview(b"")
+        #: If a request has expired since the last response: the writes that were waiting then.
+        self._writes_at_timeout: list[asyncio.Future[bytes]] | None = None
         self._retired = self._is_dropped = False
 
     @property
@@ -144,24 +146,24 @@ class Link(asyncio.BufferedProtocol):
 
     @property
     def busy(self) -> bool:
-        """Are there requests without an answer?"""
-        return bool(self._unanswered or self._waiting)
+        """Are there requests without a response?"""
+        return bool(self._in_flight or self._send_queue)
 
     @property
     def may_be_dead(self) -> bool:
-        """Has a request expired since the last answer, so that new ones need a new connection?
+        """Has a request expired since the last response, so that new ones need a new connection?
 
-        They stay on this one while an earlier write waits, because they must not overtake it.
+        New requests keep using this connection while an earlier write is pending, to stay in order.
         """
-        writes = self._before_expiry
-        return writes is not None and all(answer.done() for answer in writes)
+        writes = self._writes_at_timeout
+        return writes is not None and all(response.done() for response in writes)
 
-    def _requests(self) -> Iterator[_Unanswered]:
+    def _pending_requests(self) -> Iterator[_Request]:
         """Yield the requests whose callers still wait, beginning with the newest."""
-        partial = () if self._partial is None else (self._partial,)
-        unsent = (request for request, _ in reversed(self._waiting))
-        requests = chain(unsent, partial, reversed(self._unanswered))
-        return (request for request in requests if not request.answer.done())
+        partial = () if self._partly_sent is None else (self._partly_sent,)
+        unsent = (request for request, _ in reversed(self._send_queue))
+        requests = chain(unsent, partial, reversed(self._in_flight))
+        return (request for request in requests if not request.response.done())
 
     # -- calls from the transport ----------------------------------------------------------
 
@@ -176,17 +178,17 @@ class Link(asyncio.BufferedProtocol):
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the buffer for the next received bytes."""
         detect_fork()  # a child that runs its parent's loop must let go of the socket first
-        self._room = self._wire.get_buffer()
-        return self._room
+        self._receive_buffer = self._wire.get_buffer()
+        return self._receive_buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         """Process received bytes."""
         if len(self.first_bytes) < _FIRST_BYTES:
-            self.first_bytes += bytes(self._room[: min(nbytes, _FIRST_BYTES)])
+            self.first_bytes += bytes(self._receive_buffer[: min(nbytes, _FIRST_BYTES)])
         self._wire.buffer_updated(nbytes)
         while (event := self._wire.next_event()) is not None:
             if isinstance(event, Reply):
-                self._take(event)
+                self._dispatch_reply(event)
             elif isinstance(event, Negotiated):
                 if not self.opened.done():
                     self.opened.set_result(None)
@@ -201,7 +203,7 @@ class Link(asyncio.BufferedProtocol):
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Report an error for all requests without an answer, because the connection is closed."""
+        """Report an error for all requests without a response, because the connection is closed."""
         self._transport = None
         self._fail(exc or ConnectionResetError("the broker closed the connection"))
         if not self.closed.done():
@@ -214,30 +216,31 @@ class Link(asyncio.BufferedProtocol):
     def resume_writing(self) -> None:
         """Continue writing, because the transport has sent its whole buffer."""
         self._paused = False
-        if self._partial is not None:
-            self._left(self._partial)
-            self._partial = None
+        if self._partly_sent is not None:
+            self._mark_sent(self._partly_sent)
+            self._partly_sent = None
         self._write()
 
     # -- requests --------------------------------------------------------------------------
 
     def send(
-        self, command: Command, payload: CommandPayload | Payload, answered: bool = True
+        self, command: Command, payload: CommandPayload | Payload, expects_response: bool = True
     ) -> asyncio.Future[bytes]:
-        """Send a request. The result of the future is the payload of the answer.
+        """Send a request. The result of the future is the payload of the response.
 
-        If the broker does not answer this request (``acks="0"``), the result is ``b""`` as soon as
-        the request has been sent. Raises :class:`ConnectionFailed` if the link is not usable.
+        If the broker does not respond to this request (``acks="0"``), the result is ``b""`` as soon
+        as the request has been sent. Raises :class:`ConnectionFailed` if the connection is not
+        usable.
         """
-        return self._send(command, payload, answered).answer
+        return self._send(command, payload, expects_response).response
 
     def _send(
-        self, command: Command, payload: CommandPayload | Payload, answered: bool
-    ) -> _Unanswered:
+        self, command: Command, payload: CommandPayload | Payload, expects_response: bool
+    ) -> _Request:
         if not self.usable:
-            raise self._lost(False, command, self._reason)
-        request = _Unanswered(command, self._loop.create_future(), answered)
-        self._waiting.append((request, payload))
+            raise self._no_response_error(False, command, self._reason)
+        request = _Request(command, self._loop.create_future(), expects_response)
+        self._send_queue.append((request, payload))
         self._write()
         return request
 
@@ -246,125 +249,135 @@ class Link(asyncio.BufferedProtocol):
         command: Command,
         payload: CommandPayload | Payload,
         deadline: float,
-        answered: bool = True,
+        expects_response: bool = True,
     ) -> bytes:
-        """Send a request and wait for its answer until ``deadline``.
+        """Send a request and wait for its response until ``deadline``.
 
         ``deadline`` is a time on the event loop's clock. Raises a :class:`CursusError`.
         """
-        request = self._send(command, payload, answered)
-        if command in _IN_STEP:
-            return await self.until(request.answer, deadline)
-        timer = self._loop.call_at(deadline, self._expire_alone, request)
+        request = self._send(command, payload, expects_response)
+        if command in _CLOSE_ON_TIMEOUT:
+            return await self.wait_for_response(request.response, deadline)
+        timer = self._loop.call_at(deadline, self._expire_request, request)
         try:
-            return await request.answer
+            return await request.response
         finally:
             timer.cancel()
             if self._retired:
                 self.retire()
 
-    async def until(self, answer: asyncio.Future[bytes], deadline: float) -> bytes:
-        """Wait for an answer from :meth:`send`. Close the connection if it is not in time."""
-        timer = self._loop.call_at(deadline, self._expire, answer)
+    async def wait_for_response(self, response: asyncio.Future[bytes], deadline: float) -> bytes:
+        """Wait for a response from :meth:`send`. Close the connection if it is not in time."""
+        timer = self._loop.call_at(deadline, self._expire, response)
         try:
-            return await answer
+            return await response
         finally:
             timer.cancel()
             if self._retired:
                 self.retire()
 
-    def _expire(self, answer: asyncio.Future[bytes]) -> None:
-        if not answer.done():
-            self.abort(TimeoutError(_LATE))
+    def _expire(self, response: asyncio.Future[bytes]) -> None:
+        if not response.done():
+            self.abort(TimeoutError(_TIMEOUT_MESSAGE))
 
-    def _expire_alone(self, request: _Unanswered) -> None:
-        if request.answer.done() or all(item is request for item in self._requests()):
-            self._expire(request.answer)
+    def _expire_request(self, request: _Request) -> None:
+        """Fail a request that has timed out. Close the connection if no other one is waiting."""
+        if request.response.done() or all(item is request for item in self._pending_requests()):
+            self._expire(request.response)
             return
         # The transport goes on sending a frame that it has begun.
-        sent = request.sent or request is self._partial
-        request.answer.set_exception(self._lost(sent, request.command, TimeoutError(_LATE)))
-        if self._before_expiry is None:
-            writes = (item for item in self._requests() if item.command not in READS)
-            self._before_expiry = [item.answer for item in writes]
+        sent = request.sent or request is self._partly_sent
+        request.response.set_exception(
+            self._no_response_error(sent, request.command, TimeoutError(_TIMEOUT_MESSAGE))
+        )
+        if self._writes_at_timeout is None:
+            writes = (
+                item for item in self._pending_requests() if item.command not in READ_COMMANDS
+            )
+            self._writes_at_timeout = [item.response for item in writes]
 
     def _write(self) -> None:
         """Pass frames to the transport until its buffer is full."""
         detect_fork()
         transport = self._transport
-        while self._waiting and not self._paused and transport is not None:
+        while self._send_queue and not self._paused and transport is not None:
             if transport.is_closing():
                 return
-            request, payload = self._waiting.popleft()
-            if request.answer.done():
+            request, payload = self._send_queue.popleft()
+            if request.response.done():
                 continue  # the request was cancelled or has expired
             try:
                 pieces = self._wire.request(request.command, payload)[1]
             except WireError as error:
-                request.answer.set_exception(unsendable(error))
+                request.response.set_exception(unsendable(error))
                 continue
-            if request.answered:
-                self._unanswered.append(request)
-            if len(pieces[1]) < _LARGE:
+            if request.expects_response:
+                self._in_flight.append(request)
+            if len(pieces[1]) < _LARGE_PAYLOAD_BYTES:
                 transport.write(b"".join(pieces))
             else:
                 transport.write(pieces[0])
                 transport.write(pieces[1])
             if not (self._paused or transport.is_closing()):
-                self._left(request)
+                self._mark_sent(request)
             else:
-                self._partial = request
+                self._partly_sent = request
                 # A message of TLS itself can keep the buffer full after the request has left it.
                 request.sent = self._encrypted
 
     @staticmethod
-    def _left(request: _Unanswered) -> None:
+    def _mark_sent(request: _Request) -> None:
         request.sent = True
-        if not request.answered and not request.answer.done():
-            request.answer.set_result(b"")
+        if not request.expects_response and not request.response.done():
+            request.response.set_result(b"")
 
-    def _take(self, reply: Reply) -> None:
-        self.last_answer = self._loop.time()
-        self._before_expiry = None
-        if self._unanswered:
-            request = self._unanswered[0]
-            first = request.command == Command.READ_STREAM and not request.head
-            if first and isinstance(reply.payload, bytes) and _batch_follows(reply.payload):
+    def _dispatch_reply(self, reply: Reply) -> None:
+        """Pass a reply to the oldest request, or buffer it if it is an unrequested stream frame."""
+        self.last_response_time = self._loop.time()
+        self._writes_at_timeout = None
+        if self._in_flight:
+            request = self._in_flight[0]
+            is_first_frame = request.command == Command.READ_STREAM and not request.head
+            if (
+                is_first_frame
+                and isinstance(reply.payload, bytes)
+                and _has_second_frame(reply.payload)
+            ):
                 request.head = reply.payload + SEPARATOR
                 return
-            self._unanswered.popleft()
-            self._settle(request.answer, reply, request.head)
+            self._in_flight.popleft()
+            self._resolve(request.response, reply, request.head)
         elif self._transport is not None:  # a stream frame that nobody has requested yet
-            self._early.append(reply)
+            self._buffered_frames.append(reply)
             self._transport.pause_reading()
 
-    def _settle(self, answer: asyncio.Future[bytes], reply: Reply, head: bytes = b"") -> None:
-        if answer.done():
+    def _resolve(self, response: asyncio.Future[bytes], reply: Reply, head: bytes = b"") -> None:
+        if response.done():
             return
         if isinstance(reply.payload, ErrorReply):
-            answer.set_exception(refused(reply.payload, self.host))
+            response.set_exception(error_from_reply(reply.payload, self.host))
         else:
-            answer.set_result(head + reply.payload)
+            response.set_result(head + reply.payload)
 
-    async def more(self, deadline: float) -> bytes:
-        """Return the next frame of a stream. The answer to ``STREAM`` was the first frame.
+    async def next_stream_frame(self, deadline: float) -> bytes:
+        """Return the next frame of a stream. The response to ``STREAM`` was the first frame.
 
-        If a frame arrives before this method is called, the link stops reading from the connection
-        until the frame has been taken.
+        If a frame arrives before this method is called, the connection stops reading from the
+        connection until the frame has been taken.
         """
-        answer: asyncio.Future[bytes] = self._loop.create_future()
-        if self._early:
-            self._settle(answer, self._early.popleft())
-            if not self._early and self._transport is not None:
+        response: asyncio.Future[bytes] = self._loop.create_future()
+        if self._buffered_frames:
+            self._resolve(response, self._buffered_frames.popleft())
+            if not self._buffered_frames and self._transport is not None:
                 self._transport.resume_reading()
         elif self._reason is not None:
-            raise self._lost(False, Command.STREAM, self._reason)
+            raise self._no_response_error(False, Command.STREAM, self._reason)
         else:
-            self._unanswered.append(_Unanswered(Command.STREAM, answer, True))
-        return await self.until(answer, deadline)
+            self._in_flight.append(_Request(Command.STREAM, response, True))
+        return await self.wait_for_response(response, deadline)
 
     async def probe(self, seconds: float) -> None:
-        """Send an empty line, which makes an HTTP server answer.
+        """Send an empty line, which makes an HTTP server respond.
 
         Then wait at most ``seconds`` seconds for the connection to close.
         """
@@ -372,19 +385,19 @@ class Link(asyncio.BufferedProtocol):
             self._transport.write(b"\r\n\r\n")
             await asyncio.wait([self.closed], timeout=seconds)
 
-    # -- the end ---------------------------------------------------------------------------
+    # -- closing ---------------------------------------------------------------------------
 
     def abort(self, reason: BaseException | None = None) -> None:
-        """Close the connection immediately. Requests without an answer get an error."""
+        """Close the connection immediately. Requests without a response get an error."""
         detect_fork()
         self._fail(reason or ConnectionResetError("the broker closed the connection"))
         if self._transport is not None:
             self._transport.abort()
 
     def retire(self) -> None:
-        """Close the connection as soon as no caller waits for an answer."""
+        """Close the connection as soon as no caller waits for a response."""
         self._retired = True
-        if next(self._requests(), None) is None:
+        if next(self._pending_requests(), None) is None:
             self.abort()
 
     async def close(self) -> None:
@@ -395,11 +408,12 @@ class Link(asyncio.BufferedProtocol):
         if not self.closed.done():
             await asyncio.wait([self.closed])  # a cancelled caller must not cancel the future
 
-    def sever(self) -> None:
+    def detach_socket(self) -> None:
         """Let go of the socket without the event loop, which is closed or shared with the parent.
 
-        An unconnected socket takes its number. So this process no longer keeps the connection open,
-        and cannot read from it, write to it, or remove it from the selector of the parent.
+        An unconnected socket replaces its descriptor. So this process no longer keeps the
+        connection open, and cannot read from it, write to it, or remove it from the selector of the
+        parent.
         """
         transport = self._transport
         if transport is None or transport.is_closing():
@@ -410,7 +424,7 @@ class Link(asyncio.BufferedProtocol):
                 os.dup2(unconnected.fileno(), connected.fileno(), inheritable=False)
 
     def drop(self) -> None:
-        """Give up a severed connection whose event loop will not run again."""
+        """Forget a connection after :meth:`detach_socket`, because its loop will not run again."""
         self._reason = self._reason or ConnectionResetError("the event loop has ended")
         self._transport, self._is_dropped = None, True
 
@@ -420,19 +434,21 @@ class Link(asyncio.BufferedProtocol):
         if not self.opened.done():
             self.opened.set_exception(self._reason)
             self.opened.exception()  # otherwise asyncio logs a warning if nobody awaits the future
-        left = [*self._requests()]
-        self._unanswered.clear()
-        self._waiting.clear()
-        for request in reversed(left):  # so the callers send them again in the same order
-            if not request.answer.done():
-                error = self._lost(request.sent, request.command, self._reason)
-                request.answer.set_exception(error)
-                request.answer.exception()
+        pending = [*self._pending_requests()]
+        self._in_flight.clear()
+        self._send_queue.clear()
+        for request in reversed(pending):  # so the callers send them again in the same order
+            if not request.response.done():
+                error = self._no_response_error(request.sent, request.command, self._reason)
+                request.response.set_exception(error)
+                request.response.exception()
 
-    def _lost(self, sent: bool, command: Command, reason: BaseException | None) -> CursusError:
-        """Return the error for a request that has no answer."""
+    def _no_response_error(
+        self, sent: bool, command: Command, reason: BaseException | None
+    ) -> CursusError:
+        """Return the error for a request that has no response."""
         error: CursusError
-        if sent and command not in READS:
+        if sent and command not in READ_COMMANDS:
             text = f"no complete answer to {command.name}; it may have been carried out"
             error = OutcomeUnknown(text, code="outcome_unknown", host=self.host)
         else:

@@ -1,13 +1,14 @@
-"""Which name the client sends for a member of ``class Kind(str, Enum)``.
+"""Choose the name to send when a topic, group, ID or key is a member of a ``(str, Enum)``.
 
-It sends the value, unless the broker has data under the old name, ``Kind.OPENED``
-(:mod:`cursus.formats.enum_names`). A client asks once for each member, and warns if it finds any.
+Earlier releases sent ``str(member)``, such as ``Kind.OPENED``. That is the member's *old name*. The
+client now sends the member's value, unless the broker has data under the old name. It asks the
+broker once for each member, before the first request, and warns if it uses the old name:
 
 ===================  =======================================================================
 topic                the old name if it exists, unless it is unused and the value exists too
 topic of a producer  the value if it exists, because producers have always sent the value
 group, ID            the old name if it exists
-key of an aggregate  the old name if only it has events; only the original's client sent it
+key of an aggregate  the old name if only it has events; only upstream's client sent it
 ===================  =======================================================================
 """
 
@@ -26,33 +27,33 @@ from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
 
 #: The fields that name something at the broker, and what they name. A key needs its topic first.
-_NAMING: Final = {
+_NAME_FIELDS: Final = {
     "topic": "topic",
     "group": "group",
     "transactional_id": "transactional ID",
     "key": "aggregate",
 }
-_OF_AGGREGATES: Final = frozenset(
+_AGGREGATE_COMMANDS: Final = frozenset(
     {Command.APPEND_STREAM, Command.READ_STREAM, Command.STREAM_VERSION}
     | {Command.SAVE_SNAPSHOT, Command.READ_SNAPSHOT}
 )
-#: Sends a request with plain texts.
+#: Sends a request whose fields contain no enum members.
 Ask = Callable[[Command, Mapping[str, object]], Awaitable[bytes]]
 
 
 def is_name(command: Command, field: str) -> bool:
     """Does the field name something that the broker may know under an old name?"""
-    return command in _OF_AGGREGATES if field == "key" else field in _NAMING
+    return command in _AGGREGATE_COMMANDS if field == "key" else field in _NAME_FIELDS
 
 
 def text_to_send(field: str, member: str) -> str:
     """Return the value of a member, or its old name if the protocol cannot carry the value."""
     old, value = old_name(member), plain_text(member)
-    return value if old is None else _carried(field, old, value)
+    return value if old is None else _value_if_encodable(field, old, value)
 
 
 @cache
-def _carried(field: str, old: str, value: str) -> str:
+def _value_if_encodable(field: str, old: str, value: str) -> str:
     try:
         command_payload(Command.HELP, {field: value})
     except WireError:
@@ -61,8 +62,8 @@ def _carried(field: str, old: str, value: str) -> str:
     return value
 
 
-def has_members(fields: Mapping[str, str]) -> bool:
-    """Does a field have a name that is no plain text? Every request asks this."""
+def has_enum_members(fields: Mapping[str, str]) -> bool:
+    """Is one of the names an enum member? This runs for every request, so it must be fast."""
     get = fields.get
     return not (
         type(get("topic", ""))
@@ -73,7 +74,7 @@ def has_members(fields: Mapping[str, str]) -> bool:
     )
 
 
-class Names:
+class EnumNameResolver:
     """The names that one client has chosen. They do not change while it lives."""
 
     def __init__(self) -> None:
@@ -88,21 +89,21 @@ class Names:
         return self._chosen.get((field, "", old, value), value)
 
     async def choose(self, fields: Mapping[str, str], ask: Ask) -> dict[str, str]:
-        """Return ``fields`` with plain texts as names. Raises the errors of ``ask``."""
-        found = dict(fields)
-        for field in _NAMING:
-            if field in found:
-                topic = found.get("topic", "") if field == "key" else ""
-                found[field] = await self._name(field, found[field], topic, ask)
-        return found
+        """Return ``fields`` with enum members replaced by names. Raises the errors of ``ask``."""
+        resolved = dict(fields)
+        for field in _NAME_FIELDS:
+            if field in resolved:
+                topic = resolved.get("topic", "") if field == "key" else ""
+                resolved[field] = await self._choose_name(field, resolved[field], topic, ask)
+        return resolved
 
-    async def _name(self, field: str, member: str, topic: str, ask: Ask) -> str:
+    async def _choose_name(self, field: str, member: str, topic: str, ask: Ask) -> str:
         old, value = old_name(member), text_to_send(field, member)
         if old is None or old == value:
             return value
-        subject = field, topic, old, value
-        if subject not in self._chosen:
-            warning = old_name_warning(_NAMING[field], member)
+        cache_key = field, topic, old, value
+        if cache_key not in self._chosen:
+            warning = old_name_warning(_NAME_FIELDS[field], member)
             try:
                 name = old if await _is_in_use(field, old, value, topic, ask) else value
             except PermissionDenied:
@@ -110,42 +111,42 @@ class Names:
                     return value
                 name = old
                 warning = (
-                    f"the {_NAMING[field]} {old!r} is used instead of {value!r}, as in earlier "
-                    "releases, because the principal may not ask whether it exists; pass one of "
-                    "the two as a plain text"
+                    f"the {_NAME_FIELDS[field]} {old!r} is used instead of {value!r}, as in "
+                    "earlier releases, because the principal may not ask whether it exists; pass "
+                    "one of the two as a plain text"
                 )
-            if subject not in self._chosen and name == old:
+            if cache_key not in self._chosen and name == old:
                 log.warning("%s", warning)
-            self._chosen.setdefault(subject, name)
-        return self._chosen[subject]
+            self._chosen.setdefault(cache_key, name)
+        return self._chosen[cache_key]
 
 
 async def _is_in_use(field: str, old: str, value: str, topic: str, ask: Ask) -> bool:
     """Should the old name be sent? See the table above."""
     if field == "group":
-        return old in responses.names(
+        return old in responses.split_names(
             responses.fields(await ask(Command.LIST_GROUPS, {})).get("groups", "")
         )
     if field == "key":
         return not await _has_events(topic, value, ask) and await _has_events(topic, old, ask)
     if field == "transactional_id":
-        return await _answer(ask(Command.TXN_STATUS, {field: old})) is not None
-    described = await _answer(ask(Command.DESCRIBE, {field: old}))
+        return await _response_or_none(ask(Command.TXN_STATUS, {field: old})) is not None
+    described = await _response_or_none(ask(Command.DESCRIBE, {field: old}))
     if described is None:
         return False
-    if any(end.leo for end in responses.document(described, responses.Description).partitions):
+    if any(end.leo for end in responses.parse_json(described, responses.Description).partitions):
         return True
-    return await _answer(ask(Command.DESCRIBE, {field: value})) is None
+    return await _response_or_none(ask(Command.DESCRIBE, {field: value})) is None
 
 
 async def _has_events(topic: str, key: str, ask: Ask) -> bool:
-    answer = await ask(Command.STREAM_VERSION, {"topic": topic, "key": key})
-    return responses.fields(answer).get("version") != "0"
+    response = await ask(Command.STREAM_VERSION, {"topic": topic, "key": key})
+    return responses.fields(response).get("version") != "0"
 
 
-async def _answer(asking: Awaitable[bytes]) -> bytes | None:
-    """Return the answer, or ``None`` if nothing has this name, or can have it."""
+async def _response_or_none(request: Awaitable[bytes]) -> bytes | None:
+    """Return the response, or ``None`` if nothing has this name, or can have it."""
     try:
-        return await asking
+        return await request
     except (NotFound, InvalidRequest):
         return None

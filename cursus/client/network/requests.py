@@ -1,4 +1,13 @@
-"""What all calls to a broker have in common: the connection, the fields and the attempts."""
+"""Building blocks for requests to a broker: reconnecting, retrying and encoding fields.
+
+The client, producer, consumer and transaction all use them. :class:`LazyConnection` opens and
+reopens a connection, :class:`Attempts` retries one call until its deadline, and
+:func:`encode_command` turns Python values into the payload of a command.
+
+An application may name a topic or group with an enum member. Earlier releases sent such a member as
+``Kind.OPENED`` instead of its value, so the client asks the broker which name is in use
+(:mod:`cursus.client.network.enum_names`).
+"""
 
 from __future__ import annotations
 
@@ -15,11 +24,16 @@ from cursus.client.errors import (
     OutcomeUnknown,
     unsendable,
 )
-from cursus.client.loop_affinity import Owner, cancel
+from cursus.client.loop_affinity import LoopAffinity, cancel_and_wait
 from cursus.client.network.address import Address
 from cursus.client.network.backoff import Backoff
 from cursus.client.network.connection import Link
-from cursus.client.network.enum_names import Names, has_members, is_name, text_to_send
+from cursus.client.network.enum_names import (
+    EnumNameResolver,
+    has_enum_members,
+    is_name,
+    text_to_send,
+)
 from cursus.formats.enum_names import old_name, plain_text
 from cursus.wire.arguments import command_payload
 from cursus.wire.command import CommandPayload
@@ -31,20 +45,20 @@ from cursus.wire.frame import Command
 #: new connection if the old one has been idle for this many seconds.
 _IDLE_SECONDS: Final = 45.0
 _GRACE_SECONDS: Final = 0.1
-#: Maximum number of overlapping calls. The time limit of each includes the wait for those before.
-_OVERLAPPING: Final = 128
+#: Maximum number of pipelined calls. The timeout of each includes the wait for those before it.
+_MAX_PIPELINED: Final = 128
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
 
-class Part(Protocol):
-    """A producer, consumer or transaction. A client closes its open parts when it closes."""
+class Component(Protocol):
+    """A producer, consumer or transaction, which its client closes when the client closes."""
 
     async def close(self) -> object:
-        """Close the part."""
+        """Close the component."""
 
 
-class Caller(Protocol):
+class ClientProtocol(Protocol):
     """The members of :class:`cursus.client.Client` that the modules below it use."""
 
     address: Address
@@ -54,45 +68,48 @@ class Caller(Protocol):
     spare: list[Shared]
     #: The connection for all requests that need none of their own.
     shared: Shared
-    _owner: Owner
+    _affinity: LoopAffinity
 
     async def connect(self, deadline: float) -> Link:
         """Open a connection."""
 
-    def join(self, part: Part) -> None:
-        """Register an open part."""
+    def join(self, part: Component) -> None:
+        """Register an open component."""
 
-    def leave(self, part: Part) -> None:
-        """Remove a closed part."""
+    def leave(self, part: Component) -> None:
+        """Remove a closed component."""
 
 
 class Shared:
     """A connection that is opened on first use, and reopened if it was lost."""
 
-    def __init__(self, client: Caller) -> None:
+    def __init__(self, client: ClientProtocol) -> None:
         self._client = client
-        self._link: Link | None = None
+        self._connection: Link | None = None
         self._connecting: asyncio.Task[Link] | None = None
         #: Replaced connections on which calls still wait.
         self._retired: set[Link] = set()
-        #: All connections of a client use the names of its general connection.
-        self._names = Names()
+        #: The names chosen for enum members. Only those of ``client.shared`` are used.
+        self._names = EnumNameResolver()
 
     async def link(self, deadline: float) -> Link:
         """Return the open connection.
 
         Raises :class:`ConnectionFailed` or ``AuthenticationFailed``.
         """
-        self._client._owner.enter()
-        link = self._link
-        if link is not None and link.usable:
-            idle = asyncio.get_running_loop().time() - link.last_answer
-            if (link.busy or idle < _IDLE_SECONDS) and not link.may_be_dead:
-                return link
-            self._retire(link)
-        if self._connecting is None or self._connecting.get_loop() is not self._client._owner.loop:
+        self._client._affinity.check_call()
+        connection = self._connection
+        if connection is not None and connection.usable:
+            idle = asyncio.get_running_loop().time() - connection.last_response_time
+            if (connection.busy or idle < _IDLE_SECONDS) and not connection.may_be_dead:
+                return connection
+            self._retire(connection)
+        if (
+            self._connecting is None
+            or self._connecting.get_loop() is not self._client._affinity.loop
+        ):
             self._connecting = asyncio.ensure_future(self._client.connect(deadline))
-            self._connecting.add_done_callback(self._connected)
+            self._connecting.add_done_callback(self._on_connected)
         task = self._connecting
         try:
             # The connection attempt has the same deadline, and its error is more precise than a
@@ -105,21 +122,21 @@ class Shared:
         except asyncio.CancelledError:
             current = asyncio.current_task()
             if task.cancelled() and not (current and current.cancelling()):
-                raise closed() from None
+                raise client_closed_error() from None
             raise
 
     async def ask(self, command: Command, payload: CommandPayload, deadline: float) -> bytes:
-        """Send a request once, and return its answer. Raises a :class:`CursusError`."""
-        if has_members(payload.fields):
-            payload = await self.named(payload, deadline)
-        link = await self.link(deadline)
-        answer = await link.ask(command, payload, deadline)
+        """Send a request once, and return its response. Raises a :class:`CursusError`."""
+        if has_enum_members(payload.fields):
+            payload = await self.resolve_names(payload, deadline)
+        connection = await self.link(deadline)
+        response = await connection.ask(command, payload, deadline)
         self._client.backoff.served()
-        return answer
+        return response
 
-    async def named(self, payload: CommandPayload, deadline: float) -> CommandPayload:
-        """Replace enum members with names (``enum_names``), as :meth:`ask` does."""
-        if not has_members(payload.fields):
+    async def resolve_names(self, payload: CommandPayload, deadline: float) -> CommandPayload:
+        """Return the payload with each enum member replaced by its name at the broker."""
+        if not has_enum_members(payload.fields):
             return payload
 
         async def ask(command: Command, fields: Mapping[str, object]) -> bytes:
@@ -127,28 +144,28 @@ class Shared:
 
         return CommandPayload(await self._client.shared._names.choose(payload.fields, ask))
 
-    def name(self, field: str, given: str) -> str:
-        """Return the name that :meth:`named` has chosen for a topic, a group or an ID."""
-        return given if type(given) is str else self._client.shared._names.recall(field, given)
+    def name(self, field: str, fields: str) -> str:
+        """Return the name that :meth:`resolve_names` has chosen for a topic, a group or an ID."""
+        return fields if type(fields) is str else self._client.shared._names.recall(field, fields)
 
-    def _retire(self, link: Link) -> None:
-        self._link = None
-        self._retired.add(link)
-        link.closed.add_done_callback(lambda _: self._retired.discard(link))
-        link.retire()
+    def _retire(self, connection: Link) -> None:
+        self._connection = None
+        self._retired.add(connection)
+        connection.closed.add_done_callback(lambda _: self._retired.discard(connection))
+        connection.retire()
 
-    def _connected(self, task: asyncio.Task[Link]) -> None:
+    def _on_connected(self, task: asyncio.Task[Link]) -> None:
         self._connecting = None
         if not task.cancelled() and task.exception() is None:
-            self._link = task.result()
+            self._connection = task.result()
 
     async def close(self) -> None:
         """Close the connection."""
-        if not self._client._owner.enter_to_close():
+        if not self._client._affinity.check_close():
             return
-        await cancel([self._connecting])
-        link, self._link = self._link, None
-        for other in (link, *self._retired):
+        await cancel_and_wait([self._connecting])
+        connection, self._connection = self._connection, None
+        for other in (connection, *self._retired):
             if other is not None:
                 await other.close()
 
@@ -156,19 +173,19 @@ class Shared:
 class Attempts:
     """The attempts of one call, which has ``timeout`` seconds (default: those of the client).
 
-    ``lost`` is the error of an attempt that the broker may have executed, or ``None``.
+    ``unknown_outcome`` is the error of an attempt that the broker may have executed, or ``None``.
     """
 
-    def __init__(self, client: Caller, timeout: float | None) -> None:
+    def __init__(self, client: ClientProtocol, timeout: float | None) -> None:
         self._backoff = client.backoff
         self._loop = asyncio.get_running_loop()
         self.deadline = self._loop.time() + (client.timeout if timeout is None else timeout)
-        self.lost: OutcomeUnknown | None = None
+        self.unknown_outcome: OutcomeUnknown | None = None
 
-    async def again(self, error: CursusError) -> bool:
+    async def wait_to_retry(self, error: CursusError) -> bool:
         """Wait before the next attempt. Return False if another attempt cannot succeed in time."""
         if isinstance(error, OutcomeUnknown):
-            self.lost = error
+            self.unknown_outcome = error
         elif not error.passing:
             return False
         pause = self._backoff.wait(error)
@@ -178,29 +195,31 @@ class Attempts:
         return True
 
     async def repeat(self, shared: Shared, command: Command, payload: CommandPayload) -> bytes:
-        """Send a request that is safe to repeat, until the broker answers or the time is over."""
+        """Send a request that is safe to repeat, until the broker responds or time runs out."""
         while True:
             try:
                 return await shared.ask(command, payload, self.deadline)
             except CursusError as error:
-                if not await self.again(error):
+                if not await self.wait_to_retry(error):
                     raise
 
 
-async def name_of(client: Caller, field: str, name: str, timeout: float | None) -> str:
+async def resolve_name(client: ClientProtocol, field: str, name: str, timeout: float | None) -> str:
     """Return what the client sends for the name of a ``topic`` or ``group``."""
     attempts = Attempts(client, timeout)
     while True:
         try:
-            named = await client.shared.named(CommandPayload({field: name}), attempts.deadline)
+            payload = await client.shared.resolve_names(
+                CommandPayload({field: name}), attempts.deadline
+            )
         except CursusError as error:
-            if not await attempts.again(error):
+            if not await attempts.wait_to_retry(error):
                 raise
         else:
-            return named.fields[field]
+            return payload.fields[field]
 
 
-async def topic_to_publish(client: Caller, topic: str, timeout: float | None) -> str:
+async def topic_to_publish(client: ClientProtocol, topic: str, timeout: float | None) -> str:
     """Return the name under which a producer sends to a topic."""
     if old_name(topic) is None:
         return topic
@@ -209,19 +228,25 @@ async def topic_to_publish(client: Caller, topic: str, timeout: float | None) ->
         payload = sendable(Command.DESCRIBE, {"topic": value})
         await Attempts(client, timeout).repeat(client.shared, Command.DESCRIBE, payload)
     except (NotFound, InvalidRequest):
-        return await name_of(client, "topic", topic, timeout)
+        return await resolve_name(client, "topic", topic, timeout)
     return value
 
 
 async def overlapped(
     call: Callable[[_Item], Coroutine[Any, Any, _Result]], items: Sequence[_Item]
 ) -> list[_Result]:
-    """Make a call for each item without a round trip for each. The first error ends all calls."""
+    """Call ``call`` for all items concurrently, and return the results in order.
+
+    This pipelines the requests instead of waiting for each response. The first error cancels all
+    calls.
+    """
     if len(items) == 1:
         return [await call(items[0])]
     results: list[_Result] = []
-    for start in range(0, len(items), _OVERLAPPING):
-        tasks = [asyncio.ensure_future(call(item)) for item in items[start : start + _OVERLAPPING]]
+    for start in range(0, len(items), _MAX_PIPELINED):
+        tasks = [
+            asyncio.ensure_future(call(item)) for item in items[start : start + _MAX_PIPELINED]
+        ]
         try:
             results += await asyncio.gather(*tasks)
         except BaseException:
@@ -232,7 +257,7 @@ async def overlapped(
     return results
 
 
-def closed() -> ClientClosed:
+def client_closed_error() -> ClientClosed:
     """Return the error for a call to a closed client."""
     return ClientClosed("the client is closed", code="client_closed")
 
@@ -240,19 +265,21 @@ def closed() -> ClientClosed:
 def sendable(command: Command, fields: Mapping[str, object]) -> CommandPayload:
     """Encode the fields of a command. Fields that are ``None`` are left out.
 
-    A name that is an enum member stays one, for :meth:`Shared.named`. Raises
+    A name that is an enum member stays one, for :meth:`Shared.resolve_names`. Raises
     :class:`cursus.client.errors.InvalidRequest` if a value cannot be encoded.
     """
-    given = {
-        name: _text(command, name, value) for name, value in fields.items() if value is not None
+    texts = {
+        name: _format_field(command, name, value)
+        for name, value in fields.items()
+        if value is not None
     }
     try:
-        return command_payload(command, given)
+        return command_payload(command, texts)
     except WireError as error:
         raise unsendable(error) from error
 
 
-def exact(value: bytes | str) -> bytes:
+def to_bytes(value: bytes | str) -> bytes:
     """Return the bytes of a key or a value. Raises ``TypeError`` for a number or another object."""
     if isinstance(value, str):
         try:
@@ -268,7 +295,7 @@ def exact(value: bytes | str) -> bytes:
         raise TypeError(f"a key or value must be bytes or str, not {kind}") from None
 
 
-def _text(command: Command, field: str, value: object) -> str:
+def _format_field(command: Command, field: str, value: object) -> str:
     if type(value) is str:
         return value
     if isinstance(value, str) and old_name(value):

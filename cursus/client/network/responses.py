@@ -1,4 +1,6 @@
-"""Parse the answers of the broker into values.
+"""Parse the broker's responses into typed values, many of which the client's methods return.
+
+A response is either text of the form ``OK name=value …`` or a JSON document.
 
 Source: docs/spec/wire-v2.md, sections 7.2 and 8.
 """
@@ -131,7 +133,7 @@ class TransactionStatus(msgspec.Struct, frozen=True):
 
     ``state`` is ``open``, ``committing``, ``committed`` or ``aborted``. An ID that has a new epoch
     but has not begun a transaction is also ``aborted``. ``exceeded_timeout_ms`` is the broker's
-    time-out if that has aborted the transaction. The broker forgets this at a restart.
+    timeout if that has aborted the transaction. The broker forgets this at a restart.
     """
 
     transactional_id: str
@@ -141,90 +143,90 @@ class TransactionStatus(msgspec.Struct, frozen=True):
     exceeded_timeout_ms: int | None = None
 
 
-def fields(answer: bytes) -> Mapping[str, str]:
-    """Parse the fields of an answer such as ``OK name=value …``."""
-    text = answer.decode("utf-8", "surrogateescape")
+def fields(response: bytes) -> Mapping[str, str]:
+    """Parse the fields of a response such as ``OK name=value …``."""
+    text = response.decode("utf-8", "surrogateescape")
     if not text.startswith("OK"):
-        raise unexpected(text)
+        raise unexpected_response_error(text)
     return dict(_FIELD.findall(text))
 
 
-def stream_end(frame: bytes, host: str) -> CursusError:
+def stream_end_error(frame: bytes, host: str) -> CursusError:
     """Return the error for the last frame of a stream.
 
     The field ``offset`` of the error is the next offset to read.
     """
-    found = dict(_FIELD.findall(frame.decode("utf-8", "replace")))
-    reason = found.get("reason", "error")
+    values = dict(_FIELD.findall(frame.decode("utf-8", "replace")))
+    reason = values.get("reason", "error")
     if reason == "offset_out_of_range":
         text = "the next records do not exist any more"
-        return Conflict(text, code="OFFSET_OUT_OF_RANGE", fields=found, host=host)
+        return Conflict(text, code="OFFSET_OUT_OF_RANGE", fields=values, host=host)
     if reason == "removed":
         text = "the topic was deleted or truncated"
-        return NotFound(text, code=reason, fields=found, host=host)
+        return NotFound(text, code=reason, fields=values, host=host)
     kind = Fenced if reason == "replaced" else Unavailable
-    return kind(f"the broker has ended the stream: {reason}", code=reason, fields=found, host=host)
+    return kind(f"the broker has ended the stream: {reason}", code=reason, fields=values, host=host)
 
 
-def names(value: str) -> tuple[str, ...]:
+def split_names(value: str) -> tuple[str, ...]:
     """Split a comma-separated list."""
     return tuple(item for item in value.split(",") if item)
 
 
-def definition(answer: bytes) -> TopicDefinition:
-    """Parse the answer to ``CREATE`` or ``METADATA``."""
-    found: dict[str, Any] = dict(fields(answer))
+def parse_definition(response: bytes) -> TopicDefinition:
+    """Parse the response to ``CREATE`` or ``METADATA``."""
+    values: dict[str, Any] = dict(fields(response))
     for name in ("read_acl", "write_acl"):
-        found[name] = names(found.get(name, ""))
-    return converted(found, TopicDefinition)
+        values[name] = split_names(values.get(name, ""))
+    return convert_fields(values, TopicDefinition)
 
 
-def assignment(answer: bytes) -> Assignment:
-    """Parse the answer to ``JOIN_GROUP`` or ``SYNC_GROUP``."""
-    found = fields(answer)
-    listed = re.findall(r"\d+", found.get("assignments", ""))
+def parse_assignment(response: bytes) -> Assignment:
+    """Parse the response to ``JOIN_GROUP`` or ``SYNC_GROUP``."""
+    values = fields(response)
+    listed = re.findall(r"\d+", values.get("assignments", ""))
     try:
-        return Assignment(found["member"], int(found["generation"]), tuple(map(int, listed)))
+        return Assignment(values["member"], int(values["generation"]), tuple(map(int, listed)))
     except (KeyError, ValueError) as error:
-        raise unexpected(answer.decode("utf-8", "replace")) from error
+        raise unexpected_response_error(response.decode("utf-8", "replace")) from error
 
 
-def offsets(answer: bytes) -> list[PartitionOffsets]:
-    """Parse the answer to ``LIST_OFFSETS``."""
-    listed = _OFFSETS.findall(fields(answer).get("offsets", ""))
+def offsets(response: bytes) -> list[PartitionOffsets]:
+    """Parse the response to ``LIST_OFFSETS``."""
+    listed = _OFFSETS.findall(fields(response).get("offsets", ""))
     return [PartitionOffsets(*map(int, numbers)) for numbers in listed]
 
 
-def group_status(answer: bytes) -> GroupStatus:
-    """Parse the answer to ``GROUP_STATUS``."""
-    return document(answer, GroupStatus)
+def group_status(response: bytes) -> GroupStatus:
+    """Parse the response to ``GROUP_STATUS``."""
+    return parse_json(response, GroupStatus)
 
 
-def document(answer: bytes, kind: type[_Value]) -> _Value:
-    """Parse a JSON answer."""
+def parse_json(response: bytes, kind: type[_Value]) -> _Value:
+    """Parse a JSON response."""
     try:
-        return msgspec.json.decode(answer, type=kind)
+        return msgspec.json.decode(response, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise unexpected(answer.decode("utf-8", "replace")) from error
+        raise unexpected_response_error(response.decode("utf-8", "replace")) from error
 
 
-def last_offset(answer: bytes) -> int:
-    """Read the offset of the last published record from the answer to ``PUBLISH``."""
-    return document(answer, _Published).last_offset
+def last_offset(response: bytes) -> int:
+    """Read the offset of the last published record from the response to ``PUBLISH``."""
+    return parse_json(response, _Published).last_offset
 
 
 class _Published(msgspec.Struct, frozen=True):
     last_offset: int
 
 
-def converted(found: Mapping[str, Any], kind: type[_Value]) -> _Value:
-    """Convert each value in an answer to the type of its field in ``kind``."""
+def convert_fields(values: Mapping[str, Any], kind: type[_Value]) -> _Value:
+    """Convert each value in a response to the type of its field in ``kind``."""
     try:
-        return msgspec.convert(found, kind, strict=False)
+        return msgspec.convert(values, kind, strict=False)
     except msgspec.ValidationError as error:
-        raise unexpected(str(dict(found))) from error
+        raise unexpected_response_error(str(dict(values))) from error
 
 
-def unexpected(text: str) -> BrokerFailed:
-    """Return the error for an answer that cannot be parsed."""
+def unexpected_response_error(text: str) -> BrokerFailed:
+    """Return the error for a response that cannot be parsed."""
     return BrokerFailed(f"the broker sent an unexpected answer: {text[:200]!r}", code="bad_answer")

@@ -1,9 +1,11 @@
-"""On whose behalf a producer is called, which decides whose flush raises a lost record.
+"""Identify the task or thread that sends a record, so that its ``flush()`` reports a loss.
 
-A call belongs to its *flow*: a task, a job of a thread pool, or a thread. ``shield()``,
-``gather()``, ``wait_for()`` and ``to_thread()`` make a flow just for one call, so that call also
-belongs to the task that waits for it. A context variable could not tell such a flow from a task
-with its own work, because both inherit it.
+The producers look up the *caller* of each ``put()`` and ``flush()`` here. A caller consists of one
+or more *contexts*: asyncio tasks, jobs in a thread pool, or threads. There can be several because
+``shield()``, ``gather()``, ``wait_for()`` and ``to_thread()`` create a task or job for just one
+call. Such a *wrapper* acts for the task that awaits it, so the call belongs to both.
+
+A context variable could not tell a wrapper from a task with its own work, because both inherit it.
 """
 
 from __future__ import annotations
@@ -24,60 +26,68 @@ import msgspec
 from cursus.client import introspection
 from cursus.client.introspection import running_loop
 
-#: Ends a chain of tasks that wait for each other.
-_LONGEST_CHAIN: Final = 8
-#: A task whose coroutine has one of these names passes a call on. It may do more, so its records
-#: stay its own too.
-_RELAYS: Final = frozenset({"put", "flush", "close", "to_thread", "wait_for"})
-#: The ``put()`` of the official API.
-_OFFICIAL_PUT: Final = "AsyncProducer.send"
-#: How long a job of the event loop's pool waits for the loop to take it over.
-_HAND_OVER_SECONDS: Final = 0.1
+#: Limits the search along a chain of tasks that wait for each other.
+_MAX_CHAIN_LENGTH: Final = 8
+#: A task whose coroutine has one of these names counts as a wrapper. It may do other work too,
+#: so it also remains a caller of its records.
+_WRAPPER_NAMES: Final = frozenset({"put", "flush", "close", "to_thread", "wait_for"})
+#: The equivalent of ``put()`` in the cursus-client API.
+_COMPATIBLE_PUT: Final = "AsyncProducer.send"
+#: How long a job of the event loop's pool waits until the loop has added its callback.
+_CALLBACK_WAIT_SECONDS: Final = 0.1
 
 
-class Mark:
-    """Stands for a thread or a job, which the traceback of its loss would keep alive."""
+class ContextKey:
+    """Represents a thread or a job as a weakly referenced key.
+
+    The thread or job itself cannot be the key: the traceback of its stored error would keep it
+    alive.
+    """
 
     def __init__(self, job: Job[Any] | None = None) -> None:
         self.job = job
 
 
 class Caller(msgspec.Struct, gc=False):
-    """The flows to which a record belongs.
+    """The contexts to which a record belongs, innermost first.
 
-    The garbage collector would visit every record that refers to an ordinary object.
+    ``gc=False`` keeps the garbage collector from visiting every record that refers to a caller.
     """
 
-    flows: tuple[ref[object], ...]
+    contexts: tuple[ref[object], ...]
 
 
-#: While the function returns the second item, the thread works for the same caller.
-Known: TypeAlias = tuple[Callable[[], object], object, Caller]
+#: ``(probe, expected, caller)``: the thread works for ``caller`` while ``probe() is expected``.
+#: This is a plain tuple because it is unpacked for every record.
+CachedCaller: TypeAlias = tuple[Callable[[], object], object, Caller]
 
 
-def flows_of(caller: object) -> list[object]:
-    """Return the flows that still exist of a :class:`Caller`, a task or ``None``."""
-    flows = [flow() for flow in caller.flows] if isinstance(caller, Caller) else [caller]
-    return [flow for flow in flows if flow is not None]
+def contexts_of(caller: object) -> list[object]:
+    """Return the contexts of a caller (a :class:`Caller`, a task or ``None``) that still exist."""
+    contexts = (
+        [context() for context in caller.contexts] if isinstance(caller, Caller) else [caller]
+    )
+    return [context for context in contexts if context is not None]
 
 
-def is_relay(coroutine: Any) -> bool:
-    """Does the task with this coroutine pass a call on?"""
+def is_wrapper(coroutine: Any) -> bool:
+    """Is the task with this coroutine a wrapper, which makes a call for another task?"""
     if type(coroutine) is not CoroutineType:
         return False
     code = coroutine.cr_code
-    return code.co_name in _RELAYS or code.co_qualname == _OFFICIAL_PUT
+    return code.co_name in _WRAPPER_NAMES or code.co_qualname == _COMPATIBLE_PUT
 
 
-class Putters:
-    """Finds the callers of the asyncio producer, whose own ``put()`` has the code ``put``."""
+class CallerResolver:
+    """Finds the callers of the asyncio producer. ``put`` is the code object of its ``put()``."""
 
     def __init__(self, put: CodeType) -> None:
-        self._put = put
-        #: The code of the last task that was no relay, which keeps ``send()`` fast.
-        self._plain: CodeType | None = None
-        #: The last ``gather()`` of such calls. They have one caller, and cannot flush.
-        self._site: Callable[[], object] = object
+        self._put_code = put
+        #: The code of the last task that was not a wrapper, which keeps ``send()`` fast.
+        self._last_ordinary_code: CodeType | None = None
+        #: The callback of the last ``gather()`` of ``put()`` calls, and the caller that they share.
+        #: Those tasks cannot flush, so they are not part of the caller.
+        self._gather_callback: Callable[[], object] = object
         self._caller: Caller | None = None
 
     def find(self, task: asyncio.Task[Any] | None) -> object:
@@ -85,81 +95,98 @@ class Putters:
         coroutine = None if task is None else task.get_coro()
         if task is None or type(coroutine) is not CoroutineType:
             return task
-        if (code := coroutine.cr_code) is self._plain:
+        if (code := coroutine.cr_code) is self._last_ordinary_code:
             return task
-        if code is self._put and (site := introspection.only_function(task)) is not None:
-            if site is not self._site():
-                self._site, self._caller = ref(site), _caller_of(_with_tasks_above(task)[1:])
+        if (
+            code is self._put_code
+            and (callback := introspection.sole_function_callback(task)) is not None
+        ):
+            if callback is not self._gather_callback():
+                self._gather_callback, self._caller = (
+                    ref(callback),
+                    _make_caller(_with_waiting_tasks(task)[1:]),
+                )
             return self._caller
-        if is_relay(coroutine):
-            return _caller_of(_with_tasks_above(task))
-        self._plain = code
+        if is_wrapper(coroutine):
+            return _make_caller(_with_waiting_tasks(task))
+        self._last_ordinary_code = code
         return task
 
 
-def _caller_of(flows: list[object]) -> Caller:
-    return Caller(tuple(ref(flow) for flow in flows if flow is not None))
+def _make_caller(contexts: list[object]) -> Caller:
+    return Caller(tuple(ref(context) for context in contexts if context is not None))
 
 
-def _with_tasks_above(task: asyncio.Task[Any] | None) -> list[object]:
-    """Return the task and those whose call it passes on."""
+def _with_waiting_tasks(task: asyncio.Task[Any] | None) -> list[object]:
+    """Return the task and, while it is a wrapper, the tasks that await it."""
     tasks: list[object] = []
-    while task is not None and len(tasks) < _LONGEST_CHAIN:
+    while task is not None and len(tasks) < _MAX_CHAIN_LENGTH:
         tasks.append(task)
-        task = introspection.task_above(task)[0] if is_relay(task.get_coro()) else None
+        task = introspection.find_waiting_task(task)[0] if is_wrapper(task.get_coro()) else None
     return tasks
 
 
 def find_caller(local: threading.local) -> Caller:
-    """Return the caller of the sync producer, and store a :data:`Known` in ``local.known``."""
-    # A signal handler may get here in between, and both must use the same mark.
-    thread, loop = local.__dict__.setdefault("thread", Mark()), running_loop()
-    flows: list[object]
-    holds: Callable[[], object]
+    """Return the caller of the blocking producer, and cache it in ``local.cached_caller``."""
+    # setdefault() is atomic, so a signal handler that interrupts this call gets the same key.
+    thread, loop = local.__dict__.setdefault("thread", ContextKey()), running_loop()
+    contexts: list[object]
+    probe: Callable[[], object]
     if loop is not None:
         task = asyncio.current_task(loop)
         coroutine = None if task is None else task.get_coro()
-        flows, holds, answer = [task, thread], bool, True
+        contexts, probe, expected = [task, thread], bool, True
         # An eager task begins while the one that creates it is still running.
         if type(coroutine) is CoroutineType and loop.get_task_factory() is None:
-            holds = MethodType(attrgetter("cr_running"), coroutine)
-    elif (job := _job_of_loop(local)) is not None:
-        above = _with_tasks_above(introspection.task_above(job)[0]) or [thread]
+            probe = MethodType(attrgetter("cr_running"), coroutine)
+    elif (job := _find_loop_job(local)) is not None:
+        waiting_tasks = _with_waiting_tasks(introspection.find_waiting_task(job)[0]) or [thread]
         if getattr(local, "job", thread).job is not job:
-            local.job = Mark(job)
-        flows, holds, answer = [local.job, *above], partial(introspection.runs_alone, job), True
+            local.job = ContextKey(job)
+        contexts, probe, expected = (
+            [local.job, *waiting_tasks],
+            partial(introspection.is_running_without_loop, job),
+            True,
+        )
     else:
-        flows, holds, answer = [thread], running_loop, None
-    caller = _caller_of(flows)
-    local.known = holds, answer, caller
+        contexts, probe, expected = [thread], running_loop, None
+    caller = _make_caller(contexts)
+    local.cached_caller = probe, expected, caller
     return caller
 
 
-def _job_of_loop(local: threading.local) -> Job[Any] | None:
-    """Return the job of ``to_thread()``. In other pools, looking for each job would be slow."""
+def _find_loop_job(local: threading.local) -> Job[Any] | None:
+    """Return the running job if an event loop has submitted it, as ``to_thread()`` does.
+
+    Jobs of other thread pools are ignored, because looking up each of them would be slow.
+    """
     is_named = threading.current_thread().name.startswith("asyncio_")
-    may_be = is_named or "uvloop" in sys.modules  # which does not name its threads
-    if may_be and not hasattr(local, "is_plain"):
-        job = introspection.current()
-        if isinstance(job, Job) and introspection.block_until_chained(job, _HAND_OVER_SECONDS):
+    may_be_loop_thread = is_named or "uvloop" in sys.modules  # which does not name its threads
+    if may_be_loop_thread and not hasattr(local, "is_ordinary_thread"):
+        job = introspection.current_context()
+        if isinstance(job, Job) and introspection.block_until_chained(job, _CALLBACK_WAIT_SECONDS):
             return job
-        local.is_plain = True
+        local.is_ordinary_thread = True
     return None
 
 
-def flushing_flows(caller: object) -> tuple[list[object], list[object]]:
-    """Return the flows that get the error of a flush, and those for which it is one of several."""
-    told = flows_of(caller)
-    helped: list[object] = []
-    flow = told[0] if told else None
-    flow = flow.job if isinstance(flow, Mark) else flow
-    for _ in range(_LONGEST_CHAIN):
-        if not isinstance(flow, asyncio.Task | Job):
+def contexts_of_flush(caller: object) -> tuple[list[object], list[object]]:
+    """Return the contexts that receive the error of a flush, and those that only may receive it.
+
+    A task that awaits the flush alone receives its error. A task that awaits several things at once
+    may never see it.
+    """
+    notified = contexts_of(caller)
+    maybe_notified: list[object] = []
+    context = notified[0] if notified else None
+    context = context.job if isinstance(context, ContextKey) else context
+    for _ in range(_MAX_CHAIN_LENGTH):
+        if not isinstance(context, asyncio.Task | Job):
             break
-        above, is_alone = introspection.task_above(flow)
-        if above is None:
+        waiting_task, is_alone = introspection.find_waiting_task(context)
+        if waiting_task is None:
             break
-        passes_on = is_alone or isinstance(flow, Job) or is_relay(flow.get_coro())
-        (told if passes_on and not helped else helped).append(above)
-        flow = above
-    return told, helped
+        propagates = is_alone or isinstance(context, Job) or is_wrapper(context.get_coro())
+        (notified if propagates and not maybe_notified else maybe_notified).append(waiting_task)
+        context = waiting_task
+    return notified, maybe_notified

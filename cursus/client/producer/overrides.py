@@ -1,7 +1,9 @@
-"""Calls a subclass's ``close()`` or ``flush()`` at the end of a producer, if that can work.
+"""Call a subclass's ``close()`` or ``flush()`` when a producer closes, unless that must fail.
 
-Programs for 0.4.1 rely on the call. Programs for 0.5 did not get it, so their methods may need an
-argument, call each other, or share a lock. Only a call that is certain to fail is left out.
+``Producer.__aexit__`` calls ``close()``, which calls ``flush()``, both through this module.
+Subclasses written for release 0.4.1 rely on these calls. Release 0.5 did not make them, so an
+override written for it may need an argument, call the other method, or take a lock that its caller
+holds. Such a call would fail, recurse or deadlock, so it is skipped or interrupted.
 """
 
 from __future__ import annotations
@@ -14,8 +16,8 @@ from typing import Final
 
 from cursus.client import introspection
 
-_LOOK_SECONDS: Final = 0.05
-#: The methods that this module has called, and that have led to the running code.
+_DEADLOCK_CHECK_SECONDS: Final = 0.05
+#: The stack of overrides that this module is calling, to detect recursion.
 _calls: Final[ContextVar[list[object]]] = ContextVar("cursus_overrides")
 
 
@@ -30,16 +32,18 @@ async def call_override(method: Callable[[], Awaitable[object]], base: object) -
     loop, limit = task.get_loop(), asyncio.timeout(None)
     timer: asyncio.Handle
 
-    def look() -> None:
+    def check_deadlock() -> None:
         nonlocal timer
-        if calls[-1] is method and introspection.waits_for_own_lock(task):  # outer calls can go on
+        if calls[-1] is method and introspection.waits_for_own_lock(
+            task
+        ):  # interrupt only the innermost call
             limit.reschedule(loop.time())
         else:
-            timer = loop.call_later(_LOOK_SECONDS, look)
+            timer = loop.call_later(_DEADLOCK_CHECK_SECONDS, check_deadlock)
 
     calls.append(method)
     _calls.set(calls)
-    timer = loop.call_soon(look)
+    timer = loop.call_soon(check_deadlock)
     try:
         async with limit:
             await method()

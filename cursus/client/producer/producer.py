@@ -1,17 +1,17 @@
-"""A producer sends records in batches.
+"""The public asyncio producer, which sends records in batches and reports each offset or error.
 
-For each record, it reports either the offset or an error.
+The blocking producer and the cursus-client classes wrap it. A record takes this path::
 
-::
+    put, send  ->  record queue  ->  batch of a partition sender  ->  PUBLISH  ->  receipt
 
-    put, send  ->  line  ->  batch in the lane of a partition  ->  PUBLISH  ->  receipt
+Most records go straight into a batch. The others wait in order in the record queue, for example
+while the buffer is full. The blocking producer appends to the same queue from its own threads.
 
-The line (:mod:`cursus.client.producer.record_queue`) keeps the order of the records that cannot go
-into a batch at once. The producer without asyncio puts its records into the same line from its own
-threads.
+Each partition has a sender. While it waits for a response, new records go into its next batch. All
+senders share one connection, and the broker handles their batches in parallel.
 
-While a lane (:mod:`cursus.client.producer.sender`) waits for an answer, new records go into its
-next batch. All lanes share one connection, and the broker handles their batches in parallel.
+A failed record whose delivery nobody awaits is a *loss*, which ``flush()`` raises. Each batch notes
+which task or thread (*caller*) added its records, so that each caller learns of its own losses.
 """
 
 from __future__ import annotations
@@ -31,30 +31,44 @@ from weakref import WeakSet
 from cursus.client.batches import Extras
 from cursus.client.client import Client, Shared
 from cursus.client.errors import ClientClosed, CursusError, OutcomeUnknown, RecordsLost
-from cursus.client.loop_affinity import Move, Owner, belongs_to_parent, cancel, pin_thread
+from cursus.client.loop_affinity import (
+    LoopAffinity,
+    Migration,
+    cancel_and_wait,
+    forked_error,
+    mark_current_thread,
+)
 from cursus.client.network.backoff import log
-from cursus.client.network.requests import exact, topic_to_publish
-from cursus.client.producer.callers import Putters
-from cursus.client.producer.delivery_failures import Flush, Losses
+from cursus.client.network.requests import to_bytes, topic_to_publish
+from cursus.client.producer.callers import CallerResolver
+from cursus.client.producer.delivery_failures import Flush, LossTracker
 from cursus.client.producer.overrides import call_override
 from cursus.client.producer.record_queue import (
-    LARGEST,
-    OTHER_FIELDS,
-    PLACE,
+    MAX_RECORD_SIZE,
+    RECORD_OVERHEAD,
+    WAIT_BATCH,
     Entry,
-    Line,
-    closed,
-    entry_for,
-    no_partition,
+    RecordQueue,
+    make_entry,
+    no_partition_error,
+    producer_closed_error,
 )
-from cursus.client.producer.sender import NOBODY, Batch, Delivery, Lane, Receipt, Sending, stopped
+from cursus.client.producer.sender import (
+    UNKNOWN_TASK,
+    Batch,
+    Delivery,
+    PartitionSender,
+    Receipt,
+    SenderContext,
+    cancelled_error,
+)
 from cursus.console.terminal import counted
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import MAX_TEXT
 from cursus.system import SAME_PROCESS
 
-#: After this many bytes, :meth:`Producer.put` lets other tasks run, so that lanes can send.
-_TURN: Final = 1 << 17
+#: After this many bytes, :meth:`Producer.put` lets other tasks run, so that senders can send.
+_YIELD_BYTES: Final = 1 << 17
 #: Selects the partition for a key. The arguments are the key and the number of partitions.
 Partitioner = Callable[[bytes, int], int]
 #: Called with the topic, the partition, the number of records, and the error or ``None``.
@@ -71,7 +85,7 @@ class Producer:
     """Sends records to topics. Use it with ``async with``, or call :meth:`close`.
 
     A batch waits at most ``linger`` seconds for more records. If the unacknowledged records
-    take up more than ``buffer_bytes`` bytes, :meth:`put` and :meth:`send` wait. If no answer
+    take up more than ``buffer_bytes`` bytes, :meth:`put` and :meth:`send` wait. If no response
     arrives within ``timeout`` seconds, the record has failed.
     """
 
@@ -97,47 +111,53 @@ class Producer:
         #: Called when a batch was acknowledged or has failed.
         self.on_answer: OnAnswer | None = None
         self.acknowledged = 0
-        self._losses = Losses(str(client.address))
-        self._putters = Putters(_PUT)
-        self._shared = Shared(client)
-        self._owner = Owner(
+        self._losses = LossTracker(str(client.address))
+        self._caller_resolver = CallerResolver(_PUT)
+        self._lazy_connection = Shared(client)
+        self._affinity = LoopAffinity(
             "producer",
             self._uses_loop,
-            self._move_in,
-            client=client._owner,
-            forked=self._close_batches,
+            self._migrate,
+            client=client._affinity,
+            on_fork=self._close_batches,
         )
-        self._sending = Sending(
+        self._sender_context = SenderContext(
             client,
-            self._shared,
-            producer=_new_id(client),
+            self._lazy_connection,
+            producer=_new_producer_id(client),
             acks=acks,
             idempotent=acks == "all" if idempotent is None else idempotent,
             linger=linger,
             timeout=client.timeout if timeout is None else timeout,
             losses=self._losses,
-            owner=self._owner,
-            answered=self._answered,
+            affinity=self._affinity,
+            on_batch_done=self._on_batch_done,
         )
         self._batch_records = min(batch_records, 100_000)
-        self._batch_bytes = min(batch_bytes, LARGEST)
+        self._batch_bytes = min(batch_bytes, MAX_RECORD_SIZE)
         self._partitioner = partitioner
-        self._room = buffer_bytes
+        self._free_buffer_bytes = buffer_bytes
         #: Bytes reserved since other tasks last had a chance to run.
-        self._since_turn = 0
-        self._lanes: dict[tuple[str, int], Lane] = {}
+        self._bytes_since_yield = 0
+        self._partition_senders: dict[tuple[str, int], PartitionSender] = {}
         #: The number of partitions of each topic, and the task that keeps the numbers current.
-        self._counts: dict[str, int] = {}
-        self._refreshing: asyncio.Task[None] | None = None
+        self._partition_counts: dict[str, int] = {}
+        self._refresh_task: asyncio.Task[None] | None = None
         #: For each topic, the current batch for records without a key.
-        self._keyless: dict[str, Batch] = {}
-        self._line = self._new_line()
+        self._keyless_batches: dict[str, Batch] = {}
+        self._record_queue = self._new_record_queue()
         self._closing = asyncio.Lock()
         client.join(self)
-        self._watch_exit()
+        self._register_exit_warning()
 
-    def _new_line(self) -> Line:
-        return Line(self._place, self._look_up, self._counts, self._losses, self._sending.timeout)
+    def _new_record_queue(self) -> RecordQueue:
+        return RecordQueue(
+            self._add_to_batch,
+            self._look_up,
+            self._partition_counts,
+            self._losses,
+            self._sender_context.timeout,
+        )
 
     async def __aenter__(self) -> Self:
         return self
@@ -150,41 +170,45 @@ class Producer:
     ) -> None:
         try:
             # If the block has closed the producer, a subclass's close() has done its work.
-            if self._line.closed or not await self._call_override(self.close, _CLOSE):
+            if self._record_queue.closed or not await self._call_override(self.close, _CLOSE):
                 await _CLOSE(self)
         except RecordsLost as lost:
             if error is None:
                 raise
-            _add_to(error, lost)
+            _attach_losses(error, lost)
 
     # -- event loops and processes ---------------------------------------------------------
 
     def _uses_loop(self) -> bool:
-        refreshes = self._refreshing is not None and not self._refreshing.done()
-        return refreshes or bool(self._line.bytes)
+        refreshes = self._refresh_task is not None and not self._refresh_task.done()
+        return refreshes or bool(self._record_queue.bytes)
 
     def _close_batches(self) -> None:
         """Keep the records of a forked child out of the batches of its parent."""
-        for lane in self._lanes.values():
-            if lane.batch is not None:
-                lane.batch.close()
+        for sender in self._partition_senders.values():
+            if sender.batch is not None:
+                sender.batch.close()
 
-    def _move_in(self, move: Move) -> None:
-        # The broker would take records with the ID and the numbers of others for repetitions.
-        self._sending.producer = _new_id(self.client)
-        if move.new_loop:
-            error = belongs_to_parent("delivery") if move.new_process else stopped(OutcomeUnknown)
-            was_closed, self._line = self._line.closed, self._new_line()
+    def _migrate(self, migration: Migration) -> None:
+        # With the old ID, sequence numbers would repeat, and the broker would drop the records.
+        self._sender_context.producer = _new_producer_id(self.client)
+        if migration.new_loop:
+            error = (
+                forked_error("delivery")
+                if migration.new_process
+                else cancelled_error(OutcomeUnknown)
+            )
+            was_closed, self._record_queue = self._record_queue.closed, self._new_record_queue()
             if was_closed:
-                self._line.close()
-            self._keyless.clear()
-            self._refreshing, self._closing = None, asyncio.Lock()
+                self._record_queue.close()
+            self._keyless_batches.clear()
+            self._refresh_task, self._closing = None, asyncio.Lock()
             self._losses.stop()
-            while self._lanes:
-                self._lanes.popitem()[1].give_up(error)
-            if move.new_process:
+            while self._partition_senders:
+                self._partition_senders.popitem()[1].abandon(error)
+            if migration.new_process:
                 self._losses.forget()
-        self._watch_exit()
+        self._register_exit_warning()
 
     # -- sending ---------------------------------------------------------------------------
 
@@ -202,7 +226,7 @@ class Producer:
         if type(delivery) is not Delivery:  # from the put() of a subclass
             return await delivery
         batch = delivery._batch  # this saves a second check of the event loop
-        return await batch.lane.receipt(batch, delivery._number - 1)
+        return await batch.sender.receipt(batch, delivery._number - 1)
 
     async def put(
         self,
@@ -215,211 +239,236 @@ class Producer:
     ) -> Delivery:
         """Add a record to a batch.
 
-        Waits only if the buffer is full. Does not wait for the broker's answer. A cancelled call
+        Waits only if the buffer is full. Does not wait for the broker's response. A cancelled call
         sends nothing.
 
         If you do not await the delivery and the record is lost, :meth:`flush` raises an error.
         """
-        # This method runs for every record, so it must be fast. _queue handles the rare cases.
+        # This method runs for every record, so it must be fast. _enqueue has the rare cases.
         if type(value) is not bytes:  # the application may change a buffer after the call
-            value = value.encode() if isinstance(value, str) else exact(value)
-        size = len(value) + OTHER_FIELDS
+            value = value.encode() if isinstance(value, str) else to_bytes(value)
+        size = len(value) + RECORD_OVERHEAD
         if key or partition is not None:
             if type(key) is not bytes:
-                key = key.encode() if isinstance(key, str) else exact(key or b"")
+                key = key.encode() if isinstance(key, str) else to_bytes(key or b"")
             size += len(key)
-            batch = self._newest(topic, key, partition)
+            batch = self._newest_batch(topic, key, partition)
         else:
-            batch = self._keyless.get(topic)
+            batch = self._keyless_batches.get(topic)
+        # Fast path: the batch has space, no record is queued, and the same task added the last one.
         if (
             batch is not None
-            and (left := batch.left - size) >= 0
-            and not self._line.bytes
-            and batch.coroutine.cr_running  # quicker than asking for the task and its loop
+            and (free_bytes := batch.free_bytes - size) >= 0
+            and not self._record_queue.bytes
+            and batch.coroutine.cr_running  # quicker than asyncio.current_task()
             and batch.thread._is_owned()
-            and SAME_PROCESS
+            and SAME_PROCESS  # false after a fork
         ):
-            batch.left = left
-        elif (batch := self._at_once(batch, topic, key or b"", partition, size)) is None:
-            return await self._queue(entry_for(topic, value, key, partition, extras, PLACE, None))
+            batch.free_bytes = free_bytes
+        elif (batch := self._reserve_directly(batch, topic, key or b"", partition, size)) is None:
+            return await self._enqueue(
+                make_entry(topic, value, key, partition, extras, WAIT_BATCH, None)
+            )
         values = batch.values
         values.append(value)
         if key or extras is not None:
-            batch.add_rare(key or b"", extras)
+            batch.add_optional_fields(key or b"", extras)
         return Delivery(batch, len(values))
 
-    def _at_once(
+    def _reserve_directly(
         self, batch: Batch | None, topic: str, key: bytes, partition: int | None, size: int
     ) -> Batch | None:
-        """Reserve a place for a record that needs no line, which keeps :meth:`send` fast."""
+        """Reserve space in a batch for a record, or return ``None`` if the record must be queued.
+
+        Bypassing the queue keeps :meth:`send` fast.
+        """
         task = None
         if batch is not None and batch.open and batch.thread._is_owned() and SAME_PROCESS:
-            task = asyncio.current_task(batch.lane.loop)
+            task = asyncio.current_task(batch.sender.loop)
         if task is None:
-            self._owner.enter()
-            task = asyncio.current_task(self._owner.loop)
-        line = self._line
-        if line.bytes:
+            self._affinity.check_call()
+            task = asyncio.current_task(self._affinity.loop)
+        queue = self._record_queue
+        if queue.bytes:
             return None
-        if batch is None or batch.left < size:
-            count = self._counts.get(topic)
-            if line.closed or self._room <= 0 or self._since_turn >= _TURN:
+        if batch is None or batch.free_bytes < size:
+            count = self._partition_counts.get(topic)
+            if (
+                queue.closed
+                or self._free_buffer_bytes <= 0
+                or self._bytes_since_yield >= _YIELD_BYTES
+            ):
                 return None
-            if not count or (partition or 0) >= count or size > LARGEST or len(key) > MAX_TEXT:
+            if (
+                not count
+                or (partition or 0) >= count
+                or size > MAX_RECORD_SIZE
+                or len(key) > MAX_TEXT
+            ):
                 return None
             if partition is None and key:
                 partition = index(self._partitioner(key, count))
-            batch = self._grant(topic, partition, size)
-        batch.left -= size
-        _note_task(batch, task, self._putters)
+            batch = self._reserve_space(topic, partition, size)
+        batch.free_bytes -= size
+        _note_task(batch, task, self._caller_resolver)
         return batch
 
-    async def _queue(self, entry: Entry) -> Delivery:
-        """Take a record through the line."""
-        line = self._line
-        if line.closed:
-            raise closed()
-        entry.caller = self._putters.find(asyncio.current_task())
-        line.enter(entry)
+    async def _enqueue(self, entry: Entry) -> Delivery:
+        """Append a record to the queue, and wait until it is in a batch."""
+        queue = self._record_queue
+        if queue.closed:
+            raise producer_closed_error()
+        entry.caller = self._caller_resolver.find(asyncio.current_task())
+        queue.append(entry)
         try:
-            line.admit()
+            queue.drain()
             if not entry.done:
-                await line.wait(entry)
-            elif self._since_turn >= _TURN:
-                self._since_turn = 0
+                await queue.wait(entry)
+            elif self._bytes_since_yield >= _YIELD_BYTES:
+                self._bytes_since_yield = 0
                 await asyncio.sleep(0)
         except BaseException:
-            line.withdraw(entry)
+            queue.withdraw(entry)
             if entry.batch is not None:
                 entry.batch.withdrawn += (entry.number - 1,)
             raise
         finally:
             if entry.batch is not None:
-                entry.batch.held -= 1
+                entry.batch.pending_puts -= 1
         if entry.batch is None:
-            raise entry.error or closed()
+            raise entry.error or producer_closed_error()
         return Delivery(entry.batch, entry.number)
 
-    def _place(self, entry: Entry) -> bool:
-        """Add a record of the line to a batch. Returns False if the buffer has no room."""
+    def _add_to_batch(self, entry: Entry) -> bool:
+        """Add a record from the queue to a batch. Returns False if the buffer is full."""
         topic, key, partition, size = entry.topic, entry.key, entry.partition, entry.size
         if key or partition is not None:
             if partition is None:
-                partition = index(self._partitioner(key, self._counts[topic]))
-            lane = self._lanes.get((topic, partition))
-            batch = None if lane is None else lane.batch
+                partition = index(self._partitioner(key, self._partition_counts[topic]))
+            sender = self._partition_senders.get((topic, partition))
+            batch = None if sender is None else sender.batch
         else:
-            batch = self._keyless.get(topic)
-        if batch is None or batch.left < size:
-            if self._room <= 0:
+            batch = self._keyless_batches.get(topic)
+        if batch is None or batch.free_bytes < size:
+            if self._free_buffer_bytes <= 0:
                 return False
-            batch = self._grant(topic, partition, size)
+            batch = self._reserve_space(topic, partition, size)
         if entry.caller is not batch.caller:
-            batch.caller, batch.coroutine = entry.caller, NOBODY
+            batch.caller, batch.coroutine = entry.caller, UNKNOWN_TASK
             batch.callers.append((len(batch.values), entry.caller))
-        if entry.era < batch.era:  # noqa: PLR1730 - min() is slower
-            batch.era = entry.era
-        batch.left -= size
+        if entry.generation < batch.generation:  # noqa: PLR1730 - min() is slower
+            batch.generation = entry.generation
+        batch.free_bytes -= size
         batch.values.append(entry.value)
         if key or entry.extras is not None:
-            batch.add_rare(key, entry.extras)
-        if entry.wants >= PLACE:
+            batch.add_optional_fields(key, entry.extras)
+        if entry.wait_for >= WAIT_BATCH:
             entry.batch, entry.number = batch, len(batch.values)
-            if entry.wants == PLACE:
-                batch.held += 1
+            if entry.wait_for == WAIT_BATCH:
+                batch.pending_puts += 1
             else:
-                entry.receipt = batch.lane.claim(batch, entry.number - 1)
+                entry.receipt = batch.sender.add_waiter(batch, entry.number - 1)
         return True
 
-    def _newest(self, topic: str, key: bytes, partition: int | None) -> Batch | None:
+    def _newest_batch(self, topic: str, key: bytes, partition: int | None) -> Batch | None:
         """Return the newest batch for the given partition or key, or ``None``."""
-        count = self._counts.get(topic)
+        count = self._partition_counts.get(topic)
         if count is None or len(key) > MAX_TEXT:
             return None
         if partition is None:
             partition = self._partitioner(key, count)
-        lane = self._lanes.get((topic, partition))
-        return None if lane is None else lane.batch
+        sender = self._partition_senders.get((topic, partition))
+        return None if sender is None else sender.batch
 
-    def _grant(self, topic: str, partition: int | None, size: int) -> Batch:
+    def _reserve_space(self, topic: str, partition: int | None, size: int) -> Batch:
         """Find or create a batch for a record, and reserve buffer space for the batch."""
-        if self._refreshing is None or self._refreshing.done():
-            self._refreshing = asyncio.ensure_future(self._refresh())
+        if self._refresh_task is None or self._refresh_task.done():
+            self._refresh_task = asyncio.ensure_future(self._refresh())
         keyless = partition is None
-        batch = self._keyless.get(topic) if keyless else None
-        if batch is None or not self._takes(batch, size):
-            lane = self._choose(topic, partition)
-            batch = lane.batch
-            if batch is None or not self._takes(batch, size):
-                batch = lane.begin()
+        batch = self._keyless_batches.get(topic) if keyless else None
+        if batch is None or not self._can_accept(batch, size):
+            sender = self._choose_sender(topic, partition)
+            batch = sender.batch
+            if batch is None or not self._can_accept(batch, size):
+                batch = sender.start_batch()
             if keyless:
-                self._keyless[topic] = batch
-        # Each record uses at least OTHER_FIELDS bytes, so this also limits the number of records.
-        records = self._batch_records - len(batch.values)
-        unused = self._batch_bytes - (batch.granted - batch.left)
-        left = max(size, min(_TURN, self._room >> 4, records * OTHER_FIELDS, unused))
-        more = left - batch.left
-        self._room -= more
-        self._since_turn += more
-        batch.granted += more
-        batch.left = left
+                self._keyless_batches[topic] = batch
+        # Each record uses at least RECORD_OVERHEAD bytes, so this also limits their number.
+        records_left = self._batch_records - len(batch.values)
+        bytes_left = self._batch_bytes - (batch.reserved_bytes - batch.free_bytes)
+        free_bytes = max(
+            size,
+            min(
+                _YIELD_BYTES,
+                self._free_buffer_bytes >> 4,
+                records_left * RECORD_OVERHEAD,
+                bytes_left,
+            ),
+        )
+        added = free_bytes - batch.free_bytes
+        self._free_buffer_bytes -= added
+        self._bytes_since_yield += added
+        batch.reserved_bytes += added
+        batch.free_bytes = free_bytes
         return batch
 
     async def _look_up(self, topic: str) -> None:
-        names, timeout = self._sending.names, self._sending.timeout
+        names, timeout = self._sender_context.names, self._sender_context.timeout
         name = names.get(topic) or await topic_to_publish(self.client, topic, timeout)
         definition = await self.client.topic(name, timeout=timeout)
         names[topic] = name
-        self._counts[topic] = definition.partitions
+        self._partition_counts[topic] = definition.partitions
 
     async def _refresh(self) -> None:
         """Notice new partitions, so that all producers send a key to the same partition."""
         while True:
             await asyncio.sleep(self.client.refresh)
-            for topic in list(self._counts):
+            for topic in list(self._partition_counts):
                 with suppress(CursusError):  # the next record of the topic reports the problem
                     await self._look_up(topic)
 
-    def _takes(self, batch: Batch, size: int) -> bool:
-        """Check whether a batch has room for one more record."""
-        used = batch.granted - batch.left
+    def _can_accept(self, batch: Batch, size: int) -> bool:
+        """Can the batch accept one more record of this size?"""
+        used = batch.reserved_bytes - batch.free_bytes
         return (
             batch.open
             and len(batch.values) < self._batch_records
             and used + size <= self._batch_bytes
         )
 
-    def _choose(self, topic: str, partition: int | None) -> Lane:
-        """Return the lane for the given partition.
+    def _choose_sender(self, topic: str, partition: int | None) -> PartitionSender:
+        """Return the sender for the given partition.
 
         Records without a key fill a batch for one partition, then a batch for the next partition.
         """
-        count = self._counts[topic]
+        count = self._partition_counts[topic]
         if partition is None:
-            last = self._keyless.get(topic)
-            partition = 0 if last is None else (last.lane.partition + 1) % count
+            last = self._keyless_batches.get(topic)
+            partition = 0 if last is None else (last.sender.partition + 1) % count
         if not 0 <= partition < count:
-            raise no_partition(topic, partition, count)
-        lane = self._lanes.get((topic, partition))
-        if lane is None:
-            lane = self._lanes[topic, partition] = Lane(self._sending, topic, partition)
-        return lane
+            raise no_partition_error(topic, partition, count)
+        sender = self._partition_senders.get((topic, partition))
+        if sender is None:
+            sender = self._partition_senders[topic, partition] = PartitionSender(
+                self._sender_context, topic, partition
+            )
+        return sender
 
-    # -- calls from lanes ------------------------------------------------------------------
+    # -- calls from senders-----------------------------------------------------------------
 
-    def _answered(self, batch: Batch) -> None:
+    def _on_batch_done(self, batch: Batch) -> None:
         """Release the buffer space of a batch that was acknowledged or has failed."""
-        self._room += batch.granted
-        self._since_turn = 0
-        if self._line.bytes:
-            asyncio.get_running_loop().call_soon(self._line.admit)
+        self._free_buffer_bytes += batch.reserved_bytes
+        self._bytes_since_yield = 0
+        if self._record_queue.bytes:
+            asyncio.get_running_loop().call_soon(self._record_queue.drain)
         count = len(batch.values)
         if batch.error is None:
             self.acknowledged += count
         if count and self.on_answer is not None:
-            self.on_answer(batch.lane.topic, batch.lane.partition, count, batch.error)
+            self.on_answer(batch.sender.topic, batch.sender.partition, count, batch.error)
 
-    # -- the end ---------------------------------------------------------------------------
+    # -- flush and close -------------------------------------------------------------------
 
     async def flush(self, timeout: float | None = None) -> None:
         """Wait until every earlier record has been acknowledged or has failed.
@@ -429,93 +478,107 @@ class Producer:
         ``TimeoutError``, the producer continues to send.
         """
         flush = Flush()
-        await self._settle(flush, timeout)
+        await self._wait_for_flush(flush, timeout)
         self._losses.note_caller(flush, asyncio.current_task)
         self._losses.report(flush)
 
-    async def _settle(self, flush: Flush, timeout: float | None) -> None:
-        self._owner.enter()
+    async def _wait_for_flush(self, flush: Flush, timeout: float | None) -> None:
+        """Wait until the records before a flush are acknowledged or have failed. Raise no loss."""
+        self._affinity.check_call()
         self._losses.begin(flush)
         try:
             async with asyncio.timeout(timeout):
-                self._line.admit()
-                while (moved := self._line.next_move(flush.era)) is not None:
-                    self._hurry(self._losses.era)  # later records may take up the room
-                    await asyncio.wait([moved])
-                for ended in [batch.next_end() for batch in self._hurry(flush.era)]:
-                    await ended
+                self._record_queue.drain()
+                while (progress := self._record_queue.next_progress(flush.generation)) is not None:
+                    self._expedite_batches(
+                        self._losses.generation
+                    )  # later records may occupy the buffer space
+                    await asyncio.wait([progress])
+                for done in [
+                    batch.completion_future() for batch in self._expedite_batches(flush.generation)
+                ]:
+                    await done
         finally:
             self._losses.end(flush)
 
-    def _hurry(self, era: int) -> list[Batch]:
-        return [batch for lane in self._lanes.values() if (batch := lane.hurry(era)) is not None]
+    def _expedite_batches(self, generation: int) -> list[Batch]:
+        return [
+            batch
+            for sender in self._partition_senders.values()
+            if (batch := sender.expedite(generation)) is not None
+        ]
 
     async def close(self) -> None:
         """Send all remaining records and close. Raises :class:`RecordsLost`.
 
         Waits for a close that has already begun, and reports what a cancelled one has lost.
         """
-        if not self._owner.enter_to_close():
+        if not self._affinity.check_close():
             return
         await self._call_override(self.flush, _FLUSH)  # it may still put records
-        await self._end(partial(_FLUSH, self))
+        await self._shut_down_producer(partial(_FLUSH, self))
 
     async def _call_override(self, method: Callable[[], Awaitable[object]], base: object) -> bool:
         """Call a method of a subclass, if there is one. If it fails, send the rest and close."""
-        was_closed = self._line.closed
+        was_closed = self._record_queue.closed
         try:
             return await call_override(method, base)
         except BaseException as error:
             if was_closed and isinstance(error, ClientClosed):
                 return False  # the first close has sent the records that the method puts
-            if self._owner.enter_to_close():
+            if self._affinity.check_close():
                 try:  # after a cancellation, the program wants to wait no longer
-                    await self._end(partial(_FLUSH, self) if isinstance(error, Exception) else None)
+                    await self._shut_down_producer(
+                        partial(_FLUSH, self) if isinstance(error, Exception) else None
+                    )
                 except RecordsLost as lost:
-                    _add_to(error, lost)
+                    _attach_losses(error, lost)
             raise
 
-    async def _end(self, flush: Callable[[], Awaitable[object]] | None) -> None:
-        self._line.close()
+    async def _shut_down_producer(self, flush: Callable[[], Awaitable[object]] | None) -> None:
+        """Refuse new records, run ``flush`` if given, and stop all tasks and the connection."""
+        self._record_queue.close()
         async with self._closing:
             try:
                 if flush is not None:
                     await flush()
             finally:
-                await self._line.stop()
-                await cancel([self._refreshing])
-                for lane in self._lanes.values():
-                    await lane.close()
+                await self._record_queue.stop()
+                await cancel_and_wait([self._refresh_task])
+                for sender in self._partition_senders.values():
+                    await sender.close()
                 self._losses.stop()
-                await self._shared.close()
+                await self._lazy_connection.close()
                 self.client.leave(self)
 
     def _report_at_end(self, flush: Flush, error: BaseException | None) -> None:
         """Raise the losses, or add them to the ``error`` that ends the ``with`` block."""
         losses = self._losses
-        if error is None or losses.has_unplaced(flush):
+        if error is None or losses.has_unbatched(flush):
             try:
                 losses.report(flush)
             finally:
-                losses.report(flush)  # there is no later call for what a `TypeError` has left
+                losses.report(
+                    flush
+                )  # after a `TypeError`, this is the last chance to raise the rest
             return
         try:
             losses.report(flush)
         except RecordsLost as lost:
-            _add_to(error, lost)
+            _attach_losses(error, lost)
 
-    def _watch_exit(self) -> None:
+    def _register_exit_warning(self) -> None:
         self._process = os.getpid()
         _producers.add(self)
-        _watch_worker()
+        _register_worker_exit()
 
-    def _warn(self) -> None:
-        """Log the records about which the program will never hear."""
+    def _warn_unsent(self) -> None:
+        """Log the number of unacknowledged records when a producer is dropped without a close."""
         if self._process is None or self._process != os.getpid():
             return
         self._process = None
-        unsent = self._losses.count + len(self._line.waiting())
-        unsent += sum(lane.unanswered for lane in list(self._lanes.values()))
+        unsent = self._losses.count + len(self._record_queue.pending_entries())
+        unsent += sum(sender.unacknowledged for sender in list(self._partition_senders.values()))
         if unsent:
             log.warning(
                 "%s: a producer ends with %s that the broker has not acknowledged; "
@@ -525,7 +588,7 @@ class Producer:
             )
 
     def __del__(self) -> None:
-        self._warn()
+        self._warn_unsent()
 
 
 _PUT: Final = Producer.put.__code__
@@ -534,41 +597,43 @@ _FLUSH: Final = Producer.flush
 _producers: Final[WeakSet[Producer]] = WeakSet()
 
 
-def _new_id(client: Client) -> str:
+def _new_producer_id(client: Client) -> str:
     return f"{client.random.getrandbits(64):016x}"
 
 
-def _note_task(batch: Batch, task: asyncio.Task[Any] | None, putters: Putters) -> None:
+def _note_task(batch: Batch, task: asyncio.Task[Any] | None, resolver: CallerResolver) -> None:
     """Note which task adds the next records to a batch."""
     # An eager task begins while the one that creates it is still running.
-    if not batch.thread._is_owned() and batch.lane.loop.get_task_factory() is None:
-        batch.thread = pin_thread()
+    if not batch.thread._is_owned() and batch.sender.loop.get_task_factory() is None:
+        batch.thread = mark_current_thread()
     coroutine: object = None if task is None else task.get_coro()
     if coroutine is batch.coroutine:
         return
-    batch.coroutine = coroutine if type(coroutine) is CoroutineType else NOBODY
-    if (caller := putters.find(task)) is not batch.caller:
+    batch.coroutine = coroutine if type(coroutine) is CoroutineType else UNKNOWN_TASK
+    if (caller := resolver.find(task)) is not batch.caller:
         batch.caller = caller
         batch.callers.append((len(batch.values), caller))
 
 
-def _add_to(error: BaseException, lost: RecordsLost) -> None:
+def _attach_losses(error: BaseException, lost: RecordsLost) -> None:
+    """Attach lost records as a note to the exception that is already being raised."""
     error.add_note(str(lost))
     if not isinstance(error, Exception):  # nobody sees the note of an exit
         log.warning("%s", lost)
 
 
-def _watch_worker() -> None:
-    """A forked worker of ``multiprocessing`` ends without the inherited ``atexit`` functions."""
+def _register_worker_exit() -> None:
+    """Make a forked ``multiprocessing`` worker warn too, which skips inherited ``atexit`` hooks."""
     util = sys.modules.get("multiprocessing.util")
     if util is not None:
-        _ask_multiprocessing(util, os.getpid(), util.process.parent_process() is not None)
+        _register_with_multiprocessing(util, os.getpid(), util.process.parent_process() is not None)
 
 
 @cache
-def _ask_multiprocessing(util: ModuleType, _process: int, is_worker: bool) -> None:
+def _register_with_multiprocessing(util: ModuleType, _process: int, is_worker: bool) -> None:
+    """Register the exit hook with ``multiprocessing``. The cache makes it once per process."""
     if not is_worker:  # a worker imports the program before it knows that it is one
-        util.register_after_fork(_producers, lambda _: _watch_worker())
+        util.register_after_fork(_producers, lambda _: _register_worker_exit())
     elif sys.modules["multiprocessing"].get_start_method(allow_none=True) != "spawn":
         util.Finalize(None, _at_exit, exitpriority=-sys.maxsize)  # after those of the program
 
@@ -576,4 +641,4 @@ def _ask_multiprocessing(util: ModuleType, _process: int, is_worker: bool) -> No
 @atexit.register  # on import, so that it runs after the functions of the program, which may flush
 def _at_exit() -> None:
     for producer in list(_producers):
-        producer._warn()
+        producer._warn_unsent()

@@ -1,12 +1,13 @@
-"""The line of records that have no place in a batch yet.
+"""FIFO queue of the records that a producer has not added to a batch yet.
 
-A record waits here for the number of partitions of its topic, for room in the buffer, or for the
-event loop if another thread has sent it. Records leave the line in the order in which they entered
-it. Only those of a topic that is being looked up step aside, so that they delay no other topic.
+A record waits here for the partition count of its topic, for free space in the producer's buffer,
+or for the event loop if another thread has sent it. Records leave the queue in order, with one
+exception: those of a topic that is being looked up move to a side queue, so that they delay no
+other topic.
 
-:meth:`Line.enter` and the questions about the line are for any thread, and all other methods for
-the event loop. There is no lock, because a signal handler that waits for the event loop could
-interrupt its holder.
+The blocking producer calls the methods in the section "in any thread" from application threads. All
+other methods run in the event loop. There is no lock, because a signal handler that waits for the
+event loop could interrupt the thread that holds it.
 """
 
 from __future__ import annotations
@@ -22,26 +23,27 @@ import msgspec
 
 from cursus.client.batches import Extras
 from cursus.client.errors import ClientClosed, InvalidRequest, NotAccepted
-from cursus.client.network.requests import exact
-from cursus.client.producer.delivery_failures import Losses
-from cursus.client.producer.sender import Batch, Receipt, stopped
+from cursus.client.network.requests import to_bytes
+from cursus.client.producer.delivery_failures import LossTracker
+from cursus.client.producer.sender import Batch, Receipt, cancelled_error
 from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
 
 #: Approximate size of a record without its value and key, and maximum size of a whole record.
-OTHER_FIELDS: Final = 64
-LARGEST: Final = MAX_RECORD_BYTES - 4 * MAX_TEXT
-#: After this many records, :meth:`Line.admit` lets the lanes run.
-_STEP: Final = 8192
+RECORD_OVERHEAD: Final = 64
+MAX_RECORD_SIZE: Final = MAX_RECORD_BYTES - 4 * MAX_TEXT
+#: After this many records, :meth:`RecordQueue.drain` yields to the tasks that send batches.
+_DRAIN_STEP: Final = 8192
 
-#: What the caller waits for. In the first two cases, a flush reports the error of its record.
-NOTHING: Final = 0
-ROOM: Final = 1
-PLACE: Final = 2
-RECEIPT: Final = 3
+#: What the caller of a record waits for: nothing, buffer space, the record's position in a batch,
+#: or the broker's response. In the first two cases, the next flush reports a failure.
+WAIT_NONE: Final = 0
+WAIT_SPACE: Final = 1
+WAIT_BATCH: Final = 2
+WAIT_RECEIPT: Final = 3
 
 
 class Entry(msgspec.Struct, eq=False):
-    """A record in the line."""
+    """A record in the queue."""
 
     topic: str
     value: bytes
@@ -49,15 +51,15 @@ class Entry(msgspec.Struct, eq=False):
     partition: int | None
     extras: Extras | None
     size: int
-    wants: int
-    #: The thread or task that has sent it, and its era
-    #: (:mod:`cursus.client.producer.delivery_failures`).
+    wait_for: int
+    #: The thread or task that has sent the record.
     caller: object = None
-    era: int = 0
-    #: Has the record failed, been withdrawn, or got the place for which its caller waits?
+    #: How many flushes had begun when it was queued. Later flushes wait for it.
+    generation: int = 0
+    #: Has the record failed, been withdrawn, or been added to a batch while its caller waits?
     done: bool = False
     error: Exception | None = None
-    #: The place, if the caller wants it. The numbers of a batch start at 1.
+    #: The batch and the position in it, starting at 1. Set only if the caller waits for them.
     batch: Batch | None = None
     number: int = 0
     receipt: asyncio.Future[Receipt] | None = None
@@ -66,146 +68,153 @@ class Entry(msgspec.Struct, eq=False):
     deadline: float = 0.0
 
     @property
-    def is_answered(self) -> bool:
-        """Has a record that wants a receipt got its receipt or its error?"""
+    def has_result(self) -> bool:
+        """Is the receipt or the error of the record available?"""
         return self.error is not None or (self.receipt is not None and self.receipt.done())
 
     def result(self) -> Receipt:
-        """Return the receipt of an answered record, or raise its error."""
+        """Return the receipt of a record that has a result, or raise its error."""
         if self.receipt is None:
-            raise self.error or closed()
+            raise self.error or producer_closed_error()
         return self.receipt.result()
 
 
-def entry_for(
+def make_entry(
     topic: str,
     value: bytes | str,
     key: bytes | str,
     partition: int | None,
     extras: Extras | None,
-    wants: int,
+    wait_for: int,
     caller: object,
 ) -> Entry:
     """Copy a record, which the application may change after its call. Raises if it is invalid."""
     if type(value) is not bytes:
-        value = value.encode() if isinstance(value, str) else exact(value)
+        value = value.encode() if isinstance(value, str) else to_bytes(value)
     if type(key) is not bytes:
-        key = key.encode() if isinstance(key, str) else exact(key or b"")
-    size = len(value) + len(key) + OTHER_FIELDS
-    if size > LARGEST or len(key) > MAX_TEXT:
+        key = key.encode() if isinstance(key, str) else to_bytes(key or b"")
+    size = len(value) + len(key) + RECORD_OVERHEAD
+    if size > MAX_RECORD_SIZE or len(key) > MAX_TEXT:
         text = f"a record of {size} bytes with a key of {len(key)} bytes is too large"
         raise InvalidRequest(text, code="record_too_large")
-    return Entry(topic, value, key, partition, extras, size, wants, caller)
+    return Entry(topic, value, key, partition, extras, size, wait_for, caller)
 
 
-def invalid(error: Exception, wants: int, caller: object) -> Entry:
+def make_invalid_entry(error: Exception, wait_for: int, caller: object) -> Entry:
     """Return an entry that takes the error of an invalid record to the next flush."""
-    return Entry("", b"", b"", None, None, OTHER_FIELDS, wants, caller, error=error)
+    return Entry("", b"", b"", None, None, RECORD_OVERHEAD, wait_for, caller, error=error)
 
 
-def closed() -> ClientClosed:
+def producer_closed_error() -> ClientClosed:
     """Return the error for a record of a closed producer."""
     return ClientClosed("the producer is closed", code="client_closed")
 
 
-#: A close puts this into the line, and no record passes it.
-_END: Final = Entry("", b"", b"", None, None, 0, NOTHING, done=True)
+#: Sentinel that :meth:`RecordQueue.close` appends. Records behind it are never sent.
+_CLOSE_SENTINEL: Final = Entry("", b"", b"", None, None, 0, WAIT_NONE, done=True)
 
 
-class _Aside(deque[Entry]):
+class _SideQueue(deque[Entry]):
     """The records that wait for the look-up of one topic, and its task."""
 
     task: asyncio.Task[None]
 
 
-class Line:
-    """Gives records to ``place`` in order, which returns False if the buffer has no room.
+class RecordQueue:
+    """Passes records in order to ``add_to_batch``, which returns False if the buffer is full.
 
-    ``look_up`` stores the number of partitions of a topic in ``counts``. A record waits at most
-    ``timeout`` seconds for the look-up, and a caller as long for room.
+    ``look_up`` stores the partition count of a topic in ``counts``. A record waits at most
+    ``timeout`` seconds for the look-up, and a caller waits as long for buffer space.
     """
 
     def __init__(
         self,
-        place: Callable[[Entry], bool],
+        add_to_batch: Callable[[Entry], bool],
         look_up: Callable[[str], Awaitable[None]],
         counts: dict[str, int],
-        losses: Losses,
+        losses: LossTracker,
         timeout: float,
     ) -> None:
         #: The size of all waiting records.
         self.bytes = 0
-        #: Has a thread asked the event loop to run :meth:`admit`?
-        self.announced = False
+        #: Has a thread asked the event loop to run :meth:`drain`?
+        self.is_drain_scheduled = False
         self.closed = False
         #: The running look-ups.
         self.tasks: set[asyncio.Task[None]] = set()
         self._entries: deque[Entry] = deque()
-        self._aside: dict[str, _Aside] = {}
-        self._moved: asyncio.Future[None] | None = None
-        self._place = place
+        self._side_queues: dict[str, _SideQueue] = {}
+        self._progress: asyncio.Future[None] | None = None
+        self._add_to_batch = add_to_batch
         self._look_up = look_up
-        self._counts = counts
+        self._partition_counts = counts
         self._losses = losses
         self._timeout = timeout
 
     # -- in any thread ---------------------------------------------------------------------
 
-    def enter(self, entry: Entry) -> None:
-        """Add a record to the end of the line."""
-        entry.era = self._losses.era
+    def append(self, entry: Entry) -> None:
+        """Add a record to the end of the queue."""
+        entry.generation = self._losses.generation
         self.bytes += entry.size
         self._entries.append(entry)
 
-    def holds(self, records: int) -> bool:
-        """Are at least this many records in the line?"""
-        return len(self._entries) + sum(map(len, list(self._aside.values()))) >= records
+    def has_at_least(self, records: int) -> bool:
+        """Are at least this many records in the queue?"""
+        return len(self._entries) + sum(map(len, list(self._side_queues.values()))) >= records
 
     def is_late(self, entry: Entry) -> bool:
-        """Has the record entered after the close, so that it is never sent?"""
+        """Was the record queued after the close, so that it is never sent?"""
         entries = list(self._entries)
-        return _END in entries and entry in entries[entries.index(_END) :]
+        return _CLOSE_SENTINEL in entries and entry in entries[entries.index(_CLOSE_SENTINEL) :]
 
-    def waiting(self) -> list[Entry]:
-        """Return the records that have entered in time and not left."""
+    def pending_entries(self) -> list[Entry]:
+        """Return the records that were queued before the close and are still waiting."""
         entries = list(self._entries)
-        if _END in entries:
-            del entries[entries.index(_END) :]
-        for aside in list(self._aside.values()):
-            entries += list(aside)
+        if _CLOSE_SENTINEL in entries:
+            del entries[entries.index(_CLOSE_SENTINEL) :]
+        for side_queue in list(self._side_queues.values()):
+            entries += list(side_queue)
         return [entry for entry in entries if not entry.done]
 
-    # -- leaving the line ------------------------------------------------------------------
+    # -- leaving the queue ------------------------------------------------------------------
 
-    def next_move(self, era: int) -> asyncio.Future[None] | None:
-        """If records up to an era are in the line, return what ends when some may have left."""
-        if not (self._entries or self._aside):
+    def next_progress(self, generation: int) -> asyncio.Future[None] | None:
+        """Return a future that is done when records may have left the queue.
+
+        Return ``None`` if no record up to this flush generation is waiting.
+        """
+        if not (self._entries or self._side_queues):
             return None
-        queues = [list(queue) for queue in (self._entries, *self._aside.values())]
-        timely = (takewhile(lambda entry: entry is not _END, queue) for queue in queues)
-        if all(entry.done or entry.era > era for queue in timely for entry in queue):
+        queues = [list(queue) for queue in (self._entries, *self._side_queues.values())]
+        before_close = (
+            takewhile(lambda entry: entry is not _CLOSE_SENTINEL, queue) for queue in queues
+        )
+        if all(
+            entry.done or entry.generation > generation for queue in before_close for entry in queue
+        ):
             return None
-        if self._moved is None:
-            self._moved = asyncio.get_running_loop().create_future()
-        return self._moved
+        if self._progress is None:
+            self._progress = asyncio.get_running_loop().create_future()
+        return self._progress
 
-    def _note_move(self) -> None:
-        moved, self._moved = self._moved, None
-        if moved is not None:
-            moved.set_result(None)
+    def _notify_progress(self) -> None:
+        progress, self._progress = self._progress, None
+        if progress is not None:
+            progress.set_result(None)
 
-    def admit(self) -> None:
-        """Give places to the records at the front."""
-        self.announced = False
-        self._note_move()
-        entries, place, loop = self._entries, self._place, asyncio.get_running_loop()
+    def drain(self) -> None:
+        """Move records from the front of the queue into batches, until the buffer is full."""
+        self.is_drain_scheduled = False
+        self._notify_progress()
+        entries, add_to_batch, loop = self._entries, self._add_to_batch, asyncio.get_running_loop()
         deadline = loop.time() + self._timeout
-        # What is known about the topic of the previous record saves the checks for the next.
-        topic: object = _END
-        count, aside = 0, None
-        for _ in range(_STEP):
-            if not entries or (entry := entries[0]) is _END:
-                if not self._aside:  # Ctrl-C in `enter` can leave the sum too high
+        # Consecutive records usually have the same topic, so its look-ups are cached.
+        topic: object = _CLOSE_SENTINEL
+        count, side_queue = 0, None
+        for _ in range(_DRAIN_STEP):
+            if not entries or (entry := entries[0]) is _CLOSE_SENTINEL:
+                if not self._side_queues:  # Ctrl-C in `append` can leave the sum too high
                     self.bytes = 0
                 return
             try:
@@ -215,25 +224,28 @@ class Line:
                     entries.popleft()
                     continue
                 if entry.topic is not topic:
-                    count, aside = self._counts.get(entry.topic, 0), self._aside.get(entry.topic)
+                    count, side_queue = (
+                        self._partition_counts.get(entry.topic, 0),
+                        self._side_queues.get(entry.topic),
+                    )
                     topic = entry.topic
-                if ((entry.partition or 0) >= count or not count) and aside is None:
-                    aside = self._ask(entry.topic)
-                if aside is not None:
+                if ((entry.partition or 0) >= count or not count) and side_queue is None:
+                    side_queue = self._start_look_up(entry.topic)
+                if side_queue is not None:
                     entry.deadline = deadline
-                    aside.append(entry)
-                elif not place(entry):
+                    side_queue.append(entry)
+                elif not add_to_batch(entry):
                     return
-                elif entry.wants:
-                    self._leave(entry)
+                elif entry.wait_for:
+                    self._mark_done(entry)
                 else:
                     self.bytes -= entry.size
             except Exception as error:  # for example, from the application's partitioner
                 self._fail(entry, error)
             entries.popleft()
-        loop.call_soon(self.admit)
+        loop.call_soon(self.drain)
 
-    def _leave(self, entry: Entry) -> None:
+    def _mark_done(self, entry: Entry) -> None:
         entry.done = True
         self.bytes -= entry.size
         if entry.waiter is not None and not entry.waiter.done():
@@ -243,30 +255,30 @@ class Line:
         if not entry.done:
             entry.error = error
             self.withdraw(entry)
-            if entry.wants < PLACE:
-                self._count_lost(entry, error, unplaced=True)
+            if entry.wait_for < WAIT_BATCH:
+                self._count_lost(entry, error, unbatched=True)
 
-    def _count_lost(self, entry: Entry, error: Exception, *, unplaced: bool) -> None:
-        own = self._losses.own(entry.caller)
+    def _count_lost(self, entry: Entry, error: Exception, *, unbatched: bool) -> None:
+        accounts = self._losses.accounts_of(entry.caller)
         entry.caller = None  # the traceback of the error would keep the caller alive
-        self._losses.add(1, error, entry.era, own, unplaced=unplaced)
+        self._losses.add(1, error, entry.generation, accounts, unbatched=unbatched)
 
     def withdraw(self, entry: Entry) -> None:
-        """Take a record out of the line, if it is still there."""
+        """Take a record out of the queue, if it is still there."""
         if entry.done:
             return
         entry.value = b""
-        self._leave(entry)
-        self._note_move()
-        if entry.deadline and (aside := self._aside.get(entry.topic)) is not None:
-            while aside and aside[0].done:
-                aside.popleft()
-            if not aside:  # a flush must not wait for a look-up that no record needs
-                del self._aside[entry.topic]
-                aside.task.cancel()
+        self._mark_done(entry)
+        self._notify_progress()
+        if entry.deadline and (side_queue := self._side_queues.get(entry.topic)) is not None:
+            while side_queue and side_queue[0].done:
+                side_queue.popleft()
+            if not side_queue:  # a flush must not wait for a look-up that no record needs
+                del self._side_queues[entry.topic]
+                side_queue.task.cancel()
 
     async def wait(self, entry: Entry) -> None:
-        """Wait until a record has left the line."""
+        """Wait until a record has left the queue."""
         loop = asyncio.get_running_loop()
         while not entry.done:
             waiter = entry.waiter = loop.create_future()
@@ -276,68 +288,69 @@ class Line:
             finally:
                 timer.cancel()
 
-    async def follow(self, entry: Entry) -> None:
-        """Wait for a record of another thread, until it has left the line and has what it wants."""
-        self.admit()
+    async def wait_for_entry(self, entry: Entry) -> None:
+        """Wait, for another thread, until its record has reached the stage in ``wait_for``."""
+        self.drain()
         await self.wait(entry)
         if entry.receipt is not None and not entry.receipt.done():
             await asyncio.wait([entry.receipt])
 
     def abandon(self, entry: Entry) -> None:
-        """Withdraw the record of an interrupted thread, or else leave its report to a flush."""
+        """Withdraw the record of an interrupted thread, or else let a flush report its error."""
         if entry.batch is not None and entry.receipt is not None:
-            entry.batch.lane.unclaim(entry.batch, entry.number - 1, entry.receipt)
-        elif entry.error is not None and entry.wants == RECEIPT:
-            self._count_lost(entry, entry.error, unplaced=False)
+            entry.batch.sender.cancel_waiter(entry.batch, entry.number - 1, entry.receipt)
+        elif entry.error is not None and entry.wait_for == WAIT_RECEIPT:
+            self._count_lost(entry, entry.error, unbatched=False)
         self.withdraw(entry)
 
     def _expire(self, entry: Entry) -> None:
         if entry.waiter is None or entry.waiter.done():
             return
-        if entry.deadline and entry.topic in self._aside:
+        if entry.deadline and entry.topic in self._side_queues:
             entry.waiter.set_result(None)  # the look-up has its own limit and a more precise error
         else:
             text = f"no room for another record within {self._timeout:g} s"
             self._fail(entry, NotAccepted(text, code="buffer_full"))
-            self.admit()
+            self.drain()
 
     # -- looking up a topic ----------------------------------------------------------------
 
-    def _ask(self, topic: str) -> _Aside:
-        aside = self._aside[topic] = _Aside()
-        aside.task = asyncio.create_task(self._find(topic, aside))
-        aside.task.add_done_callback(partial(self._found, topic, aside))
-        self.tasks.add(aside.task)
-        return aside
+    def _start_look_up(self, topic: str) -> _SideQueue:
+        """Start to look up a topic, and return the side queue for its records."""
+        side_queue = self._side_queues[topic] = _SideQueue()
+        side_queue.task = asyncio.create_task(self._run_look_up(topic, side_queue))
+        side_queue.task.add_done_callback(partial(self._on_look_up_done, topic, side_queue))
+        self.tasks.add(side_queue.task)
+        return side_queue
 
-    async def _find(self, topic: str, aside: _Aside) -> None:
+    async def _run_look_up(self, topic: str, side_queue: _SideQueue) -> None:
         """Look up a topic until that succeeds or no record waits for it.
 
-        An answer refuses only records that were there before the question, because the topic or
+        A response fails only the records that were queued before its request, because the topic or
         the partition may have been created since.
         """
         failure: Exception | None = None
-        while aside:
-            asking = list(aside)
-            expiring = failure and asyncio.ensure_future(self._expire_aside(asking, failure))
+        while side_queue:
+            entries = list(side_queue)
+            expiry_task = failure and asyncio.ensure_future(self._expire_entries(entries, failure))
             try:
                 await self._look_up(topic)
             except Exception as error:
                 failure = error
             else:
-                count = self._counts[topic]
-                for entry in asking:
+                count = self._partition_counts[topic]
+                for entry in entries:
                     if entry.partition and entry.partition >= count:
-                        self._fail(entry, no_partition(topic, entry.partition, count))
+                        self._fail(entry, no_partition_error(topic, entry.partition, count))
                 return
             finally:
-                if expiring:
-                    expiring.cancel()
-                    await asyncio.wait([expiring])
-            for entry in asking:
+                if expiry_task:
+                    expiry_task.cancel()
+                    await asyncio.wait([expiry_task])
+            for entry in entries:
                 self._fail(entry, failure)
 
-    async def _expire_aside(self, entries: list[Entry], error: Exception) -> None:
+    async def _expire_entries(self, entries: list[Entry], error: Exception) -> None:
         """Give up each record at its deadline, with the error of the previous look-up."""
         loop = asyncio.get_running_loop()
         for entry in entries:
@@ -345,17 +358,19 @@ class Line:
                 await asyncio.sleep(seconds)
             self._fail(entry, error)
 
-    def _found(self, topic: str, aside: _Aside, task: asyncio.Task[None]) -> None:
-        """Return the records of a topic to the front of the line."""
+    def _on_look_up_done(
+        self, topic: str, side_queue: _SideQueue, task: asyncio.Task[None]
+    ) -> None:
+        """Return the records of a topic to the front of the queue."""
         self.tasks.discard(task)
-        if self._aside.get(topic) is not aside:
+        if self._side_queues.get(topic) is not side_queue:
             return
-        del self._aside[topic]
+        del self._side_queues[topic]
         if task.cancelled():
-            for entry in aside:
-                self._fail(entry, stopped(NotAccepted))
-        self._entries.extendleft(reversed(aside))
-        self.admit()
+            for entry in side_queue:
+                self._fail(entry, cancelled_error(NotAccepted))
+        self._entries.extendleft(reversed(side_queue))
+        self.drain()
 
     # -- the end ---------------------------------------------------------------------------
 
@@ -363,20 +378,20 @@ class Line:
         """Let no more records in, and refuse those whose ``put()`` has not accepted them."""
         if not self.closed:
             self.closed = True
-            self._entries.append(_END)
-        for entry in self.waiting():
-            if entry.wants == PLACE:
-                self._fail(entry, closed())
+            self._entries.append(_CLOSE_SENTINEL)
+        for entry in self.pending_entries():
+            if entry.wait_for == WAIT_BATCH:
+                self._fail(entry, producer_closed_error())
 
     async def stop(self) -> None:
         """Give up the remaining records and end the look-ups."""
-        for entry in self.waiting():
-            self._fail(entry, stopped(NotAccepted))
+        for entry in self.pending_entries():
+            self._fail(entry, cancelled_error(NotAccepted))
         if self.tasks:
             await asyncio.wait(self.tasks)
 
 
-def no_partition(topic: str, partition: int, count: int) -> InvalidRequest:
+def no_partition_error(topic: str, partition: int, count: int) -> InvalidRequest:
     """Return the error for a partition that a topic with ``count`` partitions does not have."""
     text = f"{topic} has no partition {partition}; it has {count}"
     return InvalidRequest(text, code="partition_not_found")

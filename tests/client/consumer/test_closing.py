@@ -108,7 +108,7 @@ def test_the_search_for_a_waiting_thread_does_not_sleep_on_the_loop(address, mon
         return asyncio.get_running_loop()
 
     monkeypatch.setattr(time, "sleep", noted)
-    monkeypatch.setattr("cursus.client.consumer.commit_on_close._PATIENCE_SECONDS", 0.02)
+    monkeypatch.setattr("cursus.client.consumer.commit_on_close._SEARCH_SECONDS", 0.02)
     consumer = Consumer(Client(address), "t", group=f"awake-{way}")
     with a_portal() as waited:
         loop = waited(start())

@@ -254,7 +254,7 @@ def test_a_wide_topic_needs_few_connections(broker, size, options):
 
 @pytest.mark.parametrize("refill", [0, 5])
 def test_a_partition_without_its_own_connection_notices_a_new_log(broker, monkeypatch, refill):
-    monkeypatch.setattr("cursus.client.consumer.fetcher._CONNECTIONS", 0)
+    monkeypatch.setattr("cursus.client.consumer.fetcher._MAX_CONNECTIONS", 0)
 
     async def main():
         async with Client(broker.address_text) as client, Producer(client) as producer:

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from cursus.client import Record
-from cursus.client.consumer.first_use import Watch
+from cursus.client.consumer.first_use import FirstUseWatch
 from cursus.types import Message
 
 try:
@@ -51,7 +51,7 @@ USES = [
 @pytest.mark.parametrize(("make", "use"), USES)
 def test_a_use_gives_the_plain_result_and_is_reported_once(make, use):
     reports = []
-    watch = Watch(make(), reports.append)
+    watch = FirstUseWatch(make(), reports.append)
     assert use(watch.value) == use(watch.value) == use(make())
     assert [report is watch.value for report in reports] == [True]
 
@@ -59,7 +59,7 @@ def test_a_use_gives_the_plain_result_and_is_reported_once(make, use):
 @pytest.mark.parametrize("make", [record, message, batch])
 def test_passing_by_is_no_use(make):
     reports = []
-    watch = Watch(make(), reports.append)
+    watch = FirstUseWatch(make(), reports.append)
     assert repr(watch.value) == repr(make())
     assert isinstance(watch.value, type(make()))
     assert not isinstance(watch.value, BaseException)
@@ -70,6 +70,6 @@ def test_passing_by_is_no_use(make):
 
 def test_a_record_outlives_its_watch():
     reports = []
-    value = Watch(record(), reports.append).value
+    value = FirstUseWatch(record(), reports.append).value
     assert msgspec.json.decode(msgspec.json.encode(value))["offset"] == 7
     assert (value.offset, type(value), reports) == (7, Record, [])

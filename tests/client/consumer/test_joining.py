@@ -61,7 +61,7 @@ def test_a_member_joins_1000_partitions_over_a_slow_link(runner):
 
 
 def test_a_member_stays_if_the_group_changes_during_its_join(runner, monkeypatch):
-    monkeypatch.setattr("cursus.client.network.requests._OVERLAPPING", 1)
+    monkeypatch.setattr("cursus.client.network.requests._MAX_PIPELINED", 1)
 
     async def main():
         async with runner.client() as near, far_client(runner) as far, Producer(near) as producer:

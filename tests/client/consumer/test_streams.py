@@ -23,7 +23,7 @@ from cursus.client import (
     NotFound,
     Producer,
 )
-from cursus.client.consumer.fetcher import Stream
+from cursus.client.consumer.fetcher import StreamSource
 
 RECORDED = steps("transcripts/stream.jsonl")
 
@@ -51,7 +51,7 @@ async def replayed(connection: str) -> tuple[list[Any], CursusError | None, bool
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     client = Client(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
     given = dict(session[1]["request"]["fields"])
-    stream, offset, found = Stream(client, given), 0, []
+    stream, offset, found = StreamSource(client, given), 0, []
     try:
         for _ in range(frames):
             page = await stream.page(offset, asyncio.get_running_loop().time() + 60)
@@ -138,9 +138,9 @@ def test_a_slow_reader_of_a_stream_holds_little_and_misses_nothing(served: Broke
             async with Consumer(client, "t", push=True) as consumer:
                 first = await consumer.get(60)
                 await asyncio.sleep(0.2)
-                assert sum(len(link._early) for link in client._links) <= 2
-                for link in client._links:
-                    if link._early:
+                assert sum(len(link._buffered_frames) for link in client._open_connections) <= 2
+                for link in client._open_connections:
+                    if link._buffered_frames:
                         link.abort()  # as after the deadline of the broker
                 found = [first, *[await consumer.get(60) for _ in range(299)]]
                 assert [int(record.value) for record in found] == list(range(300))

@@ -18,7 +18,7 @@ from cursus.client import (
     OutcomeUnknown,
     Producer,
 )
-from cursus.client.errors import refused
+from cursus.client.errors import error_from_reply
 from cursus.client.network.backoff import Backoff
 from cursus.wire.error_reply import refusal
 
@@ -62,7 +62,7 @@ def test_only_an_answer_resets_the_delay() -> None:
 )
 def test_a_late_request_says_whether_it_was_accepted(outcome: str, kind: type[Exception]) -> None:
     reply = refusal("request_timeout", outcome=outcome)
-    assert isinstance(refused(reply, "b:9000"), kind)
+    assert isinstance(error_from_reply(reply, "b:9000"), kind)
 
 
 def test_a_poll_that_outlasts_the_request_timeout_is_no_outage(

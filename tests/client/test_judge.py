@@ -49,7 +49,9 @@ def test_a_reused_sequence_number_is_found(monkeypatch):
         try:
             return await deliver(self, batch)
         except asyncio.CancelledError:
-            self.loop.call_soon(vars(self).update, {"_epoch": numbers[0], "_next": numbers[1]})
+            self.loop.call_soon(
+                vars(self).update, {"_epoch": numbers[0], "_next_sequence": numbers[1]}
+            )
             raise
 
     monkeypatch.setattr(sender.PartitionSender, "_deliver", forgetful)

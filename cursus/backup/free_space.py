@@ -34,8 +34,8 @@ class Reserve:
         self.warning: str | None = None
         if self._already_below and shares_free_space(parent, log_dir):
             self.warning = (
-                f"the copy is on the disk of {log_dir}, where less than {mib(self._minimum)} is "
-                "free. With the default settings, a broker refuses writes there"
+                f"the backup is on the disk of {log_dir}, where less than {mib(self._minimum)} is "
+                "free. With the default settings, a broker rejects writes there"
             )
 
     def require(self, needed: int = 0) -> None:
@@ -44,9 +44,10 @@ class Reserve:
             return
         space = Room.at(self._log_dir)
         if not space.holds(needed + self._limit) and shares_free_space(self._parent, self._log_dir):
-            needs = f"the copy needs {mib(needed)}, " if needed else ""
+            needs = f"the backup needs {mib(needed)}, " if needed else ""
             raise BackupError(
                 f"{self._parent} is on the broker's disk: {needs}{mib(space.free)} is free, and "
-                f"{mib(self._limit)} must stay free, or the broker refuses writes"
-                f"{' with the default settings' * self._assumed}. Choose another disk, or make room"
+                f"{mib(self._limit)} must stay free, or the broker rejects writes"
+                f"{' with the default settings' * self._assumed}. "
+                "Choose another disk, or free up space"
             )

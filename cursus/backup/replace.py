@@ -89,7 +89,9 @@ def replacement(
                 )
             yield checked
     except OSError as error:
-        advice = "Make room on that disk" if error.errno in room.FULL else access.advice_for(error)
+        advice = (
+            "Free up space on that disk" if error.errno in room.FULL else access.advice_for(error)
+        )
         text = f"{error.filename or log_dir}: {reason(error)}"
         raise ReplaceError(f"{text}. {advice}" if advice else text) from error
     except LogDirectoryError as error:
@@ -190,7 +192,7 @@ class Replacement:
         if stage == "archiving" and not os.path.lexists(paths.archive):
             raise ReplaceError(
                 f"{paths.archive} is gone, but old files may have been moved there. Mount its disk "
-                "again. If it is lost for good, create an empty directory of this name"
+                "again. If it is permanently lost, create an empty directory of this name"
             )
         return stage
 
@@ -207,7 +209,7 @@ class Replacement:
             if changed := first_mismatch(directory):
                 advice = f"If a broker has run on it, delete {layout.CHECKSUM_LIST} there"
                 if changed_backup([changed]):
-                    advice = "No broker has run on it, so its data may be wrong. Use another copy"
+                    advice = "No broker has run on it, so its data may be wrong. Use another backup"
                 raise ReplaceError(
                     f"{source} differs from its checksum list: {changed.path}: {changed.message}. "
                     f"{advice}"
@@ -358,7 +360,7 @@ class Replacement:
         if archive is not None:
             if not archive.is_complete and not access.can_write_in(archive_parent):
                 raise ReplaceError(
-                    f"{archive_parent} is not writable. Choose another place for the archive"
+                    f"{archive_parent} is not writable. Choose another path for the archive"
                 )
             needed = trees.space_for_copies(log_dir, archive.entries_to_copy(rename=self.rename))
             outdated = trees.space_of(archive.outdated.values())

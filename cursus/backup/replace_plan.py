@@ -8,11 +8,14 @@ these two.
 
 from __future__ import annotations
 
+import json
 import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from typing import Final
+
+import msgspec
 
 from cursus import layout
 from cursus.backup import retention_forecast, trees
@@ -20,6 +23,7 @@ from cursus.backup.replace import Replacement
 from cursus.console.shell import quote
 from cursus.console.terminal import counted
 from cursus.evidence import recovery_report
+from cursus.evidence.fs.files import open_file
 from cursus.formats.metadata.access_risks import Risk, policies, risks, warnings
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.host import access, mounts
@@ -29,12 +33,51 @@ from cursus.replay.losses import signs_of_loss
 from cursus.replay.plan import Plan
 from cursus.replay.record_counts import find_foreign_folders, readable_records
 from cursus.settings.table import DEFAULTS
+from cursus.user_files import DOCUMENT_BYTES
 
 #: The number of topics that get a line of their own.
 _MAX_TOPIC_LINES: Final = 5
 #: The bits of a mode that let other accounts write.
 _WRITABLE_BY_OTHERS: Final = 0o022
 _SAVE_ARCHIVE: Final = "Copy the archive to a persistent disk now."
+
+
+class _ReportStep(msgspec.Struct, frozen=True):
+    """A step in a recovery report. ``owner`` marks the one that restores consumer offsets."""
+
+    owner: bool = False
+
+
+class _Recovery(msgspec.Struct, frozen=True):
+    """Fields of the report that ``inspect-db recover`` writes beside a recovered directory.
+
+    ``source_state`` begins with the path of the directory that was recovered. The defaults stand
+    for a source without a usable report, such as a backup.
+    """
+
+    complete: bool = False
+    source_state: tuple[str, str] | None = None
+    steps: tuple[_ReportStep, ...] = ()
+
+    @property
+    def needs_offsets(self) -> bool:
+        """Whether the user must restore consumer offsets after the replacement."""
+        return any(step.owner for step in self.steps)
+
+    def has_everything_of(self, log_dir: str) -> bool:
+        """Check whether this is a recovery of ``log_dir`` that lost nothing."""
+        return self.complete and self.source_state is not None and self.source_state[0] == log_dir
+
+
+def _read_recovery(source: str | None) -> _Recovery:
+    if source is None:
+        return _Recovery()
+    try:
+        with open_file(recovery_report.report_path(source)) as file:
+            report = json.loads(file.pread(min(file.size, DOCUMENT_BYTES), 0))
+        return msgspec.convert(report, _Recovery)
+    except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
+        return _Recovery()
 
 
 def access_warnings(replacement: Replacement) -> Iterator[str]:
@@ -111,9 +154,10 @@ def steps(replacement: Replacement, *, executing: bool = False) -> Iterator[str]
         yield f"The command will copy {paths.source} into {paths.log_dir}."
     if replacement.ignored_files:
         names = listed(replacement.ignored_files)
-        yield f"The command will not touch what is not Cursus data: {names}."
+        yield f"The command will leave these unrelated files in place: {names}."
     if replacement.left_out:
-        yield f"The command will not copy what no broker reads: {listed(replacement.left_out)}."
+        names = listed(replacement.left_out)
+        yield f"The command will skip these files, which no broker reads: {names}."
 
 
 def consequences(
@@ -121,7 +165,8 @@ def consequences(
 ) -> Iterator[str]:
     """Yield what the broker will no longer serve. ``now_ns`` is a Unix time in nanoseconds."""
     if replacement.old is not None and not replacement.archive_only:
-        yield from _describe_differences(replacement.old, replacement.new)
+        recovery = _read_recovery(replacement.paths.source)
+        yield from _describe_differences(replacement.old, replacement.new, recovery)
     if (new := replacement.new) is not None:
         if new.verdict == "starts_with_damage" or signs_of_loss(new.findings):
             verdict = f"inspect-db verdict {quote(new.log_dir)}"
@@ -135,7 +180,10 @@ def result(replacement: Replacement, *, repeated: bool) -> Iterator[str]:
     if short_lived := mounts.archive_warning(paths.archive, paths.log_dir):
         yield f"WARNING: {short_lived}. {_SAVE_ARCHIVE}"
     corrections = [*directory_correction(replacement), *_describe_owner_fix(replacement)]
-    if repeated:
+    needs_offsets = _read_recovery(paths.source).needs_offsets
+    if needs_offsets:
+        yield f"The recovered directory is {'already ' * repeated}installed in {paths.log_dir}."
+    elif repeated:
         state = f"is identical to {paths.source}" if paths.source else "is empty"
         yield f"Nothing is left to do: {paths.log_dir} already {state}."
     elif replacement.archive_only:
@@ -145,6 +193,9 @@ def result(replacement: Replacement, *, repeated: bool) -> Iterator[str]:
     else:
         yield "Done. Start the broker."
     yield from corrections
+    if needs_offsets and paths.source is not None:
+        yield "Start the broker, and restore the consumer offsets before you start any consumer."
+        yield f"The remaining recovery steps are in {recovery_report.report_path(paths.source)}."
 
 
 def directory_correction(replacement: Replacement) -> Iterator[str]:
@@ -216,7 +267,7 @@ def _count_by_contents(old: Plan, new: Plan | None) -> tuple[Counter[str], dict[
     return counts, copies
 
 
-def _describe_differences(old: Plan, new: Plan | None) -> Iterator[str]:
+def _describe_differences(old: Plan, new: Plan | None, recovery: _Recovery) -> Iterator[str]:
     """Yield the records, topics, policies and groups that differ after the replacement."""
     (before, copies), after = _count_by_contents(old, new), _count_records(new)
     topics = f" Topics: {len(before):,} now, {len(after):,} afterwards." * (
@@ -228,11 +279,11 @@ def _describe_differences(old: Plan, new: Plan | None) -> Iterator[str]:
     yield from _format_table(
         [
             f"{name}: {before[name]:,} now, "
-            + (f"{after[name]:,} afterwards" if name in after else "the topic is gone afterwards")
+            + (f"{after[name]:,} afterwards" if name in after else "the topic will no longer exist")
             for name in shrinking
         ]
         + [
-            f"{name}: {count:,} now, the folder is gone afterwards"
+            f"{name}: {count:,} now, this directory moves to the archive"
             for name, count in copies.items()
         ],
         [*(before[name] - after[name] for name in shrinking), *copies.values()],
@@ -240,15 +291,19 @@ def _describe_differences(old: Plan, new: Plan | None) -> Iterator[str]:
     yield from _describe_policy_changes(old, new)
     groups = new.consumers.groups if new else {}
     if gone := sorted(old.consumers.groups.keys() - groups.keys()):
-        yield f"Groups that are gone afterwards: {listed(gone)}."
-    if changed := sorted(
+        yield f"Groups that will no longer exist: {listed(gone)}."
+    changed = sorted(
         name
         for name, group in old.consumers.groups.items()
         if name in groups and groups[name].offsets != group.offsets
-    ):
-        yield f"Group offsets lost or changed: {listed(changed)}."
-    if new is not None and before:
-        yield f"Only the archive keeps what {new.log_dir} lacks."
+    )
+    lost_nothing = recovery.has_everything_of(old.log_dir)
+    if changed and recovery.needs_offsets:
+        yield f"You will restore the consumer offsets of these groups later: {listed(changed)}."
+    elif changed and not lost_nothing:
+        yield f"Groups whose consumer offsets will change or be removed: {listed(changed)}."
+    if new is not None and before and not lost_nothing:
+        yield f"Any data that is not in {new.log_dir} will remain only in the archive."
 
 
 def _describe_policy_changes(old: Plan, new: Plan | None) -> Iterator[str]:
@@ -272,7 +327,7 @@ def _describe_policy_changes(old: Plan, new: Plan | None) -> Iterator[str]:
         for name, (old_policy, new_policy) in pairs.items()
         if old_policy != new_policy and name not in changed
     ]:
-        yield f"Topics that get another policy: {listed(names)}."
+        yield f"Topics whose policy will change: {listed(names)}."
 
 
 def _describe_retention(
@@ -294,7 +349,7 @@ def _describe_retention(
     yield from _format_table(
         [f"{name}: {count:,}" for name, count in rows], [number for _, number in rows]
     )
-    yield "To keep them, raise the broker's retention, or the topic's if it has its own."
+    yield "To keep the records, increase the broker's retention, or the topic's if it has its own."
 
 
 def _format_table(lines: Sequence[str], records: Sequence[int]) -> Iterator[str]:

@@ -32,7 +32,8 @@ from cursus.storage.errors import reason
 T = TypeVar("T")
 
 _NO_CUT: Final = (
-    "a process holds {0} but gives no cut, so a copy could be inconsistent. If the broker is "
+    "a process has locked {0} but does not accept backup requests, so a backup could be "
+    "inconsistent. If the broker is "
     "starting, try again when it is ready. If it runs in a container, run this command there. "
     "If it is older than 0.3.0 or refuses to start, stop it first"
 )
@@ -106,8 +107,9 @@ def _connect(log_dir: str, lock: OpenFile) -> socket.socket:
         # Any account can bind the address.
         if not access.may_be_broker(peer := channel.peer_account(connection), log_dir):
             raise BackupError(
-                f"a process of the account {peer} answers for {log_dir}, but that account does not "
-                "own the files. If it is the broker's account, run the command as that account"
+                f"a process of the account {peer} claims to be the broker of {log_dir}, but that "
+                "account does not own the files. If it is the broker's account, run the command "
+                "as that account"
             )
         stack.pop_all()
         return connection
@@ -232,28 +234,30 @@ class _RunningBrokerSource:
                     if not isinstance(response, CutFailed):
                         return response, file
                     why = os.fsdecode(response.why)
-                    refusal = BackupError(f"the broker gives no cut: {why}")
+                    refusal = BackupError(f"the broker cannot provide a backup: {why}")
                     self._failure = CutLostError(why) if response.again else refusal
                 except TimeoutError:
-                    self._failure = BackupError("the broker does not answer")
+                    self._failure = BackupError("the broker does not respond")
                 except ConnectionError:
                     self._failure = BackupError(self._explain_disconnect())
                 except OSError as error:
-                    self._failure = BackupError(f"the channel to the broker: {reason(error)}")
+                    self._failure = BackupError(
+                        f"the connection to the broker failed: {reason(error)}"
+                    )
             raise self._failure
 
     def _explain_disconnect(self) -> str:
         try:
             fcntl.flock(self._lock.descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except OSError:
-            return "the broker has closed the channel. It is stopping, or its log has an error"
+            return "the broker has closed the connection. It is stopping, or its log has an error"
         fcntl.flock(self._lock.descriptor, fcntl.LOCK_UN)
         return "the broker has stopped"
 
 
 def _require_type(message: object, kind: type[T]) -> T:
     if not isinstance(message, kind):
-        raise BackupError("the broker has sent an unexpected answer")
+        raise BackupError("the broker has sent an unexpected response")
     return message
 
 
@@ -264,5 +268,5 @@ def _checked_path(entry: CutEntry) -> str:
     """
     path = os.fsdecode(entry.path)
     if "\0" in path or {"", ".", ".."} & set(path.split("/")):
-        raise BackupError("the broker has named a path outside its log directory")
+        raise BackupError("the broker has sent a path outside its log directory")
     return path

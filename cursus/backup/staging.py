@@ -105,7 +105,7 @@ def _check_paths(log_dir: str, target: str) -> tuple[str, str]:
     )
     if all(map(os.path.lexists, guard_files)):
         raise BackupError(
-            f"`cursus replace` has not finished in {log_dir}, so a copy would lack files; "
+            f"`cursus replace` has not finished in {log_dir}, so a backup would be incomplete; "
             "`inspect-db verdict` prints the command that finishes it"
         )
     if os.path.lexists(target.rstrip("/") or "/"):
@@ -113,7 +113,7 @@ def _check_paths(log_dir: str, target: str) -> tuple[str, str]:
     parent, name = os.path.split(target.rstrip("/"))
     parent = os.path.realpath(parent)
     if is_inside(parent, log_dir):
-        raise BackupError(f"{target} is inside the log directory; choose a place outside it")
+        raise BackupError(f"{target} is inside the log directory; choose a path outside it")
     if not os.path.isdir(parent):
         raise BackupError(f"{parent} is not a directory; create it first")
     return log_dir, os.path.join(parent, name)
@@ -212,7 +212,7 @@ def _try_backup(log_dir: str, staging_dir: str, target: str, progress: Progress)
     if mismatch := source.mismatch:
         warnings.append(
             f"{log_dir} differs from its checksum list, although no broker has run on it: "
-            f"{mismatch.path}: {mismatch.message}. The copy has the same difference"
+            f"{mismatch.path}: {mismatch.message}. The backup has the same difference"
         )
     _publish_backup(staging_dir, target)
     left_out = tuple(sorted(source.others.keys() - directories))

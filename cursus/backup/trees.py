@@ -118,8 +118,8 @@ def require_space(folder: str, needed: int, purpose: str, gain: int = 0) -> None
     """Raise :class:`ReplaceError` unless ``needed`` bytes fit, after ``gain`` bytes are freed."""
     if needed and not (space := Room.at(folder)).holds(needed - gain):
         raise ReplaceError(
-            f"{purpose} needs {needed:,} bytes, but the disk of {folder} has room for "
-            f"{max(space.free + gain, 0):,}. Make room first"
+            f"{purpose} needs {needed:,} bytes, but the disk of {folder} has only "
+            f"{max(space.free + gain, 0):,} bytes available. Free up space first"
         )
 
 

@@ -251,7 +251,10 @@ def test_a_folder_that_becomes_a_link_is_not_followed(copy, tmp_path) -> None:
 
 
 def test_a_holder_without_a_cut_is_refused(copy, tmp_path) -> None:
-    with lock_log_directory(str(copy)), pytest.raises(BackupError, match="gives no cut"):
+    with (
+        lock_log_directory(str(copy)),
+        pytest.raises(BackupError, match="does not accept backup requests"),
+    ):
         back_up(str(copy), str(tmp_path / "again"))
     assert os.listdir(tmp_path) == ["copy"]
 
@@ -445,14 +448,14 @@ def test_a_backup_leaves_the_broker_its_reserve(tmp_path, monkeypatch) -> None:
     settings = {"storage_min_free_bytes": 200 * mib, "storage_min_free_percent": 0}
     with BrokerProcess(tmp_path / "logs", **settings) as broker:
         create(broker, "rides", 1, range(100))
-        with pytest.raises(BackupError, match=r"the copy needs .* 208.0 MiB must stay free"):
+        with pytest.raises(BackupError, match=r"the backup needs .* 208.0 MiB must stay free"):
             attempt("refused", 208 * mib + 4096)
         with pytest.raises(BackupError, match=r"disk: 207.0 MiB is free"):
             attempt("given-up", 500 * mib, 500 * mib, 500 * mib, 207 * mib)
         assert attempt("fits", 210 * mib) == ()
     with pytest.raises(BackupError, match=r"72.0 MiB must stay free.*with the default settings"):
         attempt("stopped", 72 * mib)
-    assert "a broker refuses writes there" in attempt("short-before", 30 * mib)[0]
+    assert "a broker rejects writes there" in attempt("short-before", 30 * mib)[0]
     assert sorted(os.listdir(tmp_path)) == ["fits", "logs", "short-before"]
 
 

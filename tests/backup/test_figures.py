@@ -178,4 +178,4 @@ def test_a_copied_folder_is_named_but_not_added_to_its_topic():
     shutil.copytree("log/orders", "log/orders.bak")
     said = replace()
     assert "Readable records: 51 now, 51 afterwards." in said
-    assert "orders.bak, a copy of orders: 30 now, the folder is gone afterwards" in said
+    assert "orders.bak, a copy of orders: 30 now, this directory moves to the archive" in said

@@ -201,12 +201,12 @@ def test_the_plan_names_what_is_given_up_and_changes_nothing():
     assert said.splitlines()[2:] == [
         "Readable records: 6 now, 3 afterwards. Topics: 2 now, 1 afterwards.",
         "  orders: 5 now, 3 afterwards",
-        "  mails: 1 now, the topic is gone afterwards",
-        f"Only the archive keeps what {os.getcwd()}/backup lacks.",
+        "  mails: 1 now, the topic will no longer exist",
+        f"Any data that is not in {os.getcwd()}/backup will remain only in the archive.",
         "RETENTION DELETES 1 record within 5 minutes of the start, with default settings "
         "(see --config):",
         "  orders: 1",
-        "To keep them, raise the broker's retention, or the topic's if it has its own.",
+        "To keep the records, increase the broker's retention, or the topic's if it has its own.",
         "Nothing was changed. To do this, add --execute.",
     ]
 
@@ -215,6 +215,31 @@ def test_the_execution_repeats_the_warnings_of_the_plan_but_not_its_command_line
     planned = replace(*WHOLE[:-1])[1].splitlines()
     assert [line.split()[3] for line in planned[:2]] == ["move", "copy"]
     assert replace(*WHOLE)[1].splitlines() == [*planned[2:-1], "Done. Start the broker."]
+
+
+@pytest.mark.slow
+def test_after_a_complete_recovery_it_reports_no_loss_and_names_the_remaining_step():
+    with BlockingRuntime.start("log", SETTINGS) as runtime:
+        runtime.storage.register_group("billing", "orders", 1)
+        runtime.storage.commit_offsets("billing", "orders", {0: 4})
+    assert run(["recover", "log", "-o", "recovered"]) == 0
+    words = ("--log-dir=log", "--with=recovered", "--archive=archive", "--execute")
+    remaining = [
+        "Start the broker, and restore the consumer offsets before you start any consumer.",
+        f"The remaining recovery steps are in {os.getcwd()}/recovered-report.json.",
+    ]
+    assert replace(*words)[1].splitlines() == [
+        "Readable records: 6 now, 6 afterwards.",
+        'You will restore the consumer offsets of these groups later: "billing".',
+        "Retention deletes nothing within 5 minutes of the start, with default settings "
+        "(see --config).",
+        f"The recovered directory is installed in {os.getcwd()}/log.",
+        *remaining,
+    ]
+    assert replace(*words)[1].splitlines() == [
+        f"The recovered directory is already installed in {os.getcwd()}/log.",
+        *remaining,
+    ]
 
 
 def test_the_plan_names_an_access_list_that_would_be_dropped():

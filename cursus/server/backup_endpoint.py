@@ -97,15 +97,15 @@ class CutService:
         try:
             connection.settimeout(channel.TIMEOUT_SECONDS)
             asyncio.run_coroutine_threadsafe(storage.cut(cut), self._loop).result(_CUT_SECONDS)
-            log.info("a backup has begun")
+            log.info("a backup has started")
             _send_files(cut, connection, storage)
         except ConnectionError:
             pass  # the command has finished or was killed
         except CutLostError as error:
-            log.warning("a backup must begin again: %s", safe_text(str(error)))
+            log.warning("a backup must be retried: %s", safe_text(str(error)))
             _refuse(connection, str(error), again=True)
         except TimeoutError:
-            log.warning("a backup was given up, because the disk or the command did not respond")
+            log.warning("a backup was aborted, because the disk or the command did not respond")
             _refuse(connection, "it has waited too long for its disk or for this command")
         except OSError as error:
             _refuse(connection, f"{error.filename or 'the channel'}: {reason(error)}")

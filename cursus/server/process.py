@@ -153,7 +153,7 @@ class Process:
         )
         await _wait_for_first(startup, loop.create_task(locked.wait()))
         if locked.is_set():
-            log.info("judging %s", self.config.log_dir)
+            log.info("checking %s", self.config.log_dir)
             app = health.application(self.readiness.checks)
             self._health = await self._start_http_server(
                 app, self.config.health_check_port, "health server"
@@ -166,7 +166,7 @@ class Process:
         records = sum(item.log.record_count for item in plan.partitions.values())
         seconds = time.monotonic() - started
         log.info(
-            "judged %s and %s in %.1f s: %s",
+            "checked %s and %s in %.1f s: %s",
             counted(len(plan.topics.topics), "topic"),
             counted(records, "record"),
             seconds,
@@ -189,7 +189,7 @@ class Process:
         await _wait_for_first(startup, stop)
         stop.cancel()
         if not startup.done():
-            log.info("stopping as soon as the directory is judged")
+            log.info("stopping as soon as the startup check has finished")
         return await startup
 
     async def _enter_diagnostics_mode(self, runtime: Runtime) -> None:
@@ -208,7 +208,7 @@ class Process:
             diagnostics.code,
             diagnostics.reason,
         )
-        log.error("diagnostics mode: only /live, /ready and /metrics answer; no file is changed")
+        log.error("diagnostics mode: only /live, /ready and /metrics respond; no file is changed")
         await self._serve_metrics(runtime)
 
     async def _serve_metrics(self, runtime: Runtime) -> None:
@@ -262,7 +262,9 @@ class Process:
         try:
             await asyncio.wait_for(self._close(), self.config.shutdown_timeout_ms / 1000)
         except TimeoutError:
-            raise FatalError("the shutdown took too long; the next startup recovers") from None
+            raise FatalError(
+                "the shutdown took too long; the broker will recover at startup"
+            ) from None
         except (OSError, StoreError) as error:
             raise FatalError(f"storage did not close: {error}") from error
         log.info("stopped")
@@ -300,7 +302,7 @@ class _ProgressLogger:
         if now - self._logged_at >= PROGRESS_SECONDS:
             self._logged_at = now
             log.info(
-                "judging for %.0f s: %s and %s read, %d %% of the bytes",
+                "checking for %.0f s: %s and %s read, %d %% of the bytes",
                 now - self._started,
                 counted(progress.topics, "topic"),
                 counted(progress.records, "record"),

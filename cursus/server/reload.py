@@ -55,7 +55,7 @@ class Reloader:
         except ConfigError as error:
             log.error("the old configuration stays in use: %s", error)
             return self.config
-        log.info("the configuration was read again")
+        log.info("the configuration was reloaded")
         return config
 
     def apply_users(self, clients: Clients) -> None:

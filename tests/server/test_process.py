@@ -106,10 +106,10 @@ def test_a_long_judgement_says_how_far_it_is(
     monkeypatch.setattr("cursus.server.process.PROGRESS_SECONDS", 0.0)
     with caplog.at_level("INFO"):
         run_process(tmp_path / "logs", nothing)
-    told = [text for text in caplog.messages if text.startswith("judging for")]
+    told = [text for text in caplog.messages if text.startswith("checking for")]
     assert told[:2] == [
-        "judging for 0 s: 1 topic and 3 records read, 50 % of the bytes",
-        "judging for 0 s: 2 topics and 6 records read, 100 % of the bytes",
+        "checking for 0 s: 1 topic and 3 records read, 50 % of the bytes",
+        "checking for 0 s: 2 topics and 6 records read, 100 % of the bytes",
     ]
 
 
@@ -237,7 +237,7 @@ def test_hangups_from_the_imports_to_the_exit_only_reload(tmp_path: Path) -> Non
                 break
             time.sleep(0.002)
         child.send_signal(signal.SIGHUP)
-        assert logs("the configuration was read again")
+        assert logs("the configuration was reloaded")
         child.terminate()
         assert logs("] stopped")
         while child.poll() is None:
@@ -255,7 +255,7 @@ def test_the_pass_phrase_of_a_key_is_read_only_at_startup(tmp_path: Path) -> Non
         print("secret", file=child.stdin, flush=True)
         assert logs("ready after")
         child.send_signal(signal.SIGHUP)
-        assert logs("the certificate was read again")
+        assert logs("the certificate was reloaded")
     with command(tmp_path, *files) as (child, logs):
         assert logs("is encrypted, and its pass phrase is missing or wrong")
         assert child.wait() == 1

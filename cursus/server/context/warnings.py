@@ -23,7 +23,7 @@ _group_log = logging.getLogger("cursus.server.group_warnings")
 
 #: Request fields of later upstream releases, each with the consequence of ignoring it.
 _IGNORED: Final = {
-    "event_id": "the ID is not stored, and a repeated event is not recognised by it",
+    "event_id": "the ID is not stored, so it does not prevent duplicate events",
     "aggregate_replay": "the topic gives no guarantee that its aggregates can be replayed",
 }
 
@@ -42,7 +42,7 @@ class RequestWarnings:
         if self._throttle.is_due(reply.code):
             reason = reply.fields.get("reason")
             _request_log.warning(
-                "dropped records for topic %s from %s, which uses acks=0 and is not told: %s "
+                "dropped records for topic %s from %s, which uses acks=0 and gets no error: %s "
                 "(%d of these requests since startup)",
                 safe_text(topic, 250),
                 peer,
@@ -57,8 +57,8 @@ class RequestWarnings:
                 continue
             if self._throttle.is_due(name):
                 _request_log.warning(
-                    "ignored %s in %s for topic %s from %s, because only later releases of the "
-                    "original broker have this field; %s",
+                    "ignored %s in %s for topic %s from %s, because only later releases of "
+                    "upstream Cursus have this field; %s",
                     name,
                     command.name,
                     safe_text(fields.get("topic", ""), 250),
@@ -100,7 +100,7 @@ class GroupWarnings:
             self.check_offset(*commit)
         if len(beyond) > _MAX_AT_STARTUP:
             _group_log.warning(
-                "%d committed offsets in all are beyond the end of their log", len(beyond)
+                "%d committed offsets in total are beyond the end of their log", len(beyond)
             )
 
     def _offsets_beyond_log_end(self) -> Iterator[tuple[str, str, int, int]]:

@@ -139,7 +139,7 @@ class Clients:
         self.counters.too_slow[direction] += 1
         if self._throttle.is_due((direction, peer.rpartition(":")[0])):
             text = "closed the connection of %s: its %s is too slow, and others need the memory"
-            log.warning(text, peer, direction)
+            log.warning(text, peer, "response" if direction == "answer" else direction)
 
     def disconnect(self, principals: Collection[str]) -> int:
         """Close the connections of these users. Return how many were closed."""

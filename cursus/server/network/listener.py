@@ -158,7 +158,7 @@ class Listener:
             if isinstance(error, asyncio.CancelledError):
                 raise
             if self._throttle.is_due(type(error).__name__):
-                log.info("a client did not get through the TLS handshake: %s", error)
+                log.info("the TLS handshake with a client failed: %s", error)
 
     async def close(self) -> None:
         """Stop accepting clients."""

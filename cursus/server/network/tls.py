@@ -60,4 +60,4 @@ class Certificate:
         except ConfigError as error:
             log.error("the old certificate stays in use: %s", error)
         else:
-            log.info("the certificate was read again; new connections use it")
+            log.info("the certificate was reloaded; new connections use it")

@@ -144,12 +144,12 @@ class Config:
     )
     advertised_client_host: str = _setting(
         "",
-        "Host name that METADATA and FIND_COORDINATOR return. Empty for advertised_host.",
+        "Host name that METADATA and FIND_COORDINATOR return. If empty, advertised_host is used.",
         variable="ADVERTISED_CLIENT_HOST",
     )
     advertised_broker_port: int = _setting(
         0,
-        "Port that METADATA and FIND_COORDINATOR return. 0 for the port of the broker.",
+        "Port that METADATA and FIND_COORDINATOR return. If 0, broker_port is used.",
         variable="ADVERTISED_BROKER_PORT",
         correct=_not_negative,
     )
@@ -248,13 +248,13 @@ class Config:
     )
     storage_min_free_bytes: int = _setting(
         67_108_864,
-        "Minimum free disk space in bytes. With less, the broker refuses writes. 0 for no minimum.",
+        "Minimum free disk space in bytes. With less, the broker rejects writes. 0 for no minimum.",
         variable="STORAGE_MIN_FREE_BYTES",
         correct=_not_negative,
     )
     storage_min_free_percent: float = _setting(
         1.0,
-        "Minimum free disk space in percent. With less, the broker refuses writes. 0 for no "
+        "Minimum free disk space in percent. With less, the broker rejects writes. 0 for no "
         "minimum.",
         variable="STORAGE_MIN_FREE_PERCENT",
         correct=_not_negative,
@@ -264,7 +264,7 @@ class Config:
     min_insync_replicas: int = _positive_setting(
         1,
         "In-sync replicas required for acks=all, unless the topic sets its own value. "
-        "If this number is above 1, the broker refuses acks=all, because it has no replicas.",
+        "If this number is above 1, the broker rejects acks=all, because it has no replicas.",
         "--min-insync-replicas",
         "MIN_INSYNC_REPLICAS",
     )
@@ -297,8 +297,8 @@ class Config:
     )
     publish_reply_timeout_ms: int = _setting(
         5000,
-        "Milliseconds after which the broker closes the connection instead of answering a "
-        "PUBLISH. 0 for never.",
+        "Time limit in milliseconds for acknowledging a PUBLISH. After that, the broker closes the "
+        "connection. 0 for no limit.",
         correct=_not_negative,
     )
 
@@ -311,13 +311,13 @@ class Config:
     )
     transaction_timeout_ms: int = _positive_setting(
         60_000,
-        "Milliseconds after its beginning at which the broker aborts an open transaction.",
+        "Time limit in milliseconds for an open transaction. After that, the broker aborts it.",
         "--transaction-timeout-ms",
         "TRANSACTION_TIMEOUT_MS",
     )
     transaction_max_open_bytes: int = _positive_setting(
         134_217_728,
-        "Maximum size of all unfinished transactions together, in bytes of the journal.",
+        "Maximum total size of all unfinished transactions in the transaction journal, in bytes.",
         "--transaction-max-open-bytes",
         "TRANSACTION_MAX_OPEN_BYTES",
     )
@@ -357,7 +357,7 @@ class Config:
     )
     client_request_timeout_ms: int = _positive_setting(
         30_000,
-        "Time limit in milliseconds for one request, and for sending its answer.",
+        "Time limit in milliseconds for one request, and for sending its response.",
         "--client-request-timeout-ms",
         "CLIENT_REQUEST_TIMEOUT_MS",
     )
@@ -378,7 +378,7 @@ class Config:
     )
     max_stream_connections: int = _positive_setting(
         1000,
-        "Maximum number of streams. The broker keeps 16 connections for other requests.",
+        "Maximum number of STREAM connections. The broker keeps 16 connections for other requests.",
         "--max-stream-connections",
     )
 
@@ -412,15 +412,15 @@ class Config:
     # The variable is not HOST, because some shells set that to the name of the machine.
     host: str = _setting(
         "",
-        "Address on which all three ports listen: 127.0.0.1 for this machine only. Empty for every "
-        "interface.",
+        "Address on which the client, health and metrics ports listen. Use 127.0.0.1 to accept "
+        "only local connections. If empty, the broker listens on every interface.",
         "--host",
         "BROKER_HOST",
     )
     advertised_host: str = _setting(
         "",
-        "Host name to return if advertised_client_host is empty. Empty for the listening address, "
-        "or localhost.",
+        "Host name to return if advertised_client_host is empty. If this is empty too, the "
+        "listening address or localhost is used.",
         variable="ADVERTISED_HOST",
     )
 

@@ -61,6 +61,9 @@ def fill(log: Log, comparisons: Sequence[Comparison], settings: Mapping[str, Any
             if _lost(log) or may_add(theirs.log, limits, start or 0, log.end):
                 fillings.append(_Filling(log, comparison, limits))
                 refusals += () if removed else fillings[-1].run()
+    # Without a segment, the directory itself cannot show where its log began.
+    if fillings and not (log.own or removed):
+        log.accept_expiry(max(item.find_first_unexpired() for item in fillings))
     log.unused = {item.name: item.unused() for item in fillings}
     if log.filled:
         log.filled.sort(key=lambda item: item.first)
@@ -179,6 +182,12 @@ class _Filling:
             log.adopt(theirs, rows, compacted + removed)
         if theirs.after_last > log.end and not self._objection(log.end, _END):
             log.longer[name] = theirs.after_last
+
+    def find_first_unexpired(self) -> int:
+        """Return the offset below which retention had removed the records in the backup, or 0."""
+        ends = (gap.last + 1 for gap in self._theirs.gaps if gap.reason == "expired")
+        stop = min(max(ends, default=0), self._limits.expired)
+        return 0 if not stop or self._limits.off or self._objection(0, stop) else stop
 
     def _refusal(self, start: int, stop: int, reason: str) -> str:
         offsets = spanned("offset", start, min(stop, self._theirs.after_last) - 1)

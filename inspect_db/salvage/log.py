@@ -78,6 +78,7 @@ class Log:
         )
         self._compacted: list[Gap] = []
         self._unexpired = layout.MAX_OFFSET + 1
+        self._expired_in_backup = 0
         self.unread_bytes = sum(item.unread_bytes for item in self.own)
         self._account()
 
@@ -163,6 +164,11 @@ class Log:
         self._unexpired = min(self._unexpired, start)
         self._account()
 
+    def accept_expiry(self, stop: int) -> None:
+        """Count the missing offsets below ``stop`` as expired, because a backup shows that."""
+        self._expired_in_backup = stop
+        self._account()
+
     def forget_repaired_damage(self) -> None:
         """Stop counting the damaged bytes and doubtful records that copies have replaced."""
         taken = self.good[self.good["segment"] >= len(self.own)]
@@ -199,8 +205,15 @@ class Log:
             rows = rows[np.argsort(rows["offset"], kind="stable")]
         gaps = [*self._compacted]
         for gap in self.reasons.among(rows, self.end):
-            gaps += self._without_expiry(gap) if gap.reason == "expired" else [gap]
+            for part in self._with_expiry(gap) if gap.reason == "missing" else [gap]:
+                gaps += self._without_expiry(part) if part.reason == "expired" else [part]
         self.gaps = tuple(sorted(gaps, key=lambda gap: gap.first))
+
+    def _with_expiry(self, gap: Gap) -> Iterator[Gap]:
+        if gap.first < self._expired_in_backup:
+            yield Gap(gap.first, min(gap.last, self._expired_in_backup - 1), "expired")
+        if gap.last >= self._expired_in_backup:
+            yield Gap(max(gap.first, self._expired_in_backup), gap.last, "missing")
 
     def _without_expiry(self, gap: Gap) -> Iterator[Gap]:
         if gap.first < self._unexpired:

@@ -6,7 +6,8 @@ backup has is lost.
 
 A backup copies damage as it is, and a restore or a recovery reuses offsets. So the record of a
 backup replaces that of the directory only if :func:`_find_doubt` finds nothing. Every difference is
-reported either way.
+reported either way. The transaction journal has checksums, so it is a third source for the records
+of the last transactions.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
+
+from msgspec import structs
 
 from cursus import layout
 from cursus.evidence.checksums import has_changed, is_verified
@@ -27,6 +30,7 @@ from inspect_db.salvage.from_copies import newest_first
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.lost_keys import find_lost_records
 from inspect_db.salvage.shared_records import ENOUGH_ANCHORS, Change, Run
+from inspect_db.salvage.transactions import Journal
 
 _TEXT_FIELDS: Final = ("payload", "key", "event_type", "metadata", "producer_id")
 _INTERNAL: Final = layout.INTERNAL_TOPIC
@@ -38,7 +42,10 @@ _OTHER_HISTORY: Final = "the directory may have been restored or recovered since
 
 
 def scrub(
-    named: Sequence[Comparison], read_filled_log: Callable[[PartitionKey], Log], only: str | None
+    named: Sequence[Comparison],
+    journal: Journal,
+    read_filled_log: Callable[[PartitionKey], Log],
+    only: str | None,
 ) -> Scrub:
     """Compare the directory with each backup. With ``only``, other topics are not reported."""
     found = Scrub([Compared(each.copy.name, *each.count_compared()) for each in named])
@@ -47,7 +54,7 @@ def scrub(
     for key in sorted(key for key in keys if only in {None, key[0]} or key[0] == _INTERNAL):
         witnesses = [each for each in named if each.is_witness_of(key)]
         if any(each.compare(key).runs for each in witnesses):
-            found.differences += _judge_differences(key, witnesses)
+            found.differences += _judge_differences(key, witnesses, journal)
         lost = {
             each: records
             for each in witnesses
@@ -79,7 +86,9 @@ class _Witness(NamedTuple):
         return offset in self.records
 
 
-def _judge_differences(key: PartitionKey, copies: Sequence[Comparison]) -> Iterator[Difference]:
+def _judge_differences(
+    key: PartitionKey, copies: Sequence[Comparison], journal: Journal
+) -> Iterator[Difference]:
     changes = [
         {item.offset: (item, run) for run in each.compare(key).runs for item in run.changes}
         for each in copies
@@ -95,10 +104,11 @@ def _judge_differences(key: PartitionKey, copies: Sequence[Comparison]) -> Itera
     for offset in offsets:
         differing = [it for it in witnesses if offset in it.changes]
         versions = {it.records.get(offset) for it in witnesses if it.has_vote(offset)}
-        doubts = [_find_doubt(it, key, offset, ours.get(offset)) for it in differing]
+        doubts = [_find_doubt(it, key, offset, ours.get(offset), journal) for it in differing]
         best = doubts.index(None) if None in doubts else 0
         reason = "the backups disagree" if len(versions) > 1 else doubts[best]
-        if reason and offset in ours and ours[offset].transactional_id:
+        own = ours.get(offset)
+        if reason and own is not None and own.transactional_id and not journal.confirms(key, own):
             reason += _UNLESS_DOUBTFUL
         change, name = differing[best].changes[offset][0], differing[best].comparison.copy.name
         yield Difference(*key, offset, change.path, change.position, name, reason is None, reason)
@@ -115,27 +125,43 @@ def _find_doubt_about_log(each: Comparison, log: Log) -> str | None:
 
 
 def _find_doubt(
-    witness: _Witness, key: PartitionKey, offset: int, ours: Record | None
+    witness: _Witness, key: PartitionKey, offset: int, ours: Record | None, journal: Journal
 ) -> str | None:
     """The reason why the record of this backup may be the wrong one."""
     each, theirs = witness.comparison, witness.records.get(offset)
     copy, (change, run) = each.copy, witness.changes[offset]
-    if has_changed(copy.plan.findings, change.their_path):
-        return "the backup's file differs from its checksum list"
-    if not is_verified(copy.evidence, change.their_path):
-        return "the backup has no valid checksums"
-    if ours is None or theirs is None:
-        return "its offset is in doubt"
-    if _has_damaged_file(each, key, change.their_path) or _looks_damaged(theirs, ours):
-        return "the backup's record looks damaged"
-    if not run.anchors:
-        return "no equal record follows, so the log may also have continued differently"
+    if not _is_proven_by_journal(journal, key, ours, theirs):
+        if has_changed(copy.plan.findings, change.their_path):
+            return "the backup's file differs from its checksum list"
+        if not is_verified(copy.evidence, change.their_path):
+            return "the backup has no valid checksums"
+        if ours is None or theirs is None:
+            return "its offset is in doubt"
+        if _has_damaged_file(each, key, change.their_path) or _looks_damaged(theirs, ours):
+            return "the backup's record looks damaged"
+        if journal.confirms(key, ours) and not journal.confirms(key, theirs):
+            return "the transaction journal confirms the directory's record"
+        if not run.anchors:
+            return "no equal record follows, so the log may also have continued differently"
     is_weak = not (change.is_slight or change.same_producer) and run.anchors < ENOUGH_ANCHORS
     if is_weak or any(item.is_foreign for item in run.changes):
         return "it may be another record, and not a damaged one"
     if each.has_older_file(change.path, change.their_path):
         return _OTHER_HISTORY
     return witness.doubt
+
+
+def _is_proven_by_journal(
+    journal: Journal, key: PartitionKey, ours: Record | None, theirs: Record | None
+) -> bool:
+    """Do the records differ only in key or payload, and does the journal have the backup's?
+
+    The checksum of the directory's own journal then covers every byte that would change, so the
+    backup needs none. Without the replacement, a salvage would serve neither version.
+    """
+    if ours is None or theirs is None or not journal.confirms(key, theirs):
+        return False
+    return structs.replace(ours, key=theirs.key, payload=theirs.payload) == theirs
 
 
 def _has_damaged_file(each: Comparison, key: PartitionKey, path: str) -> bool:

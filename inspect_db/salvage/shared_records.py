@@ -329,7 +329,10 @@ def compare_logs(ours: Side, theirs: Side) -> SharedRecords:
     found.cut_other_history(gave_up=gave_up)
     if notes_keys:
         deque(other_parts, maxlen=0)  # reads the keys of the parts that we lack
-        stop = _END if found.parted_at is None else found.parted_at
+        stop = _END
+        if found.parted_at is not None:
+            # Compaction may have removed the first records of the other history.
+            stop = min(found.parted_at, (found.last_anchor or 0) + 1)
         found.unseen_keys = {
             name: last for name, last in other_keys.items() if own_keys.get(name, -1) < last < stop
         }

@@ -66,6 +66,14 @@ class Journal:
             if state.state == "prepare_commit":
                 self._add_unfinished(key, state)
 
+    def confirms(self, partition: PartitionKey, record: Record) -> bool:
+        """Does a decided commit have a record with this sequence number, key and payload?"""
+        transaction = record.transactional_id, record.epoch
+        return any(
+            (it.sequence, it.key, it.payload) == (record.sequence, record.key, record.payload)
+            for it in self.staged.get(partition, {}).get(transaction, ())
+        )
+
     def _add_unfinished(self, key: _Key, state: Transaction) -> None:
         for place, sequence in state.sequence_by_partition.items():
             self.sequences.setdefault(place, {})[key] = sequence

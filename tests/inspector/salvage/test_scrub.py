@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from support.rides import assessed, copy
+from support.rides import assessed, bill, copy
 
 from cursus import layout
 from cursus.backup.staging import back_up
@@ -222,6 +222,79 @@ def test_a_changed_last_record_proves_neither_damage_nor_another_history(logs, m
     document = assessed(logs, monday)
     assert [choice[:2] for choice in list_choices(document)] == [(BACKED_UP - 1, False)]
     assert (document["incidents"], document["offers"]) == ([], [])
+
+
+PAYMENTS = f"payments/{layout.segment_log(0, 0)}"
+
+
+@pytest.fixture
+def paid(tmp_path):
+    """Three transactions with one payment each. The journal keeps the last, with a checksum."""
+    logs, count = tmp_path / "logs", 3
+    with BlockingRuntime.start(str(logs)) as runtime:
+        for topic in ("rides", "payments"):
+            runtime.storage.create_topic(topic, {"partitions": 1})
+        runtime.storage.publish("rides", 0, [Record(payload=b"ride")] * count)
+        runtime.storage.register_group("billing", "rides", 1)
+        for ride in range(count):
+            bill(runtime.storage, ride)
+    return logs
+
+
+@pytest.mark.parametrize("take_backup", [make_backup, copy])
+def test_the_journal_confirms_the_last_record_of_a_backup(paid, tmp_path, take_backup):
+    logs = paid
+    tuesday = take_backup(logs, tmp_path / "tuesday")
+    change(logs / PAYMENTS, b"pay-2", 4, b"3")
+    report, saved = save(logs, tuesday)
+    assert read_values(saved / "payments-0.jsonl") == [b"pay-0", b"pay-1", b"pay-2"]
+    assert (read_values(saved / "replaced/payments-0.jsonl"), report.complete) == ([b"pay-3"], True)
+
+
+def test_the_journal_confirms_nothing_but_the_key_and_the_payload(paid, tmp_path):
+    tuesday = copy(paid, tmp_path / "tuesday")
+    change(paid / PAYMENTS, b"pay-2", 4, b"3")
+    log = tuesday / PAYMENTS
+    start = log.read_bytes().index(b"pay-2")
+    change(log, b"pay-2", log.read_bytes().index(b"open", start) - start, b"O")
+    ((offset, replaced, reason),) = list_choices(assessed(paid, tuesday))
+    assert (offset, replaced, "no valid checksums" in reason) == (4, False, True)
+
+
+def test_the_journal_protects_a_good_record_from_a_damaged_backup(paid, tmp_path):
+    logs = paid
+    publish(logs, "payments", [Record(payload=order(it)) for it in range(5)])
+    other = copy(logs, tmp_path / "other")
+    change(other / PAYMENTS, b"pay-2", 4, b"3")
+    report, saved = save(logs, make_backup(other, tmp_path / "tuesday"))
+    assert read_values(saved / "payments-0.jsonl")[2] == b"pay-2"
+    (difference,) = report.differences
+    assert difference.reason == "the transaction journal confirms the directory's record"
+
+
+def test_keys_written_to_another_history_are_not_lost(logs, monday, tmp_path):
+    """Compaction has removed the first records in which the two histories differ."""
+    publish(logs, "prices", [Record(key=it, payload=b"old") for it in (b"one", b"two", b"three")])
+    tuesday = make_backup(logs, tmp_path / "tuesday")
+    shutil.rmtree(logs)
+    with BlockingRuntime.start(str(copy(monday, logs))) as runtime:
+        runtime.storage.publish("prices", 0, [Record(key=b"busy", payload=b"the new value")] * 3)
+        runtime.storage.partition("prices", 0).roll()
+        runtime.storage.compact("prices", 0)
+    assert assessed(logs, tuesday)["lost_keys"] == []
+
+
+@pytest.mark.parametrize("lost", ["*", "*segment*"])
+def test_offsets_that_had_expired_in_the_backup_are_not_missing(logs, tmp_path, lost):
+    for path in (logs / "orders").glob(layout.segment_log(0, 0).removesuffix("log") + "*"):
+        path.unlink()  # as retention does
+    tuesday = make_backup(logs, tmp_path / "tuesday")
+    for path in (logs / "orders").glob(lost):
+        path.unlink()
+    report, saved = save(logs, tuesday)
+    (orders,) = (item for item in report.partitions if item.topic == "orders")
+    assert [(gap.first, gap.last, gap.reason) for gap in orders.gaps] == [(0, 9, "expired")]
+    assert read_values(saved / "orders-0.jsonl") == list(map(order, range(10, WRITTEN)))
 
 
 def test_a_restored_backup_that_has_continued_is_no_damage(logs, monday, tmp_path):

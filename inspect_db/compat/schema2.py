@@ -1,7 +1,10 @@
-"""The step from schema 2 to 4: ``from_2.sql``, and the part of it that needs Python.
+"""Migrate a database from schema 2 to schema 4, for :mod:`inspect_db.compat.convert`.
 
-Schema 2 has no ranges of damaged offsets and no counts of unread records. The code of a build
-computes them here, from the stored offsets instead of the log directory.
+Most of the migration is in ``from_2.sql``. This module first computes what that script needs and
+schema 2 did not store: the ranges of damaged offsets, and the number of records that each group has
+not read. It rebuilds the runs of consecutive offsets of each segment from the stored rows, because
+the log directory may be gone, and passes them to the code that a build uses
+(:mod:`inspect_db.offsets.partition_offsets`).
 """
 
 from __future__ import annotations
@@ -9,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import apsw
 import numpy as np
@@ -23,7 +26,9 @@ from inspect_db.schema import script
 from inspect_db.values import from_number, from_number_or_none, number, time_text
 from inspect_db.values import name as stored_name
 
-_TABLES: Final = """
+#: The tables that this module fills for ``from_2.sql``. ``_reached`` has the part of each segment
+#: that a broker can read.
+_WORK_TABLES: Final = """
 create table damage (topic, partition, kind, first_offset, last_offset, records);
 create temp table _reached (file_id integer primary key, bytes, records);
 create temp table _log_ends (topic, partition, log_end, missing_offsets, damaged_offsets);
@@ -34,6 +39,8 @@ from replayed_offsets;
 create index temp._unread_by_partition on _unread (topic, partition, group_name);
 create index _segments_in_order on segments (topic, partition, base_offset);
 """
+#: The last two columns say whether the log must start at offset 0, because retention does not apply
+#: to it, and whether the database has a row for each of its records.
 _PARTITIONS: Final = """
 select topic, partition, hwm_checkpoint,
     internal or event_sourcing or (cleanup_policy = 'compact' and revision = 1),
@@ -42,6 +49,7 @@ from partitions
 left join topics using (topic)
 cross join build
 """
+#: The last column says whether the segment is known to be a single run of ordinary records.
 _SEGMENTS: Final = """
 select file_id, base_offset, size, active, deleted, compacted, ends, end_position,
     not (compacted or ends = 'damaged' or coalesce(control, 0) or file_id in (
@@ -52,7 +60,9 @@ left join segment_sums using (file_id)
 where topic = ? and partition = ?
 order by base_offset
 """
-#: Both statements give the position, length, first and last offset, and kind of parts of a segment.
+#: The next two statements list the byte ranges of a segment that have valid records. A row has the
+#: position, the length, the first and last offset, and whether these are control records.
+#: ``_RECORDS`` has a row for each record. ``_OUTLINE`` needs no stored records, but is less exact.
 _RECORDS: Final = """
 select position, length, record_offset, record_offset, control_type is not null
 from record_rows
@@ -72,30 +82,32 @@ order by 1
 
 def convert(copy: apsw.Connection) -> None:
     """Move the data of schema 2 into the tables of schema 4."""
-    for (view,) in _rows(copy, "select name from sqlite_schema where type = 'view'"):
+    for (view,) in _fetch_all(copy, "select name from sqlite_schema where type = 'view'"):
         if re.fullmatch(r"check_q\d+|cm_[a-z_]+", view):
             copy.execute(f"drop view {view}")
-    copy.execute(_TABLES)
-    for topic, partition, hwm, keeps_head, has_records in _rows(copy, _PARTITIONS):
-        _partition(copy, (topic, partition), from_number_or_none(hwm), keeps_head, has_records)
+    copy.execute(_WORK_TABLES)
+    for topic, partition, hwm, starts_at_zero, has_records in _fetch_all(copy, _PARTITIONS):
+        _convert_partition(
+            copy, (topic, partition), from_number_or_none(hwm), starts_at_zero, has_records
+        )
     functions: dict[str, Any] = {
         "cause_of": CAUSES.get,
-        "long_time": _long_time,
+        "long_time": _convert_time,
         "unix_time": lambda nanoseconds: time_text(timestamps.from_unix_ns(nanoseconds)),
         "short_digest": _short_digest,
     }
     for name, function in functions.items():
         copy.create_scalar_function(name, function, 1, deterministic=True)
     statements = script("compat", "from_2.sql")
-    replaced = sorted(set(re.findall(r"\b_old_([a-z_]+)", statements)))
-    for table in replaced:
+    replaced_tables = sorted(set(re.findall(r"\b_old_([a-z_]+)", statements)))
+    for table in replaced_tables:
         copy.execute(f"alter table {table} rename to _old_{table}")
     copy.execute(statements)
-    for table in replaced:
+    for table in replaced_tables:
         copy.execute(f"drop table _old_{table}")
     if copy.execute("select payload_bytes from build").get:
         # Schema 2 stored every payload as a BLOB, which the JSON functions do not read as text.
-        copy.create_scalar_function("stored_name", _stored_name, 1, deterministic=True)
+        copy.create_scalar_function("stored_name", _convert_payload, 1, deterministic=True)
         copy.execute(
             "alter table _record_rows rename payload to blob_payload;"
             "alter table _record_rows add payload any;"
@@ -103,15 +115,16 @@ def convert(copy: apsw.Connection) -> None:
         )
 
 
-def _stored_name(*values: Any) -> Any:
+def _convert_payload(*values: Any) -> Any:
     return None if values[0] is None else stored_name(values[0])
 
 
-def _rows(copy: apsw.Connection, sql: str, *values: Any) -> list[Any]:
+def _fetch_all(copy: apsw.Connection, sql: str, *values: Any) -> list[Any]:
     return copy.execute(sql, values).fetchall()
 
 
-def _long_time(text: str) -> str | None:
+def _convert_time(text: str) -> str | None:
+    """Convert a time of schema 2 to the current form, which has nine decimal digits."""
     try:
         return time_text(timestamps.parse(text))
     except ValueError:
@@ -122,31 +135,48 @@ def _short_digest(data: bytes) -> int:
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "big", signed=True)
 
 
-def _partition(
+def _convert_partition(
     copy: apsw.Connection,
     key: tuple[Any, Any],
     hwm: int | None,
-    keeps_head: bool,
+    starts_at_zero: bool,
     has_records: bool,
 ) -> None:
-    live = []
-    exact = True
-    for row in _rows(copy, _SEGMENTS, *key):
-        file_id, base, size, active, deleted, compacted, ends, end, one_run = row
+    """Compute and store the damage of one partition, and the unread records of its groups.
+
+    ``key`` is the stored topic and partition. The counts of unread records are null if they cannot
+    be exact without a row for each record.
+    """
+    live_segments = []
+    counts_are_exact = True
+    for row in _fetch_all(copy, _SEGMENTS, *key):
+        file_id, base, size, active, deleted, compacted, end_state, end_position, is_one_run = row
         # Only the role of the segment and the end of its scan matter here.
-        ref = SegmentRef("", "", 0, from_number(base), size, active, deleted, compacted, False)
-        scan = SegmentScan(ref, ends, end, None, None, 0, 0, ())
-        parts = copy.execute(_RECORDS if has_records and not one_run else _OUTLINE, (file_id,))
-        segment = LiveSegment.of(scan, _runs(parts, end))
+        ref = SegmentRef(
+            path="",
+            topic="",
+            partition=0,
+            base=from_number(base),
+            size=size,
+            active=active,
+            deleted=deleted,
+            gaps_allowed=compacted,
+            internal=False,
+        )
+        scan = SegmentScan(ref, end_state, end_position, None, None, 0, 0, ())
+        byte_ranges = copy.execute(
+            _RECORDS if has_records and not is_one_run else _OUTLINE, (file_id,)
+        )
+        segment = LiveSegment.of(scan, _join_runs(byte_ranges, end_position))
         copy.execute(
             "insert into _reached select file_id, ?, min(?, record_count) from segments "
             "where file_id = ?",
             (segment.reached.bytes, number(segment.reached.records), file_id),
         )
         if not deleted:
-            live.append(segment)
-            exact = exact and (has_records or one_run)
-    log = partition_offsets(live, keeps_head=keeps_head, hwm=hwm)
+            live_segments.append(segment)
+            counts_are_exact = counts_are_exact and (has_records or is_one_run)
+    log = partition_offsets(live_segments, keeps_head=starts_at_zero, hwm=hwm)
     copy.execute(
         "insert into _log_ends values (?, ?, ?, ?, ?)",
         (*key, *map(number, (log.log_end, log.count("missing"), log.count("damaged")))),
@@ -156,27 +186,41 @@ def _partition(
         [(*key, kind, *map(number, (low, high, high - low + 1))) for kind, low, high in log.damage],
     )
     commits = "select rowid, committed_offset from _unread where topic = ? and partition = ?"
-    for rowid, stored in _rows(copy, commits, *key):
-        offset = from_number(stored)
-        counts = (log.unread(offset), log.unreachable(offset)) if exact else (None, None)
+    for rowid, stored_offset in _fetch_all(copy, commits, *key):
+        offset = from_number(stored_offset)
+        counts = (log.unread(offset), log.unreachable(offset)) if counts_are_exact else (None, None)
         copy.execute(
             "update _unread set place = ?, unread = ?, unreachable = ? where rowid = ?",
             (log.place(offset), *counts, rowid),
         )
 
 
-def _runs(parts: Iterator[Any], first_damage: int) -> OffsetRuns:
-    """Join adjacent parts of a segment whose offsets are consecutive."""
-    runs: list[list[int]] = []
+class _Run(NamedTuple):
+    """Records with consecutive offsets, of which the first is at byte ``position``."""
+
+    first: int
+    last: int
+    position: int
+    is_control: int
+    follows_damage: bool
+
+
+def _join_runs(byte_ranges: Iterator[Any], first_damage: int) -> OffsetRuns:
+    """Join adjacent byte ranges of a segment whose offsets are consecutive.
+
+    ``first_damage`` is the position at which the scan of the segment stopped.
+    """
+    runs: list[_Run] = []
     end = 0
-    for position, length, low, high, kind in parts:
+    for position, length, low, high, is_control in byte_ranges:
         first = from_number(low)
         last = max(first, from_number(high))
-        damaged = position != end or position == first_damage
-        if runs and not damaged and (runs[-1][1] + 1, runs[-1][3]) == (first, kind):
-            runs[-1][1] = last
+        follows_damage = position != end or position == first_damage
+        previous = runs[-1] if runs and not follows_damage else None
+        if previous and previous.last + 1 == first and previous.is_control == is_control:
+            runs[-1] = previous._replace(last=last)
         else:
-            runs.append([first, last, position, kind, damaged])
+            runs.append(_Run(first, last, position, is_control, follows_damage))
         end = position + length
     firsts, lasts, positions, kinds, after_damage = np.array(runs, np.uint64).reshape(-1, 5).T
     return OffsetRuns(

@@ -1,5 +1,8 @@
 """Create a database file under a temporary name, and rename it when it is complete.
 
+:func:`build` is the entry point of every build. It checks the destination, and leaves the content
+to :mod:`inspect_db.load.pipeline`.
+
 The new file is in the same directory as the old one and has the name ``.NAME.building-PID-RANDOM``.
 Worker processes write their shards to the same directory (``….shard-WORKER-NUMBER``). The old
 database is not changed until the new file replaces it. If a build fails, it removes its unfinished
@@ -34,7 +37,7 @@ from inspect_db.schema.coverage import coverage_of
 from inspect_db.schema.partial import restrict
 
 #: A file system counts as full if it has no more than this number of free bytes.
-_ENOUGH: Final = 1 << 20
+_FULL_DISK_BYTES: Final = 1 << 20
 
 
 def build(
@@ -49,7 +52,7 @@ def build(
     or is interrupted, an older database at ``destination`` is unchanged, and no new files remain.
     """
     target = os.path.abspath(destination)
-    _check_folder(target)
+    _check_target_path(target)
     with ExitStack() as stack:
         try:
             source = stack.enter_context(sources.opened(log_dir))
@@ -57,7 +60,7 @@ def build(
             raise BuildError(str(error)) from None
         if source.kind == "database":
             raise BuildError(f"{source.name} is a database already; name the log directory")
-        _check_outside(source, target)
+        _check_outside_source(source, target)
         _check_replaceable(target)
         if not options.force:
             _check_origin(source.name, target)
@@ -67,45 +70,48 @@ def build(
 def _build(
     source: sources.Source, target: str, options: BuildOptions, progress: Progress | None
 ) -> BuildResult:
-    folder, base = os.path.split(target)
-    unfinished = os.path.join(folder, f".{base}.building-{os.getpid()}-{secrets.token_hex(4)}")
+    """Fill a temporary file and rename it. A running broker can make several attempts necessary."""
+    directory, base = os.path.split(target)
+    unfinished = os.path.join(directory, f".{base}.building-{os.getpid()}-{secrets.token_hex(4)}")
     try:
         _remove_abandoned(target)
 
-        def look(looks: Looks) -> BuildResult:
-            _remove(unfinished)
+        def attempt(looks: Looks) -> BuildResult:
+            _remove_unfinished(unfinished)
             if source.reports is not None:
                 return fill_from_reports(source.reports, source.name, target, unfinished, options)
             return fill(source.location, target, unfinished, options, progress, looks)
 
-        result = until_certain(look)
+        result = until_certain(attempt)
         if source.kind != "directory":
-            _restrict(unfinished)
+            _restrict_to_coverage(unfinished)
             result = replace(result, bytes=os.path.getsize(unfinished))
         _publish(unfinished, target)
     except apsw.Error as error:
-        _failed(target, error)
+        _raise_write_error(target, error)
     except LogDirectoryError as error:
         raise BuildError.of(error) from None
     except OSError as error:
         raise BuildError(f"{target}: {error.strerror or error}") from None
     finally:
-        _remove(unfinished)
+        _remove_unfinished(unfinished)
     return result
 
 
-def _restrict(unfinished: str) -> None:
+def _restrict_to_coverage(unfinished: str) -> None:
+    """Remove the tables and values that partial evidence cannot provide."""
     with closing(open_for_writing(unfinished)) as connection:
         coverage = coverage_of(connection)
         assert coverage is not None
         restrict(connection, coverage)
 
 
-def _failed(target: str, error: apsw.Error) -> NoReturn:
+def _raise_write_error(target: str, error: apsw.Error) -> NoReturn:
+    """Raise the :class:`BuildError` that explains an error of SQLite."""
     if isinstance(error, apsw.FullError):
         # The unfinished database still exists. If this database filled the disk, the disk is still
         # full.
-        if shutil.disk_usage(os.path.dirname(target)).free > _ENOUGH:
+        if shutil.disk_usage(os.path.dirname(target)).free > _FULL_DISK_BYTES:
             raise BuildError(NO_TEMPORARY_SPACE) from None
         raise BuildError(f"{target}: no space left for the database") from None
     if isinstance(error, (apsw.CantOpenError, apsw.ReadOnlyError, apsw.PermissionsError)):
@@ -113,22 +119,22 @@ def _failed(target: str, error: apsw.Error) -> NoReturn:
     raise BuildError(f"{target}: the database cannot be written ({error})") from None
 
 
-def _check_outside(source: sources.Source, target: str) -> None:
+def _check_outside_source(source: sources.Source, target: str) -> None:
     if source.kind == "reports":
         return
     # The target can be a link in the log directory, or a link into it.
-    for place in (os.path.dirname(target), target):
-        if is_inside(place, source.within or source.name):
+    for path in (os.path.dirname(target), target):
+        if is_inside(path, source.within or source.name):
             raise BuildError(
                 f"{target} is inside the log directory; nothing is ever written there: "
                 "choose another place"
             )
 
 
-def _check_folder(target: str) -> None:
-    folder = os.path.dirname(target)
-    if not os.path.isdir(folder):
-        raise BuildError(f"{folder}: no such directory")
+def _check_target_path(target: str) -> None:
+    directory = os.path.dirname(target)
+    if not os.path.isdir(directory):
+        raise BuildError(f"{directory}: no such directory")
     try:
         target.encode()
     except UnicodeEncodeError:
@@ -139,10 +145,10 @@ def _check_replaceable(target: str) -> None:
     if os.path.isdir(target):
         raise BuildError(f"{target} is a directory; name a file")
     if os.path.lexists(target):
-        plain = os.path.isfile(target) and not os.path.islink(target)
-        if plain and not os.access(target, os.R_OK):
+        is_regular = os.path.isfile(target) and not os.path.islink(target)
+        if is_regular and not os.access(target, os.R_OK):
             raise BuildError(f"{target}: permission denied; the existing file cannot be read")
-        if not plain or (os.path.getsize(target) and not is_database_file(target)):
+        if not is_regular or (os.path.getsize(target) and not is_database_file(target)):
             raise BuildError(
                 f"{target} exists and was not made by inspect-db; it is not overwritten"
             )
@@ -161,13 +167,13 @@ def _check_origin(log_dir: str, target: str) -> None:
         )
 
 
-def _remove(path: str) -> None:
+def _remove_unfinished(path: str) -> None:
     """Remove an unfinished database and its shards."""
-    folder, base = os.path.split(path)
+    directory, base = os.path.split(path)
     with suppress(OSError):
-        for found in os.listdir(folder):
-            if found.startswith(f"{base}.shard-"):
-                os.unlink(os.path.join(folder, found))
+        for name in os.listdir(directory):
+            if name.startswith(f"{base}.shard-"):
+                os.unlink(os.path.join(directory, name))
     for suffix in ("", "-journal", "-wal", "-shm"):
         with suppress(OSError):  # the caller already reports an earlier error
             os.unlink(path + suffix)
@@ -175,23 +181,24 @@ def _remove(path: str) -> None:
 
 def _remove_abandoned(target: str) -> None:
     """Remove the unfinished files of builds whose process no longer exists."""
-    folder, base = os.path.split(target)
+    directory, base = os.path.split(target)
     pattern = re.compile(
         rf"(\.{re.escape(base)}\.building-([0-9]+)-[0-9a-f]+)(?:-journal|\.shard-[0-9-]+)?"
     )
-    for found in os.listdir(folder):
-        match = pattern.fullmatch(found)
+    for name in os.listdir(directory):
+        match = pattern.fullmatch(name)
         if match is None:
             continue
         try:
             os.kill(int(match[2]), 0)
         except ProcessLookupError:
-            _remove(os.path.join(folder, match[1]))
+            _remove_unfinished(os.path.join(directory, match[1]))
         except (OSError, OverflowError):
             continue
 
 
 def _publish(unfinished: str, target: str) -> None:
+    """Sync the finished database, and replace ``target`` with it atomically."""
     with open(unfinished, "rb") as file:
         sync_to_disk(file.fileno())
     for suffix in ("-journal", "-wal", "-shm"):

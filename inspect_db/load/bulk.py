@@ -1,4 +1,5 @@
-"""Insert many rows from columns, without a loop over the rows.
+"""Insert many rows from columns, without a loop over the rows. The loaders of large tables use
+this.
 
 One SQL statement inserts 100 rows. If all of these rows have the same value in a column, the
 statement binds this value only once. This is faster than a statement for each row.
@@ -19,9 +20,9 @@ from cursus.formats.segment.text_column import Int64s, UInt64s
 from inspect_db.values import SIGNED_MAX, name, number
 
 #: Number of rows that one statement inserts.
-ROWS: Final = 100
+ROWS_PER_STATEMENT: Final = 100
 #: Number of rows whose values are Python objects at the same time.
-_AT_ONCE: Final = 100 * ROWS
+_CHUNK_ROWS: Final = 100 * ROWS_PER_STATEMENT
 #: The values of a column: a list with one value for each row, or one value for all rows.
 Column = list[Any] | None | int | str | bytes
 
@@ -33,16 +34,16 @@ def insert_arrays(
     columns: Mapping[str, NDArray[Any] | int | str | bytes],
 ) -> None:
     """Insert ``count`` rows. Unsigned arrays are converted, all else has its stored form."""
-    for at in range(0, count, _AT_ONCE):
+    for start in range(0, count, _CHUNK_ROWS):
         tick()
-        some: dict[str, Column] = {}
+        chunk: dict[str, Column] = {}
         for column, values in columns.items():
             if isinstance(values, np.ndarray):
-                part = values[at : at + _AT_ONCE]
-                some[column] = store_unsigned(part) if part.dtype == np.uint64 else part.tolist()
+                part = values[start : start + _CHUNK_ROWS]
+                chunk[column] = store_unsigned(part) if part.dtype == np.uint64 else part.tolist()
             else:
-                some[column] = values
-        insert_lists(connection, table, min(_AT_ONCE, count - at), some)
+                chunk[column] = values
+        insert_lists(connection, table, min(_CHUNK_ROWS, count - start), chunk)
 
 
 def store_names(names: Iterable[bytes], codes: Int64s) -> NDArray[np.object_]:
@@ -52,8 +53,8 @@ def store_names(names: Iterable[bytes], codes: Int64s) -> NDArray[np.object_]:
 
 def store_unsigned(values: UInt64s) -> list[Any]:
     """Convert one or more unsigned numbers to their stored form."""
-    found: list[Any] = values.tolist()
-    return found if int(values.max()) <= SIGNED_MAX else [number(value) for value in found]
+    numbers: list[Any] = values.tolist()
+    return numbers if int(values.max()) <= SIGNED_MAX else [number(value) for value in numbers]
 
 
 def insert_lists(
@@ -64,49 +65,54 @@ def insert_lists(
     verb: str = "insert",
 ) -> None:
     """Insert ``count`` rows, whose values have their stored form."""
-    found = columns.values()
-    common = [column for column in found if column is not None and not isinstance(column, list)]
-    each = [column for column in found if isinstance(column, list)]
-    form = tuple(
+    all_columns = columns.values()
+    common = [
+        column for column in all_columns if column is not None and not isinstance(column, list)
+    ]
+    per_row = [column for column in all_columns if isinstance(column, list)]
+    shape = tuple(
         (name, "e" if isinstance(column, list) else "n" if column is None else "c")
         for name, column in columns.items()
     )
-    width = len(each)
+    width = len(per_row)
     values: list[Any] = [None] * (width * count)
-    for at, column in enumerate(each):
-        values[at::width] = column
-    whole = count - count % ROWS
+    for index, column in enumerate(per_row):
+        values[index::width] = column
+    in_full_statements = count - count % ROWS_PER_STATEMENT
 
     def bindings() -> Iterator[list[Any]]:
-        step = width * ROWS
-        for at in range(0, width * whole, step):
-            yield common + values[at : at + step]
+        step = width * ROWS_PER_STATEMENT
+        for index in range(0, width * in_full_statements, step):
+            yield common + values[index : index + step]
 
-    if whole:
-        connection.executemany(_statement(verb, table, form, ROWS), bindings())
-    if whole < count:
+    if in_full_statements:
+        connection.executemany(
+            _insert_statement(verb, table, shape, ROWS_PER_STATEMENT), bindings()
+        )
+    if in_full_statements < count:
         connection.execute(
-            _statement(verb, table, form, count - whole), common + values[width * whole :]
+            _insert_statement(verb, table, shape, count - in_full_statements),
+            common + values[width * in_full_statements :],
         )
 
 
 @lru_cache(maxsize=1024)
-def _statement(verb: str, table: str, form: tuple[tuple[str, str], ...], rows: int) -> str:
+def _insert_statement(verb: str, table: str, shape: tuple[tuple[str, str], ...], rows: int) -> str:
     """The statement that inserts ``rows`` rows.
 
-    ``form`` has the name and the kind of each column. The kind is ``c`` for a value that all rows
+    ``shape`` has the name and the kind of each column. The kind is ``c`` for a value that all rows
     have in common, ``n`` for null, and ``e`` for a separate value in each row.
     """
-    names, kinds = zip(*form, strict=True)
-    common, each = kinds.count("c"), kinds.count("e")
+    names, kinds = zip(*shape, strict=True)
+    common, per_row = kinds.count("c"), kinds.count("e")
     lines = []
     for row in range(rows):
-        shared, own = iter(range(1, common + 1)), iter(range(1, each + 1))
-        marks = [
+        shared, own = iter(range(1, common + 1)), iter(range(1, per_row + 1))
+        placeholders = [
             "null"
             if kind == "n"
-            else f"?{next(shared) if kind == 'c' else common + row * each + next(own)}"
+            else f"?{next(shared) if kind == 'c' else common + row * per_row + next(own)}"
             for kind in kinds
         ]
-        lines.append(f"({', '.join(marks)})")
+        lines.append(f"({', '.join(placeholders)})")
     return f"{verb} into {table} ({', '.join(names)}) values {', '.join(lines)}"

@@ -1,5 +1,8 @@
 """Fill a database: scan the segments, check whether a broker would start, and write the results.
 
+:mod:`inspect_db.load.build` calls :func:`fill`. The *plan* is the result of the startup check: its
+findings, and the state that a broker would have after startup.
+
 A full build begins with an empty database. An update begins with a copy of the old database, and
 removes outdated rows. The next steps are the same for both. All segments without a stored scan are
 scanned. Then the startup plan is computed from the scans of all segments, and its tables are
@@ -34,40 +37,45 @@ from inspect_db.load.options import BuildOptions, BuildResult, Progress
 from inspect_db.load.scan.cache import (
     CachedScan,
     CacheError,
-    KnownSegments,
+    ScanResults,
     decode_scan,
     encode_scan,
 )
 from inspect_db.load.scan.digests import DigestingDirectory
-from inspect_db.load.scan.pool import processes, scan_here, scan_shared
-from inspect_db.load.scan.segment_loader import Item, ScannedItem
+from inspect_db.load.scan.pool import count_scan_processes, scan_in_parallel, scan_in_process
+from inspect_db.load.scan.segment_loader import ScanResult, ScanTask
 from inspect_db.load.tables.assessment import assess
 from inspect_db.load.tables.checkpoints import load_aggregates, load_checkpoints
 from inspect_db.load.tables.consumers import load_consumers, replay_all
 from inspect_db.load.tables.deprecated import load_runs
-from inspect_db.load.tables.files import Content, load_files, stamp
+from inspect_db.load.tables.files import FileDigests, change_stamp, load_files
 from inspect_db.load.tables.findings import load_build, load_changes, load_findings
-from inspect_db.load.tables.logs import judge_logs, load_largest, load_partitions, load_topics
-from inspect_db.load.tables.positions import after_startup, proven
+from inspect_db.load.tables.logs import (
+    compute_log_offsets,
+    load_largest,
+    load_partitions,
+    load_topics,
+)
+from inspect_db.load.tables.positions import groups_after_startup, verify_group_offsets
 from inspect_db.load.tables.producers import load_producers
 from inspect_db.load.tables.snapshots import SnapshotLoader
-from inspect_db.load.tables.stale_rows import Outdated
+from inspect_db.load.tables.stale_rows import OutdatedRows
 from inspect_db.load.tables.stored_inventory import inventory_to_store
 from inspect_db.load.tables.transactions import load_transactions
 from inspect_db.load.update import (
     NotUpdatable,
-    Start,
-    check,
+    ScanPlan,
+    check_updatable,
     copy_database,
-    from_database,
-    from_nothing,
+    plan_full_build,
+    plan_update,
 )
 from inspect_db.load.writer import Writer, open_for_writing, prepare
-from inspect_db.offsets.partition_offsets import reached
+from inspect_db.offsets.partition_offsets import find_readable_prefix
 from inspect_db.schema import schema_scripts, script
 
 #: Errors that can occur if another program has changed the old database.
-_SPOILED: Final = (
+_DAMAGED_DATABASE_ERRORS: Final = (
     CacheError,
     ValueError,
     TypeError,
@@ -80,7 +88,7 @@ _SPOILED: Final = (
     apsw.ConstraintError,
     apsw.SQLError,
 )
-_UNEXPECTED: Final = (
+_UPDATE_FAILED_NOTE: Final = (
     "note: the update failed, so the whole database is built. Unless another program has changed "
     "the database, this is a bug:"
 )
@@ -98,31 +106,37 @@ def fill(
 ) -> BuildResult:
     """Build a database of ``log_dir`` in the file ``unfinished``.
 
+    ``looks`` counts the attempts to confirm findings while a broker may be writing.
+
     An update uses the content of the older database at ``target``.
     """
     # Only the owner can read the file, because the database contains broker data.
     os.close(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
     with stage("building"), DigestingDirectory.at(log_dir) as evidence:
         evidence.hashes = options.hashes
-        _let_the_clock_tick(evidence.entries)
-        full = ""
+        _wait_for_clock_tick(evidence.entries)
+        full_build_reason = ""
         if options.update:
             try:
-                return _Fill(evidence, target, unfinished, options, progress, looks).update()
+                return _BuildAttempt(
+                    evidence, target, unfinished, options, progress, looks
+                ).update()
             except NotUpdatable as reason:
-                full = str(reason)
-            except _SPOILED as error:
-                full = "the database is damaged"
+                full_build_reason = str(reason)
+            except _DAMAGED_DATABASE_ERRORS as error:
+                full_build_reason = "the database is damaged"
                 if not isinstance(error, CacheError | apsw.Error):
-                    logging.getLogger("inspect_db.load.fill").warning(_UNEXPECTED, exc_info=True)
+                    logging.getLogger("inspect_db.load.fill").warning(
+                        _UPDATE_FAILED_NOTE, exc_info=True
+                    )
             os.truncate(unfinished, 0)
-        result = _Fill(evidence, target, unfinished, options, progress, looks).from_nothing()
-        return replace(result, full=full)
+        result = _BuildAttempt(evidence, target, unfinished, options, progress, looks).build_all()
+        return replace(result, full=full_build_reason)
 
 
 @dataclass(slots=True)
-class _Fill:
-    """One attempt to fill the database. ``_done`` and ``_to_scan`` count bytes of logs."""
+class _BuildAttempt:
+    """One attempt to fill the database."""
 
     evidence: DigestingDirectory
     target: str
@@ -130,112 +144,117 @@ class _Fill:
     options: BuildOptions
     progress: Progress | None
     looks: Looks
-    _done: int = 0
-    _to_scan: int = 0
+    _bytes_scanned: int = 0
+    _bytes_to_scan: int = 0
 
-    def from_nothing(self) -> BuildResult:
+    def build_all(self) -> BuildResult:
         """Run a full build."""
         with closing(open_for_writing(self.unfinished)) as connection:
             create_schema(connection)
-            names = survey(self.evidence)
-            return self._run(connection, names, from_nothing(self.evidence, names))
+            file_survey = survey(self.evidence)
+            return self._run(connection, file_survey, plan_full_build(self.evidence, file_survey))
 
     def update(self) -> BuildResult:
         """Update a copy of the old database. Raises :class:`NotUpdatable`."""
-        check(self.target, self.evidence.log_dir, self.options)
+        check_updatable(self.target, self.evidence.log_dir, self.options)
         with (
             copy_database(self.target, self.unfinished),
             closing(open_for_writing(self.unfinished)) as connection,
         ):
-            names = survey(self.evidence)
-            return self._run(connection, names, from_database(connection, self.evidence, names))
+            file_survey = survey(self.evidence)
+            return self._run(
+                connection, file_survey, plan_update(connection, self.evidence, file_survey)
+            )
 
-    def _run(self, connection: apsw.Connection, names: Survey, start: Start) -> BuildResult:
+    def _run(self, connection: apsw.Connection, file_survey: Survey, work: ScanPlan) -> BuildResult:
+        """Scan the segments of ``work``, run the startup check, and write all tables."""
         evidence, options = self.evidence, self.options
-        writer = Writer(connection, start.ids)
-        known = KnownSegments(connection)
-        self._to_scan = sum(item.bytes for item in start.items)
-        for file_id, files, cached in start.cached:
-            known.add(file_id, files, cached.report, cached.summary)
-        read_again: set[str] = set()
+        writer = Writer(connection, work.ids)
+        segments = ScanResults(connection)
+        self._bytes_to_scan = sum(item.bytes for item in work.items)
+        for file_id, files, cached in work.cached:
+            segments.add(file_id, files, cached.report, cached.summary)
+        read_twice: set[str] = set()
         snapshots = SnapshotLoader(connection)
         # Close the scan after any error, so that no worker continues after the build.
         with (
-            stage("reading", self._to_scan, lambda: self._done),
-            closing(self._scan(connection, start)) as scans,
+            stage("reading", self._bytes_to_scan, lambda: self._bytes_scanned),
+            closing(self._scan(connection, work)) as scans,
         ):
             for scanned in scans:
                 item = scanned.item
                 _store_scan(writer, scanned)
-                if not read_once(scanned.report.scan):
-                    read_again.add(item.entry.path)
-                known.add(item.file_id, item.files, scanned.report, scanned.summary)
-                if start.outdated is not None:
-                    runs = len(item.resume.summary.runs) if item.resume else 0
-                    start.outdated.add(scanned.summary.runs, _new_rows(known, item), runs)
+                if not was_read_once(scanned.report.scan):
+                    read_twice.add(item.entry.path)
+                segments.add(item.file_id, item.files, scanned.report, scanned.summary)
+                if work.outdated is not None:
+                    old_runs = len(item.resume.summary.runs) if item.resume else 0
+                    work.outdated.add(scanned.summary.runs, _new_batches(segments, item), old_runs)
                 if item.files.ref.internal:
-                    _store_snapshots(snapshots, known, scanned)
+                    _store_snapshots(snapshots, segments, scanned)
                 blocks = scanned.blocks
                 if blocks is not None:
-                    start.contents[item.entry.path] = Content(blocks.content, blocks.whole)
+                    work.contents[item.entry.path] = FileDigests(blocks.content, blocks.whole)
         connection.execute("begin")
-        rows = known.scans(names.segments)
-        judged = judge(evidence, names, rows, options.config, options.as_of)
-        judged = settled(judged, evidence, self.looks)
-        load_files(writer, evidence, start.contents, hashes=options.hashes)
-        consumers = replay_all(names, known, judged.consumers)
-        load_plan(writer, evidence, judged, consumers, known, options, start.outdated)
+        scan_results = segments.scans(file_survey.segments)
+        plan = judge(evidence, file_survey, scan_results, options.config, options.as_of)
+        plan = settled(plan, evidence, self.looks)
+        load_files(writer, evidence, work.contents, hashes=options.hashes)
+        consumers = replay_all(file_survey, segments, plan.consumers)
+        load_plan(writer, evidence, plan, consumers, segments, options, work.outdated)
         if evidence.location.topic is None:
-            assess(writer, evidence, judged, options.config)
-        document, refusal = inventory_to_store(evidence, known)
-        changed, appeared = _changed(evidence.location, evidence.entries)
-        _doubt_scans(writer, read_again.intersection(changed))
+            assess(writer, evidence, plan, options.config)
+        inventory, inventory_error = inventory_to_store(evidence, segments)
+        changed, appeared = _find_changed_files(evidence.location, evidence.entries)
+        _invalidate_scans(writer, read_twice.intersection(changed))
         if evidence.in_use is not False:
             # The build has completely read every file that it kept open. Later changes to these
             # files do not matter.
-            changed, appeared = tuple(it for it in changed if not evidence.is_held(it)), ()
-        load_changes(writer, changed, appeared, judged)
-        load_build(writer, options, judged, document, refusal, len(changed) + len(appeared))
+            changed, appeared = tuple(path for path in changed if not evidence.is_held(path)), ()
+        load_changes(writer, changed, appeared, plan)
+        load_build(writer, options, plan, inventory, inventory_error, len(changed) + len(appeared))
         connection.execute(script("compat", "columns.sql"))
         connection.execute(script("load", "totals.sql"))
         connection.execute("commit")
         _gather_statistics(connection)
         return BuildResult(
             path=self.target,
-            verdict=judged.verdict,
-            records=sum(summary.records for summary in known.summaries.values()),
+            verdict=plan.verdict,
+            records=sum(summary.records for summary in segments.summaries.values()),
             bytes=os.path.getsize(self.unfinished),
             changed=(*changed, *appeared),
-            scanned=self._to_scan,
+            scanned=self._bytes_to_scan,
         )
 
     def _scan(
-        self, connection: apsw.Connection, start: Start
-    ) -> Generator[ScannedItem, None, None]:
-        jobs = processes(self.options, start.items)
+        self, connection: apsw.Connection, work: ScanPlan
+    ) -> Generator[ScanResult, None, None]:
+        jobs = count_scan_processes(self.options, work.items)
         if jobs > 1:
-            yield from scan_shared(
+            yield from scan_in_parallel(
                 connection,
                 self.evidence,
                 f"{self.unfinished}.shard",
                 self.options,
-                start.items,
+                work.items,
                 jobs,
-                self._advanced,
+                self._report_progress,
             )
             return
         connection.execute("begin")
-        yield from scan_here(connection, self.evidence, self.options, start.items, self._advanced)
+        yield from scan_in_process(
+            connection, self.evidence, self.options, work.items, self._report_progress
+        )
         connection.execute("commit")
 
-    def _advanced(self, size: int) -> None:
-        self._done += size
+    def _report_progress(self, size: int) -> None:
+        self._bytes_scanned += size
         tick()
         if self.progress is not None:
-            self.progress(self._done, self._to_scan)
+            self.progress(self._bytes_scanned, self._bytes_to_scan)
 
 
-def _store_scan(writer: Writer, scanned: ScannedItem) -> None:
+def _store_scan(writer: Writer, scanned: ScanResult) -> None:
     """Write the result of a scan, but not the rows for its records."""
     if scanned.blocks is None:
         return
@@ -253,24 +272,24 @@ def _insert_scan(writer: Writer, cached: CachedScan) -> None:
         writer.insert("_scans", [{"file_id": cached.files.path, "scan": data}])
 
 
-def _new_rows(known: KnownSegments, item: Item) -> Iterator[RowBatch]:
+def _new_batches(known: ScanResults, item: ScanTask) -> Iterator[RowBatch]:
     """The batches that the scan of ``item`` has stored."""
     return known.rows(item.file_id, item.files.ref, item.resume.batches if item.resume else 0)
 
 
-def _store_snapshots(loader: SnapshotLoader, known: KnownSegments, scanned: ScannedItem) -> None:
+def _store_snapshots(loader: SnapshotLoader, known: ScanResults, scanned: ScanResult) -> None:
     """Write the offset snapshots that a scan has found."""
     item, ref = scanned.item, scanned.item.files.ref
-    end = reached(scanned.report.scan, scanned.summary.runs).bytes
+    end = find_readable_prefix(scanned.report.scan, scanned.summary.runs).bytes
     # Unlike "begin", this works whether or not the scan has opened a transaction.
     loader.connection.execute("savepoint snapshots")
-    for batch in _new_rows(known, item):
+    for batch in _new_batches(known, item):
         if batch.consumers is not None:
             loader.insert(item.file_id, ref, batch.consumers.runs(), end)
     loader.connection.execute("release snapshots")
 
 
-def _doubt_scans(writer: Writer, paths: Iterable[str]) -> None:
+def _invalidate_scans(writer: Writer, paths: Iterable[str]) -> None:
     """Mark the stored scans of files that may have changed between two reads.
 
     The next update scans these files again. It needs the old scan to find the outdated rows.
@@ -303,59 +322,59 @@ def _gather_statistics(connection: apsw.Connection) -> None:
 def load_plan(
     writer: Writer,
     evidence: Evidence,
-    judged: Plan,
+    plan: Plan,
     consumers: ConsumerResult,
-    known: KnownSegments,
+    known: ScanResults,
     options: BuildOptions,
-    outdated: Outdated | None,
+    outdated: OutdatedRows | None,
 ) -> None:
-    """Write the content of the plan.
-
-    ``consumers`` is the replay of all consumer records.
+    """Write the tables that depend on the plan. ``consumers`` is the replay of all consumer
+    records.
     """
     summaries = known.summaries
-    load_topics(writer, judged)
-    logs = judge_logs(evidence, judged, summaries)
-    load_partitions(writer, judged, logs, summaries)
+    load_topics(writer, plan)
+    logs = compute_log_offsets(evidence, plan, summaries)
+    load_partitions(writer, plan, logs, summaries)
     load_largest(writer, summaries)
-    groups, doubts = proven(evidence, judged, after_startup(judged, consumers))
+    groups, doubts = verify_group_offsets(evidence, plan, groups_after_startup(plan, consumers))
     load_consumers(writer, groups, logs, doubts)
-    judged = replace(judged, consumers=consumers)
-    load_transactions(writer, evidence, judged, summaries, options, outdated)
-    load_producers(writer, evidence, judged, known)
-    load_checkpoints(writer, judged)
-    load_aggregates(writer, evidence, judged)
-    load_findings(writer, judged)
-    load_runs(writer, judged, known, outdated)
+    plan = replace(plan, consumers=consumers)
+    load_transactions(writer, evidence, plan, summaries, options, outdated)
+    load_producers(writer, evidence, plan, known)
+    load_checkpoints(writer, plan)
+    load_aggregates(writer, evidence, plan)
+    load_findings(writer, plan)
+    load_runs(writer, plan, known, outdated)
 
 
-def _changed(
+def _find_changed_files(
     log_dir: Location, entries: Iterable[Entry]
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """The files that have changed and the files that have appeared since the build began."""
-    with LogDirectory.at(log_dir) as again:
+    with LogDirectory.at(log_dir) as directory:
         changed = []
-        known = set()
+        known_paths = set()
         for entry in entries:
-            known.add(entry.path)
-            now = again.get(entry.path)
-            if entry.type == "file" and (now is None or stamp(now) != stamp(entry)):
+            known_paths.add(entry.path)
+            current = directory.get(entry.path)
+            if entry.type == "file" and (
+                current is None or change_stamp(current) != change_stamp(entry)
+            ):
                 changed.append(entry.path)
-        appeared = [entry.path for entry in again.entries if entry.path not in known]
+        appeared = [entry.path for entry in directory.entries if entry.path not in known_paths]
     return tuple(changed), tuple(appeared)
 
 
-def read_once(scan: SegmentScan) -> bool:
-    """Were the records and the digests of this segment read at the same time?
+def was_read_once(scan: SegmentScan) -> bool:
+    """Return whether the records and the digests of this segment came from the same read.
 
-    A column scan reads the file only once, for the records and the digests. A plain scan reads the
-    file a second time for the digests. A plain scan is used for small segments, and for the part
-    after the last valid record.
+    The vectorized scan reads the file only once. The reference scan reads it a second time for the
+    digests. That scan is used for small segments, and for the part after the last valid record.
     """
     return scan.end == "clean" and scan.segment.size >= DEFAULT.plain_below
 
 
-def _let_the_clock_tick(entries: Iterable[Entry]) -> None:
+def _wait_for_clock_tick(entries: Iterable[Entry]) -> None:
     """Wait until another change to a file would give it a new ``ctime``.
 
     The kernel uses the time of its last tick, so a second change within the same tick is invisible.

@@ -1,15 +1,18 @@
 """Find out which parts of an older database are still valid, for ``build --update``.
 
+:mod:`inspect_db.load.pipeline` calls this module to learn which segments it must scan.
+
 A file counts as unchanged if its type, device, inode, size, modification time and change time are
 the same. Programs cannot set the change time. A file with the same size but other differences, for
 example a copy or a restored backup, also counts as unchanged if its digests are the same. Segments
 that have changed are scanned again.
 
-Only the results of scans are reused (``scan_cache``). For ``__consumer_offsets``, these are the
-rows of the snapshots, and the runs from which the replay continues. No snapshot is decoded again.
-The whole directory is checked again, so an update has the same result as a full build. The
-assessment is kept if nothing has changed for it (``assessed``). Of the tables that grow with each
-transaction, only the rows that may have changed are written again (``outdated``).
+Only the results of scans are reused (:mod:`inspect_db.load.scan.cache`). For
+``__consumer_offsets``, these are the rows of the snapshots, and the runs from which the replay
+continues. No snapshot is decoded again. The whole directory is checked again, so an update has the
+same result as a full build. The assessment is kept if nothing has changed for it
+(``tables/assessment.py``). Of the tables that grow with each transaction, only the rows that may
+have changed are written again (``tables/stale_rows.py``).
 
 Source: docs/design.md, principle 9.
 """
@@ -43,29 +46,30 @@ from inspect_db.db.database import (
     open_database,
 )
 from inspect_db.load.options import BuildOptions, config_text
-from inspect_db.load.scan.cache import CachedScan, CacheError, KnownSegments, decode_scan
+from inspect_db.load.scan.cache import CachedScan, CacheError, ScanResults, decode_scan
 from inspect_db.load.scan.digests import BlockDigester, digest_up_to, read_blocks
-from inspect_db.load.scan.segment_loader import Item, ResumePoint
+from inspect_db.load.scan.segment_loader import ResumePoint, ScanTask
 from inspect_db.load.tables.assessment import TABLES as ASSESSED
-from inspect_db.load.tables.files import Content
-from inspect_db.load.tables.stale_rows import Outdated
+from inspect_db.load.tables.files import FileDigests
+from inspect_db.load.tables.stale_rows import OutdatedRows
 from inspect_db.schema import empty_database
 from inspect_db.values import SqlName, SqlNumber, from_name, from_number, number
 
 #: Tables with the results of scans. An update keeps the rows of unchanged segments in these tables.
-SCANNED: Final = (
+SCAN_TABLES: Final = (
     *("_record_rows", "_later_records", "_consumer_records", "_base_offsets"),
     *("_batches", "_scans", "_file_blocks"),
 )
 #: If a segment has grown, its rows in these tables are replaced.
 _REPLACED: Final = ("_scans", "_file_blocks")
 #: Tables with a row for each transaction. An update replaces only their outdated rows.
-_LONG: Final = ("transaction_partitions", "producer_runs")
-_STAY: Final = {*SCANNED, "files", "_record_headers", "_histories", *ASSESSED}
+_PER_TRANSACTION: Final = ("transaction_partitions", "producer_runs")
+#: Tables that an update does not empty at its start.
+_KEPT_TABLES: Final = {*SCAN_TABLES, "files", "_record_headers", "_histories", *ASSESSED}
 #: If more than this share of a database would be replaced, a new build is faster.
-_MOST: Final = 0.5
+_MAX_CHANGED_SHARE: Final = 0.5
 #: All records are searched for unused headers if this share of them were discarded transactions.
-_WORTH_A_SEARCH: Final = 0.001
+_HEADER_CLEANUP_SHARE: Final = 0.001
 _DIGEST_THREADS: Final = 2
 
 
@@ -74,38 +78,38 @@ class NotUpdatable(Exception):
 
 
 @dataclass(slots=True)
-class Start:
+class ScanPlan:
     """What a build starts with: the IDs of files, the known results, and the segments to scan.
 
     ``outdated`` is ``None`` if the database has no rows of transactions and producers to keep.
     """
 
     ids: dict[str, int]
-    contents: dict[str, Content] = field(default_factory=dict)
+    contents: dict[str, FileDigests] = field(default_factory=dict)
     cached: list[tuple[int, SegmentFiles, CachedScan]] = field(default_factory=list)
-    items: list[Item] = field(default_factory=list)
-    outdated: Outdated | None = None
+    items: list[ScanTask] = field(default_factory=list)
+    outdated: OutdatedRows | None = None
 
-    def kept(self) -> set[int]:
+    def kept_ids(self) -> set[int]:
         """The IDs of the segments whose old rows are still valid."""
         grown = {item.file_id for item in self.items if item.resume is not None}
         return grown | {file_id for file_id, _, _ in self.cached}
 
 
-def from_nothing(evidence: LogDirectory, survey: Survey) -> Start:
+def plan_full_build(evidence: LogDirectory, survey: Survey) -> ScanPlan:
     """Prepare a full build, which scans every segment."""
-    ids = {entry.path: at for at, entry in enumerate(evidence.entries, 1)}
-    start = Start(ids)
+    ids = {entry.path: number for number, entry in enumerate(evidence.entries, 1)}
+    work = ScanPlan(ids)
     for files in survey.segments:
-        start.items.append(_item(evidence, ids, files))
-    start.items.sort(key=lambda item: item.file_id)
-    return start
+        work.items.append(_scan_task(evidence, ids, files))
+    work.items.sort(key=lambda item: item.file_id)
+    return work
 
 
-def _item(evidence: LogDirectory, ids: dict[str, int], files: SegmentFiles) -> Item:
+def _scan_task(evidence: LogDirectory, ids: dict[str, int], files: SegmentFiles) -> ScanTask:
     entry = evidence.get(files.ref.path)
     assert entry is not None
-    return Item(ids[entry.path], files, entry)
+    return ScanTask(ids[entry.path], files, entry)
 
 
 @contextmanager
@@ -116,25 +120,25 @@ def copy_database(target: str, unfinished: str) -> Iterator[None]:
     copy will not change, so a thread writes it to disk while the block runs.
     """
     with open(target, "rb") as source, open(unfinished, "r+b") as copy:
-        left = os.fstat(source.fileno()).st_size
+        remaining = os.fstat(source.fileno()).st_size
         try:
-            while left:
-                done = os.copy_file_range(source.fileno(), copy.fileno(), left)
-                if not done:
+            while remaining:
+                copied = os.copy_file_range(source.fileno(), copy.fileno(), remaining)
+                if not copied:
                     break
-                left -= done
+                remaining -= copied
         except (OSError, AttributeError):  # only Linux has ``copy_file_range``
             source.seek(0)
             copy.seek(0)
             copy.truncate()
             shutil.copyfileobj(source, copy, 1 << 20)
     with FileThreads(1) as threads:
-        written = threads.submit(_write_out, unfinished)
+        sync = threads.submit(_sync_file, unfinished)
         yield
-    written.result()  # Linux reports a failed write only once, so a later fsync would succeed
+    sync.result()  # Linux reports a failed write only once, so a later fsync would succeed
 
 
-def _write_out(path: str) -> None:
+def _sync_file(path: str) -> None:
     fd = os.open(path, os.O_RDONLY)
     try:
         sync_to_disk(fd)
@@ -142,7 +146,7 @@ def _write_out(path: str) -> None:
         os.close(fd)
 
 
-def check(target: str, log_dir: str, options: BuildOptions) -> None:
+def check_updatable(target: str, log_dir: str, options: BuildOptions) -> None:
     """Check that the old database was built from this directory with these options.
 
     Raises :class:`NotUpdatable`.
@@ -161,12 +165,12 @@ def check(target: str, log_dir: str, options: BuildOptions) -> None:
             "config from build"
         ).fetchone()
         with empty_database() as empty:
-            same = _schema(connection) == _schema(empty)
+            same_schema = _read_schema(connection) == _read_schema(empty)
     except apsw.Error:
         raise NotUpdatable("the database cannot be read") from None
     finally:
         connection.close()
-    if not same:
+    if not same_schema:
         raise NotUpdatable("the database has other tables than this program makes")
     if row is None:
         raise NotUpdatable("the database is not whole")
@@ -188,7 +192,7 @@ def check(target: str, log_dir: str, options: BuildOptions) -> None:
         raise NotUpdatable("the database was made with another configuration")
 
 
-def _schema(connection: apsw.Connection) -> set[tuple[object, ...]]:
+def _read_schema(connection: apsw.Connection) -> set[tuple[object, ...]]:
     """The definitions of all tables, views and triggers."""
     return set(
         connection.execute(
@@ -197,39 +201,42 @@ def _schema(connection: apsw.Connection) -> set[tuple[object, ...]]:
     )
 
 
-def from_database(connection: apsw.Connection, evidence: LogDirectory, survey: Survey) -> Start:
+def plan_update(connection: apsw.Connection, evidence: LogDirectory, survey: Survey) -> ScanPlan:
     """Delete outdated rows from ``connection``, which is a copy of the old database.
 
     Raises :class:`NotUpdatable` if more than half of the logs must be scanned again.
     """
-    old = _Old(connection, evidence)
-    start = old.start(survey)
-    whole = sum(entry.size for entry in evidence.entries if entry.path in old.logs)
-    if sum(item.bytes for item in start.items) > _MOST * whole:
+    old = _OldDatabase(connection, evidence)
+    work = old.plan_scans(survey)
+    total_bytes = sum(entry.size for entry in evidence.entries if entry.path in old.logs)
+    if sum(item.bytes for item in work.items) > _MAX_CHANGED_SHARE * total_bytes:
         raise NotUpdatable("more than half of it has changed")
-    start.outdated = old.find_outdated(start)
-    staying = _STAY if start.outdated is None else {*_STAY, *_LONG}
+    work.outdated = old.find_outdated(work)
+    kept_tables = _KEPT_TABLES if work.outdated is None else {*_KEPT_TABLES, *_PER_TRANSACTION}
     connection.execute("begin")
-    old.drop(start.items, start.ids.values())
-    _drop_unused_headers(connection, start)
+    old.delete_outdated_scans(work.items, work.ids.values())
+    _drop_unused_headers(connection, work)
     for (table,) in connection.execute(
         "select name from sqlite_schema where type = 'table' and name not like 'sqlite_%'"
     ).fetchall():
-        if table not in staying:
+        if table not in kept_tables:
             connection.execute(f"delete from {table}")
     connection.execute("delete from files")
     connection.execute("commit")
-    return start
+    return work
 
 
-def _drop_unused_headers(connection: apsw.Connection, start: Start) -> None:
-    """Each transaction has headers of its own, which would stay after retention."""
-    kept, discarded, records = start.kept(), 0, 0
+def _drop_unused_headers(connection: apsw.Connection, work: ScanPlan) -> None:
+    """Delete the record headers that no record uses, if there may be many.
+
+    Each transaction has headers of its own, which would otherwise stay after retention.
+    """
+    kept, discarded, records = work.kept_ids(), 0, 0
     rows = connection.execute("select file_id, transactional_records, records from segments")
     for file_id, transactional, count in cast(Iterable[tuple[int, int, int]], rows):
         discarded += 0 if file_id in kept else transactional
         records += count
-    if discarded > _WORTH_A_SEARCH * records:
+    if discarded > _HEADER_CLEANUP_SHARE * records:
         connection.execute(
             "delete from _record_headers "
             "where header_id not in (select header_id from _record_rows)"
@@ -237,7 +244,7 @@ def _drop_unused_headers(connection: apsw.Connection, start: Start) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class _File:
+class _OldFile:
     """A file in the old database."""
 
     file_id: int
@@ -245,23 +252,25 @@ class _File:
     type: str
     size: int
     changed: bool
-    content: Content
+    content: FileDigests
 
 
-class _Old:
+class _OldDatabase:
+    """Compares the files of the old database with the log directory."""
+
     def __init__(self, connection: apsw.Connection, evidence: LogDirectory) -> None:
         self.connection = connection
         self.evidence = evidence
-        self.files = dict(self._files())
+        self.files = dict(self._read_files())
         self.scans = {
             int(str(file_id)): scan
             for file_id, scan in connection.execute("select file_id, scan from _scans")
         }
         self.logs: set[str] = set()
-        self._same: dict[str, bool] = {}
-        self._opening = threading.Lock()  # the evidence caches its open directories
+        self._unchanged_by_path: dict[str, bool] = {}
+        self._open_lock = threading.Lock()  # the evidence caches its open directories
 
-    def _files(self) -> Iterable[tuple[str, _File]]:
+    def _read_files(self) -> Iterable[tuple[str, _OldFile]]:
         for row in self.connection.execute(
             "select file_id, path, type, device, inode, size, mtime_ns, ctime_ns, changed, "
             "content, sha256 from files"
@@ -270,77 +279,78 @@ class _Old:
                 tuple[Any, ...], row
             )
             stamp = (kind, from_number(device), from_number(inode), size, mtime, ctime)
-            content = Content(*digests)
-            yield from_name(path), _File(file_id, stamp, kind, size, bool(changed), content)
+            content = FileDigests(*digests)
+            yield from_name(path), _OldFile(file_id, stamp, kind, size, bool(changed), content)
 
-    def start(self, survey: Survey) -> Start:
-        free = max((file.file_id for file in self.files.values()), default=0) + 1
+    def plan_scans(self, survey: Survey) -> ScanPlan:
+        """Decide for each segment whether its stored scan is reused, continued or replaced."""
+        next_id = max((file.file_id for file in self.files.values()), default=0) + 1
         ids: dict[str, int] = {}
         for entry in self.evidence.entries:
-            known = self.files.get(entry.path)
-            ids[entry.path] = known.file_id if known else free
-            free += 0 if known else 1
-        start = Start(ids)
-        grown: list[tuple[CachedScan, Item]] = []
+            old_file = self.files.get(entry.path)
+            ids[entry.path] = old_file.file_id if old_file else next_id
+            next_id += 0 if old_file else 1
+        work = ScanPlan(ids)
+        grown: list[tuple[CachedScan, ScanTask]] = []
         for files in survey.segments:
             self.logs.add(files.ref.path)
-            item = _item(self.evidence, ids, files)
+            item = _scan_task(self.evidence, ids, files)
             old = self.files.get(files.ref.path)
-            cached = self._cached(old.file_id) if old else None
+            cached = self._load_scan(old.file_id) if old else None
             if cached is None or cached.doubtful:
-                start.items.append(item)
-            elif self._holds(cached, item):
-                start.cached.append((item.file_id, files, cached))
+                work.items.append(item)
+            elif self._is_scan_valid(cached, item):
+                work.cached.append((item.file_id, files, cached))
             elif self._may_resume(cached, item):
                 grown.append((cached, item))
             else:
-                start.items.append(item)
-        start.items += self._resumed(grown)
-        start.items.sort(key=lambda item: item.file_id)
-        scanned = {item.entry.path for item in start.items}
+                work.items.append(item)
+        work.items += self._add_resume_points(grown)
+        work.items.sort(key=lambda item: item.file_id)
+        scanned = {item.entry.path for item in work.items}
         for entry in self.evidence.entries:
-            if entry.path not in scanned and entry.type == "file" and self._unchanged(entry):
+            if entry.path not in scanned and entry.type == "file" and self._is_unchanged(entry):
                 content = self.files[entry.path].content
-                if content != Content():  # the digests are empty if the file was unreadable
-                    start.contents[entry.path] = content
-        return start
+                if content != FileDigests():  # the digests are empty if the file was unreadable
+                    work.contents[entry.path] = content
+        return work
 
-    def find_outdated(self, start: Start) -> Outdated | None:
+    def find_outdated(self, work: ScanPlan) -> OutdatedRows | None:
         """What the old journal and the discarded scans mention, or ``None`` if that is unknown."""
         rows = self.connection.execute("select file_id, records from segments").fetchall()
         stored = dict(cast(list[tuple[int, int]], rows))
-        kept = start.kept()
+        kept = work.kept_ids()
         if not kept <= stored.keys():
             return None
-        found, known = Outdated(), KnownSegments(self.connection)
+        outdated, segments = OutdatedRows(), ScanResults(self.connection)
         for file_id, records in stored.items():
             if records and file_id not in kept:
-                cached = self._cached(file_id)
+                cached = self._load_scan(file_id)
                 if cached is None:
                     return None
-                found.add(cached.summary.runs, known.rows(file_id, cached.files))
+                outdated.add(cached.summary.runs, segments.rows(file_id, cached.files))
         for owner, epoch in self.connection.execute(
             "select transactional_id, producer_epoch from transactions"
         ):
-            found.transactions.add(cast(SqlName, owner), from_number(cast(SqlNumber, epoch)))
-        return found
+            outdated.transactions.add(cast(SqlName, owner), from_number(cast(SqlNumber, epoch)))
+        return outdated
 
-    def _cached(self, file_id: int) -> CachedScan | None:
+    def _load_scan(self, file_id: int) -> CachedScan | None:
         scan = self.scans.get(file_id)
         try:
             return decode_scan(scan) if scan is not None else None
         except CacheError:
             return None
 
-    def _holds(self, cached: CachedScan, item: Item) -> bool:
+    def _is_scan_valid(self, cached: CachedScan, item: ScanTask) -> bool:
         """Would a scan of the segment have the same result?"""
         return (
-            still_fits(cached, item.files)
-            and self._unchanged(item.entry)
-            and (item.files.index is None or self._unchanged(item.files.index))
+            is_scan_reusable(cached, item.files)
+            and self._is_unchanged(item.entry)
+            and (item.files.index is None or self._is_unchanged(item.files.index))
         )
 
-    def _may_resume(self, cached: CachedScan, item: Item) -> bool:
+    def _may_resume(self, cached: CachedScan, item: ScanTask) -> bool:
         """Can the scan of a segment continue, provided that its old bytes are unchanged?"""
         files, entry = item.files, item.entry
         # If the file changed during the last build, ``fill`` has marked its scan as doubtful.
@@ -348,25 +358,29 @@ class _Old:
             return False
         return files.index is None or self._index_only_grew(cached, files.index)
 
-    def _resumed(self, grown: Sequence[tuple[CachedScan, Item]]) -> Iterator[Item]:
+    def _add_resume_points(
+        self, grown: Sequence[tuple[CachedScan, ScanTask]]
+    ) -> Iterator[ScanTask]:
         """Add the point from which to continue to each segment that only had records appended."""
         # Most of the time of a small update goes into the digests, which do not hold the GIL.
         threads = FileThreads(_DIGEST_THREADS)
         try:
             digests = [
-                threads.submit(self._begins_with, item.entry, cached.report.scan.end_position)
+                threads.submit(self._verify_prefix, item.entry, cached.report.scan.end_position)
                 for cached, item in grown
             ]
             for (cached, item), result in zip(grown, digests, strict=True):
-                known = result.result()
-                if known is None:
+                prefix_digests = result.result()
+                if prefix_digests is None:
                     yield item
                     continue
                 ((batches,),) = self.connection.execute(
                     "select coalesce(max(batch), -1) + 1 from _batches where file_id = ?",
                     (item.file_id,),
                 ).fetchall()
-                point = ResumePoint(cached.report.scan, known, cached.summary, int(str(batches)))
+                point = ResumePoint(
+                    cached.report.scan, prefix_digests, cached.summary, int(str(batches))
+                )
                 yield replace(item, resume=point)
         finally:
             threads.shutdown(cancel_futures=True)
@@ -381,32 +395,33 @@ class _Old:
             return False
         return digest_of_entries(prefix, compared.entries) == compared.digest
 
-    def _begins_with(self, entry: Entry, end: int) -> tuple[bytes, ...] | None:
+    def _verify_prefix(self, entry: Entry, end: int) -> tuple[bytes, ...] | None:
         """The digests of all bytes before ``end``, or ``None`` if the old bytes have changed."""
         old = self.files[entry.path]
         if old.content.content is None:
             return None
         digester = BlockDigester(whole=False)
         try:
-            with self._opening:
+            with self._open_lock:
                 source = self.evidence.open(entry.path)
             with source:
                 if not digest_up_to(source, end, digester):
                     return None
-                known = digester.so_far()
+                prefix_digests = digester.so_far()
                 if not digest_up_to(source, old.size, digester):
                     return None
         except OSError:
             return None
-        return known if digester.close().content == old.content.content else None
+        return prefix_digests if digester.close().content == old.content.content else None
 
-    def _unchanged(self, entry: Entry) -> bool:
-        found = self._same.get(entry.path)
-        if found is None:
-            found = self._same[entry.path] = self._look(entry)
-        return found
+    def _is_unchanged(self, entry: Entry) -> bool:
+        unchanged = self._unchanged_by_path.get(entry.path)
+        if unchanged is None:
+            unchanged = self._unchanged_by_path[entry.path] = self._compare_file(entry)
+        return unchanged
 
-    def _look(self, entry: Entry) -> bool:
+    def _compare_file(self, entry: Entry) -> bool:
+        """Return whether a file is unchanged, by its metadata or else by its digests."""
         old = self.files.get(entry.path)
         if old is None or (old.changed and entry.path not in self.logs):
             return False  # the digest of the file may not match its rows
@@ -421,20 +436,20 @@ class _Old:
         blocks = read_blocks(self.evidence, entry, whole=False)
         return blocks is not None and blocks.content == old.content.content
 
-    def drop(self, items: Iterable[Item], ids: Iterable[int]) -> None:
+    def delete_outdated_scans(self, items: Iterable[ScanTask], ids: Iterable[int]) -> None:
         """Delete outdated scan results. ``ids`` are the IDs of all files that still exist."""
         grown = {item.file_id for item in items if item.resume is not None}
-        holding = {*ids} - {item.file_id for item in items}
+        not_rescanned = {*ids} - {item.file_id for item in items}
         unchanged = {
             self.files[path].file_id
-            for path, same in self._same.items()
+            for path, same in self._unchanged_by_path.items()
             if same and path in self.files
         }
         for file in self.files.values():
-            if file.file_id in holding and file.file_id in unchanged:
+            if file.file_id in not_rescanned and file.file_id in unchanged:
                 continue
             # If a segment has grown, the rows of its old records are still valid.
-            for table in SCANNED if file.file_id not in grown else _REPLACED:
+            for table in SCAN_TABLES if file.file_id not in grown else _REPLACED:
                 self.connection.execute(f"delete from {table} where file_id = ?", (file.file_id,))
 
 
@@ -446,7 +461,7 @@ def can_resume(cached: CachedScan, files: SegmentFiles) -> bool:
     """
     scan, before = cached.report.scan, cached.files
     tail_only = all(item.position == scan.end_position for item in scan.findings)
-    same = (before.topic, before.partition, before.base, before.internal, before.deleted)
+    identity = (before.topic, before.partition, before.base, before.internal, before.deleted)
     ref = files.ref
     return (
         before.active
@@ -459,11 +474,11 @@ def can_resume(cached: CachedScan, files: SegmentFiles) -> bool:
         and cached.indexed == (files.index is not None)
         and (cached.aggregates or not files.aggregates)
         and not before.gaps_allowed
-        and same == (ref.topic, ref.partition, ref.base, ref.internal, ref.deleted)
+        and identity == (ref.topic, ref.partition, ref.base, ref.internal, ref.deleted)
     )
 
 
-def still_fits(cached: CachedScan, files: SegmentFiles) -> bool:
+def is_scan_reusable(cached: CachedScan, files: SegmentFiles) -> bool:
     """Would a scan of the same bytes have the same result?
 
     The result can also depend on whether a newer segment exists, whether there is a compaction
@@ -476,7 +491,7 @@ def still_fits(cached: CachedScan, files: SegmentFiles) -> bool:
     if ref == before:
         return True
     scan = cached.report.scan
-    plain = scan.end == "clean" and not scan.findings and not cached.report.index
+    is_clean = scan.end == "clean" and not scan.findings and not cached.report.index
     context = ("active", "in_use", "gaps_allowed", "following")
-    around = replace(before, **{name: getattr(ref, name) for name in context})
-    return plain and ref == around and (ref.gaps_allowed or not before.gaps_allowed)
+    in_new_context = replace(before, **{name: getattr(ref, name) for name in context})
+    return is_clean and ref == in_new_context and (ref.gaps_allowed or not before.gaps_allowed)

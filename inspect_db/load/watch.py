@@ -1,4 +1,4 @@
-"""Watch a log directory: update its database repeatedly, and print what has changed.
+"""Implement ``inspect-db watch``: update a database repeatedly, and print what has changed.
 
 Each round lists the directory. It updates the database only if the size, times or another attribute
 of a file has changed. It prints a line only if the content of the database has changed. If files
@@ -23,11 +23,11 @@ from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.formats import timestamps
 from inspect_db.db.database import DatabaseFileError, open_database
 from inspect_db.load import BuildError, BuildOptions, build
-from inspect_db.load.tables.files import stamp
+from inspect_db.load.tables.files import change_stamp
 from inspect_db.values import from_name
 
 #: Maximum number of findings or topics to list. The others are only counted.
-NAMED: Final = 3
+MAX_LISTED: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,22 +48,24 @@ def read_state(path: str) -> State:
             "select topic, sum(records) from segments group by topic"
         ).fetchall()
         files = connection.execute("select path from files where type <> 'directory'").fetchall()
-        found = connection.execute(
+        findings = connection.execute(
             "select code, path, position from findings where severity <> 'info'"
         ).fetchall()
     return State(
         str(rows[0][0]),
-        Counter({safe_text(from_name(cast(Any, topic))): int(str(n)) for topic, n in records}),
+        Counter(
+            {safe_text(from_name(cast(Any, topic))): int(str(count)) for topic, count in records}
+        ),
         frozenset(from_name(cast(Any, row[0])) for row in files),
         Counter(
-            _finding(str(code), from_name(cast(Any, where)), cast(Any, position))
-            for code, where, position in found
+            _describe_finding(str(code), from_name(cast(Any, file)), cast(Any, position))
+            for code, file, position in findings
             if code not in codes_with(Trait.TRANSIENT, Trait.BY_CLOCK)
         ),
     )
 
 
-def _finding(code: str, path: str, position: int | None) -> str:
+def _describe_finding(code: str, path: str, position: int | None) -> str:
     shown = safe_text(path)
     return f"{code} at {shown}" + ("" if position is None else f":{position}")
 
@@ -73,20 +75,20 @@ def differences(before: State, after: State) -> Iterator[str]:
     if before.verdict != after.verdict:
         yield f"verdict: {before.verdict} → {after.verdict}"
     new, gone = after.findings - before.findings, before.findings - after.findings
-    for word, found in (("found", new), ("gone", gone)):
-        names = sorted(found)
-        for name in names[:NAMED]:
-            yield f"{word}: {name}"
-        if len(names) > NAMED:
-            yield f"{word}: {len(names) - NAMED} more findings"
-    moved = [
+    for label, findings in (("found", new), ("gone", gone)):
+        names = sorted(findings)
+        for name in names[:MAX_LISTED]:
+            yield f"{label}: {name}"
+        if len(names) > MAX_LISTED:
+            yield f"{label}: {len(names) - MAX_LISTED} more findings"
+    changes = [
         (topic, after.records[topic] - before.records[topic])
         for topic in sorted({*before.records, *after.records})
     ]
-    moved = [(topic, count) for topic, count in moved if count]
-    if moved:
-        shown = ", ".join(f"{topic} {count:+,}" for topic, count in moved[:NAMED])
-        more = f" and {len(moved) - NAMED} more topics" if len(moved) > NAMED else ""
+    changes = [(topic, count) for topic, count in changes if count]
+    if changes:
+        shown = ", ".join(f"{topic} {count:+,}" for topic, count in changes[:MAX_LISTED])
+        more = f" and {len(changes) - MAX_LISTED} more topics" if len(changes) > MAX_LISTED else ""
         yield f"records: {shown}{more}"
     added, removed = len(after.files - before.files), len(before.files - after.files)
     if added or removed:
@@ -97,43 +99,43 @@ def watch(
     log_dir: str,
     database: str,
     options: BuildOptions,
-    say: Callable[[str], None],
+    print_line: Callable[[str], None],
     wait: Callable[[], None],
 ) -> None:
     """Watch a log directory until ``wait`` raises an exception.
 
-    ``say`` is called with each line of output, and ``wait`` after each round. Raises
+    ``print_line`` is called with each line of output, and ``wait`` after each round. Raises
     :class:`BuildError` if the first round fails.
     """
     state: State | None = None
-    seen: object = None
-    trouble = ""
+    last_stamps: object = None
+    last_error = ""
     while True:
         try:
-            stamps = _stamps(log_dir)
-            if stamps != seen or trouble:
+            stamps = _read_stamps(log_dir)
+            if stamps != last_stamps or last_error:
                 require_log_directory(log_dir)  # a build would also accept a topic folder
-                moment = timestamps.from_unix_ns(time.time_ns())
-                result = build(log_dir, database, replace(options, as_of=moment, update=True))
+                now = timestamps.from_unix_ns(time.time_ns())
+                result = build(log_dir, database, replace(options, as_of=now, update=True))
                 after = read_state(database)
                 if state is None:
                     count = sum(after.records.values())
-                    say(f"verdict: {after.verdict}; {count:,} records")
+                    print_line(f"verdict: {after.verdict}; {count:,} records")
                 for line in differences(state, after) if state is not None else ():
-                    say(line)
+                    print_line(line)
                 state = after
                 # If files changed during the build, build again even if nothing has changed since.
-                seen = None if result.changed else stamps
-                trouble = ""
+                last_stamps = None if result.changed else stamps
+                last_error = ""
         except (BuildError, LogDirectoryError, DatabaseFileError, apsw.Error) as error:
             if state is None:
                 raise BuildError(str(error)) from None
-            if str(error) != trouble:
-                trouble = str(error)
-                say(f"trouble: {safe_text(trouble)}")
+            if str(error) != last_error:
+                last_error = str(error)
+                print_line(f"trouble: {safe_text(last_error)}")
         wait()
 
 
-def _stamps(log_dir: str) -> object:
+def _read_stamps(log_dir: str) -> object:
     with LogDirectory.at(log_dir) as evidence:
-        return [(entry.path, stamp(entry)) for entry in evidence.entries], evidence.in_use
+        return [(entry.path, change_stamp(entry)) for entry in evidence.entries], evidence.in_use

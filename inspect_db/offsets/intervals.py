@@ -1,4 +1,7 @@
-"""Sets of unsigned 64-bit numbers as sorted intervals with gaps between them."""
+"""Represent sets of unsigned 64-bit numbers as sorted, disjoint intervals.
+
+:mod:`inspect_db.offsets.partition_offsets` uses them for sets of offsets.
+"""
 
 from __future__ import annotations
 
@@ -43,12 +46,12 @@ class Intervals:
     @classmethod
     def union(cls, *sets: Intervals) -> Intervals:
         """Every number that is in one of ``sets``."""
-        held = [item for item in sets if len(item)]
-        if len(held) < 2:
-            return held[0] if held else cls.from_pairs(())
+        non_empty = [item for item in sets if len(item)]
+        if len(non_empty) < 2:
+            return non_empty[0] if non_empty else cls.from_pairs(())
         return cls.of(
-            np.concatenate([item.first for item in held]),
-            np.concatenate([item.last for item in held]),
+            np.concatenate([item.first for item in non_empty]),
+            np.concatenate([item.last for item in non_empty]),
         )
 
     def __len__(self) -> int:
@@ -69,22 +72,24 @@ class Intervals:
         pairs: list[tuple[int, int]] = []
         begins = np.searchsorted(other.last, self.first)
         ends = np.searchsorted(other.first, self.last, side="right")
-        cut = begins < ends
+        overlaps = begins < ends
         columns = (self.first, self.last, begins, ends)
-        for first, last, begin, end in zip(*(it[cut].tolist() for it in columns), strict=True):
-            for hole_first, hole_last in zip(
+        for first, last, begin, end in zip(
+            *(column[overlaps].tolist() for column in columns), strict=True
+        ):
+            for other_first, other_last in zip(
                 other.first[begin:end].tolist(), other.last[begin:end].tolist(), strict=True
             ):
-                if hole_first > first:
-                    pairs.append((first, hole_first - 1))
-                first = hole_last + 1
+                if other_first > first:
+                    pairs.append((first, other_first - 1))
+                first = other_last + 1
             if first <= last:
                 pairs.append((first, last))
-        whole = Intervals(self.first[~cut], self.last[~cut])
-        return Intervals.union(whole, Intervals.from_pairs(pairs))
+        untouched = Intervals(self.first[~overlaps], self.last[~overlaps])
+        return Intervals.union(untouched, Intervals.from_pairs(pairs))
 
 
-class Tail:
+class SuffixCounter:
     """Counts the numbers in a set that are greater than or equal to a given number."""
 
     def __init__(self, numbers: Intervals) -> None:
@@ -96,7 +101,7 @@ class Tail:
 
     def count(self, number: int) -> int:
         """Count the numbers in the set that are greater than or equal to ``number``."""
-        at = bisect_left(self._last, number)
-        if at == len(self._last):
+        index = bisect_left(self._last, number)
+        if index == len(self._last):
             return 0
-        return self._counts[at] - max(number - self._first[at], 0)
+        return self._counts[index] - max(number - self._first[index], 0)

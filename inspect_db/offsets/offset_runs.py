@@ -1,4 +1,4 @@
-"""The offsets of the records in a segment, stored as runs of consecutive offsets.
+"""Collect the offsets of the records in a segment as runs of consecutive offsets, during its scan.
 
 A healthy segment usually has one run. A new run begins when an offset is skipped or repeated, when
 the kind of the record changes (ordinary, written in a transaction, control), and after a damaged
@@ -61,17 +61,17 @@ class OffsetRuns(msgspec.Struct, frozen=True, eq=False):
 class RunCollector:
     """Collects the runs of a segment, batch by batch."""
 
-    def __init__(self, before: OffsetRuns | None = None) -> None:
-        """Create a collector. If an earlier scan is continued, ``before`` is its result."""
-        self._kinds = {kind: at for at, kind in enumerate(before.kinds)} if before else {}
+    def __init__(self, previous: OffsetRuns | None = None) -> None:
+        """Create a collector. If an earlier scan is continued, ``previous`` is its result."""
+        self._kinds = {kind: index for index, kind in enumerate(previous.kinds)} if previous else {}
         self._kinds.setdefault(RecordKind(), ORDINARY)
         self._pieces: list[_Piece] = []
-        if before is not None and len(before):
-            self._pieces.append(msgspec.structs.astuple(before)[1:-1])
-        self._end = before.end if before is not None else 0
+        if previous is not None and len(previous):
+            self._pieces.append(msgspec.structs.astuple(previous)[1:-1])
+        self._end = previous.end if previous is not None else 0
         self._reachable = True
 
-    def take(self, columns: RecordColumns, *, reachable: bool) -> None:
+    def add_batch(self, columns: RecordColumns, *, reachable: bool) -> None:
         """Add the records of a batch."""
         offset, position = columns.offset, columns.position
         kinds = self._kinds_of(columns)
@@ -89,10 +89,11 @@ class RunCollector:
         self._reachable = reachable
         last = int(position.argmax())  # older records are sorted by offset
         self._end = int(position[last]) + int(columns.length[last])
+        # The first and the last record of each run.
         heads = np.flatnonzero(begins)
         tails = np.append(heads[1:], len(offset)) - 1
-        none = np.zeros(len(heads), np.int64)
-        kind, epoch = (column[heads] for column in kinds) if kinds else (none, none)
+        zeros = np.zeros(len(heads), np.int64)
+        kind, epoch = (column[heads] for column in kinds) if kinds else (zeros, zeros)
         self._pieces.append(
             (
                 offset[heads],
@@ -100,7 +101,7 @@ class RunCollector:
                 position[heads],
                 kind.astype(np.int32),
                 epoch,
-                none.astype(np.bool_) if damaged is None else damaged[heads],
+                zeros.astype(np.bool_) if damaged is None else damaged[heads],
             )
         )
 
@@ -108,21 +109,25 @@ class RunCollector:
         """The index of the kind and the epoch of each record, or ``None`` if all are ordinary."""
         control, ids = columns.control_type.present, columns.transactional_id
         special = control | ids.present
-        chosen = np.flatnonzero(special)
-        if not len(chosen):
+        special_rows = np.flatnonzero(special)
+        if not len(special_rows):
             return None
-        names, codes = ids.rows(chosen).distinct()
-        markers, marks = columns.transaction_marker.rows(chosen).distinct()
-        combined = (codes * len(markers) + marks) * 2 + control[chosen]
+        names, codes = ids.rows(special_rows).distinct()
+        markers, marks = columns.transaction_marker.rows(special_rows).distinct()
+        combined = (codes * len(markers) + marks) * 2 + control[special_rows]
         _, rows, numbers = np.unique(combined, return_index=True, return_inverse=True)
-        examples = (control[chosen[rows]].tolist(), codes[rows].tolist(), marks[rows].tolist())
-        known = [
+        examples = (
+            control[special_rows[rows]].tolist(),
+            codes[rows].tolist(),
+            marks[rows].tolist(),
+        )
+        kind_indexes = [
             self._kinds.setdefault(RecordKind(flag, names[name], markers[mark]), len(self._kinds))
             for flag, name, mark in zip(*examples, strict=True)
         ]
-        found = np.zeros(len(columns), np.int64)
-        found[chosen] = np.array(known, np.int64)[numbers]
-        return found, np.where(special, columns.epoch, 0)
+        kinds = np.zeros(len(columns), np.int64)
+        kinds[special_rows] = np.array(kind_indexes, np.int64)[numbers]
+        return kinds, np.where(special, columns.epoch, 0)
 
     def runs(self) -> OffsetRuns:
         """The runs of all records added so far."""

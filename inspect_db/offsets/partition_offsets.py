@@ -1,4 +1,4 @@
-"""Find the offsets of a partition that consumers do not receive.
+"""Find the offsets of a partition that consumers do not receive. A build stores them in ``damage``.
 
 *Missing* offsets have no record on disk. *Unreachable* offsets have a record that no broker reads,
 because it comes after an error in its file. *Damaged* offsets belong to bytes that cannot be
@@ -24,14 +24,14 @@ from numpy.typing import NDArray
 
 from cursus.layout import MAX_OFFSET
 from cursus.replay.interfaces import SegmentScan
-from inspect_db.offsets.intervals import Intervals, Tail
+from inspect_db.offsets.intervals import Intervals, SuffixCounter
 from inspect_db.offsets.offset_runs import OffsetRuns
 
 Kind = Literal["missing", "unreachable", "damaged"]
 
 
 @dataclass(frozen=True, slots=True)
-class Reached:
+class ReadablePrefix:
     """The part of a segment that a broker can read. It ends before the first error.
 
     ``run`` is the index of the first run after this part.
@@ -42,34 +42,34 @@ class Reached:
     run: int
 
 
-def reached(scan: SegmentScan, runs: OffsetRuns) -> Reached:
+def find_readable_prefix(scan: SegmentScan, runs: OffsetRuns) -> ReadablePrefix:
     """Find the part of a segment before the first error."""
-    at = _first_error(scan, runs)
-    records = int((runs.last[:at] - runs.first[:at]).sum()) + at
-    if at == len(runs):
-        return Reached(runs.end, records, at)
+    index = _first_error(scan, runs)
+    records = int((runs.last[:index] - runs.first[:index]).sum()) + index
+    if index == len(runs):
+        return ReadablePrefix(runs.end, records, index)
     # If damaged bytes come before the run, the readable part ends before them.
-    end = scan.end_position if runs.after_damage[at] else int(runs.position[at])
-    return Reached(end, records, at)
+    end = scan.end_position if runs.after_damage[index] else int(runs.position[index])
+    return ReadablePrefix(end, records, index)
 
 
 def _first_error(scan: SegmentScan, runs: OffsetRuns) -> int:
     """The index of the first run that a broker cannot read."""
-    gaps = scan.segment.gaps_allowed
+    gaps_allowed = scan.segment.gaps_allowed
     if not len(runs):
         return 0
     if scan.layouts:  # older brokers wrote records out of order
         return int(np.argmax(runs.after_damage)) if runs.after_damage.any() else len(runs)
-    if runs.after_damage[0] or (not gaps and int(runs.first[0]) != scan.segment.base):
+    if runs.after_damage[0] or (not gaps_allowed and int(runs.first[0]) != scan.segment.base):
         return 0
     if len(runs) == 1:
         return 1
     before, first = runs.last[:-1], runs.first[1:]
     wrong = runs.after_damage[1:] | (first <= before)
-    if not gaps:
+    if not gaps_allowed:
         wrong |= first != before + np.uint64(1)
-    found = np.flatnonzero(wrong)
-    return int(found[0]) + 1 if len(found) else len(runs)
+    errors = np.flatnonzero(wrong)
+    return int(errors[0]) + 1 if len(errors) else len(runs)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +78,12 @@ class LiveSegment:
 
     scan: SegmentScan
     runs: OffsetRuns
-    reached: Reached
+    reached: ReadablePrefix
 
     @classmethod
     def of(cls, scan: SegmentScan, runs: OffsetRuns) -> LiveSegment:
         """Find the part of the segment that a broker can read."""
-        return cls(scan, runs, reached(scan, runs))
+        return cls(scan, runs, find_readable_prefix(scan, runs))
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,12 +99,14 @@ class PartitionOffsets:
     base: int | None
     log_end: int
     damage: tuple[tuple[Kind, int, int], ...]
-    _to_read: Tail
-    _out_of_reach: Tail
+    _reachable_records: SuffixCounter
+    _unreachable_records: SuffixCounter
 
     def count(self, kind: Kind) -> int:
         """The number of missing, unreachable or damaged offsets."""
-        return sum(last - first + 1 for held, first, last in self.damage if held == kind)
+        return sum(
+            last - first + 1 for range_kind, first, last in self.damage if range_kind == kind
+        )
 
     def place(self, committed: int) -> str:
         """Compare a committed offset with the log.
@@ -122,15 +124,15 @@ class PartitionOffsets:
 
         Control records are not counted.
         """
-        return self._to_read.count(committed)
+        return self._reachable_records.count(committed)
 
     def unreachable(self, committed: int) -> int:
         """Count the offsets from ``committed`` onwards that have only unreachable records."""
-        return self._out_of_reach.count(committed)
+        return self._unreachable_records.count(committed)
 
 
 #: The offsets of a partition that has no live segment.
-NO_LOG: Final = PartitionOffsets(None, 0, (), *[Tail(Intervals.from_pairs(()))] * 2)
+NO_LOG: Final = PartitionOffsets(None, 0, (), *[SuffixCounter(Intervals.from_pairs(()))] * 2)
 
 
 def partition_offsets(
@@ -147,23 +149,30 @@ def partition_offsets(
     """
     if not segments:
         return NO_LOG
-    head = [(item.runs, slice(0, item.reached.run)) for item in segments]
-    tail = [(item.runs, slice(item.reached.run, None)) for item in segments]
-    reachable, behind = _offsets(head), _offsets(tail)
-    unreachable = behind.without(reachable)
-    places = Intervals.from_pairs(_damaged_places(segments))
-    damaged = places.without(Intervals.union(reachable, behind))
+    before_error = [(item.runs, slice(0, item.reached.run)) for item in segments]
+    after_error = [(item.runs, slice(item.reached.run, None)) for item in segments]
+    reachable, offsets_after_error = _collect_offsets(before_error), _collect_offsets(after_error)
+    unreachable = offsets_after_error.without(reachable)
+    damaged_ranges = Intervals.from_pairs(_damaged_ranges(segments))
+    damaged = damaged_ranges.without(Intervals.union(reachable, offsets_after_error))
     base, last_base = segments[0].scan.segment.base, segments[-1].scan.segment.base
     if segments[0].scan.layouts and len(reachable):
         base = min(base, int(reachable.first[0]))
-    log_end = min(max(_after(reachable), last_base), MAX_OFFSET)
-    ends = [hwm or 0, _after(reachable), _after(behind), _after(damaged)]
+    log_end = min(max(_end_offset(reachable), last_base), MAX_OFFSET)
+    ends = [
+        hwm or 0,
+        _end_offset(reachable),
+        _end_offset(offsets_after_error),
+        _end_offset(damaged),
+    ]
     if not segments[-1].scan.segment.size:
         ends.append(last_base)
     start, stop = 0 if keeps_head else base, max(ends)
-    known = Intervals.union(reachable, behind, damaged, Intervals.from_pairs(_compacted(segments)))
-    missing = Intervals.from_pairs([(start, stop - 1)] if start < stop else ()).without(known)
-    found: list[tuple[Kind, int, int]] = [
+    explained = Intervals.union(
+        reachable, offsets_after_error, damaged, Intervals.from_pairs(_compacted_ranges(segments))
+    )
+    missing = Intervals.from_pairs([(start, stop - 1)] if start < stop else ()).without(explained)
+    damage: list[tuple[Kind, int, int]] = [
         *(("missing", *pair) for pair in missing.pairs()),
         *(("unreachable", *pair) for pair in unreachable.pairs()),
         *(("damaged", *pair) for pair in damaged.pairs()),
@@ -171,17 +180,19 @@ def partition_offsets(
     return PartitionOffsets(
         base,
         log_end,
-        tuple(sorted(found, key=lambda item: item[1])),
-        Tail(_offsets(head, control=False)),
-        Tail(_offsets(tail, control=False).without(reachable)),
+        tuple(sorted(damage, key=lambda item: item[1])),
+        SuffixCounter(_collect_offsets(before_error, control=False)),
+        SuffixCounter(_collect_offsets(after_error, control=False).without(reachable)),
     )
 
 
-def _after(offsets: Intervals) -> int:
+def _end_offset(offsets: Intervals) -> int:
     return int(offsets.last[-1]) + 1 if len(offsets) else 0
 
 
-def _offsets(parts: Iterable[tuple[OffsetRuns, slice]], *, control: bool = True) -> Intervals:
+def _collect_offsets(
+    parts: Iterable[tuple[OffsetRuns, slice]], *, control: bool = True
+) -> Intervals:
     """All offsets in the given runs. If ``control`` is false, control records are omitted."""
     first: list[NDArray[np.uint64]] = []
     last: list[NDArray[np.uint64]] = []
@@ -189,8 +200,8 @@ def _offsets(parts: Iterable[tuple[OffsetRuns, slice]], *, control: bool = True)
         firsts, lasts = runs.first[part], runs.last[part]
         if not control and len(runs.kinds) > 1:
             kinds = np.array([kind.control for kind in runs.kinds])
-            chosen = ~kinds[runs.kind[part]]
-            firsts, lasts = firsts[chosen], lasts[chosen]
+            selected = ~kinds[runs.kind[part]]
+            firsts, lasts = firsts[selected], lasts[selected]
         if len(firsts):
             first.append(firsts)
             last.append(lasts)
@@ -199,26 +210,26 @@ def _offsets(parts: Iterable[tuple[OffsetRuns, slice]], *, control: bool = True)
     return Intervals.of(np.concatenate(first), np.concatenate(last))
 
 
-def _damaged_places(segments: Sequence[LiveSegment]) -> Iterator[tuple[int, int]]:
+def _damaged_ranges(segments: Sequence[LiveSegment]) -> Iterator[tuple[int, int]]:
     """The first and last offset of each damaged range."""
     following = [item.scan.segment.base for item in segments[1:]]
     for item, next_base in zip(segments, [*following, None], strict=True):
         scan, runs = item.scan, item.runs
         base = scan.segment.base
-        for at in np.flatnonzero(runs.after_damage).tolist():
-            before = int(runs.last[at - 1]) + 1 if at else base
-            if before < int(runs.first[at]):
-                yield before, int(runs.first[at]) - 1
+        for index in np.flatnonzero(runs.after_damage).tolist():
+            first_damaged = int(runs.last[index - 1]) + 1 if index else base
+            if first_damaged < int(runs.first[index]):
+                yield first_damaged, int(runs.first[index]) - 1
         if runs.end == scan.segment.size or scan.end == "in_progress":
             continue
-        before = int(runs.last[-1]) + 1 if len(runs) else base
+        first_damaged = int(runs.last[-1]) + 1 if len(runs) else base
         if next_base is None:
-            yield before, before
-        elif before < next_base:
-            yield before, next_base - 1
+            yield first_damaged, first_damaged
+        elif first_damaged < next_base:
+            yield first_damaged, next_base - 1
 
 
-def _compacted(segments: Sequence[LiveSegment]) -> Iterator[tuple[int, int]]:
+def _compacted_ranges(segments: Sequence[LiveSegment]) -> Iterator[tuple[int, int]]:
     """The offsets from the base offset of each compacted segment up to the next segment."""
     for item, following in pairwise(segments):
         base, end = item.scan.segment.base, following.scan.segment.base

@@ -1,8 +1,8 @@
-"""Store the results of scans in the database for the next update.
+"""Store the results of segment scans in the database, and read them back.
 
 A build first scans all segments. The results are a report and a summary of each segment, and the
-rows that the replay needs from each batch. ``build --update`` uses the stored results of unchanged
-segments, so it has the same result as a full build.
+rows that the startup check (the *replay*) needs from each batch of records. ``build --update`` uses
+the stored results of unchanged segments, so it has the same result as a full build.
 
 The column ``_scans.scan`` contains a :class:`CachedScan`, and ``_batches.data`` a
 :class:`CachedRows`. ``msgspec`` checks every type when it decodes them, because a database can come
@@ -37,11 +37,11 @@ from inspect_db.offsets.offset_runs import OffsetRuns
 #: Maximum size in bytes of decompressed data. No batch is larger.
 _MAX_UNPACKED: Final = 512 << 20
 #: Data with fewer bytes than this is not compressed.
-_COMPRESSED_FROM: Final = 512
-#: Shorter arrays are stored as they are.
-_STEPS_FROM: Final = 64
+_MIN_COMPRESSED_BYTES: Final = 512
+#: Shorter arrays are stored without delta encoding.
+_MIN_DELTA_LENGTH: Final = 64
 Cached = TypeVar("Cached")
-_PLAIN, _COMPRESSED = b"\0", b"\1"
+_UNCOMPRESSED, _COMPRESSED = b"\0", b"\1"
 
 
 class CacheError(ValueError):
@@ -108,45 +108,48 @@ def _to_bytes(value: object) -> bytes:
     raise TypeError(f"{type(value).__name__} cannot be cached")
 
 
-def _to_steps(value: object) -> bytes | msgspec.msgpack.Ext:
-    """Encode a long array as its first value and its steps, in the narrowest type for them.
+def _encode_deltas(value: object) -> bytes | msgspec.msgpack.Ext:
+    """Delta-encode a long array: its first value, then the differences in the narrowest type.
 
-    Offsets, positions and epochs grow in small steps. An update unpacks all of them.
+    Offsets, positions and epochs grow in small steps, and an update must decode all of them.
     """
-    if not isinstance(value, np.ndarray) or len(value) < _STEPS_FROM or value.itemsize < 4:
+    if not isinstance(value, np.ndarray) or len(value) < _MIN_DELTA_LENGTH or value.itemsize < 4:
         return _to_bytes(value)
-    numbers = value.astype(np.int64)  # this and the steps may overflow, which decoding reverses
-    steps = np.diff(numbers, prepend=numbers[:1])
-    kind = np.min_scalar_type(min(int(steps.min()), -1 - int(steps.max())))
-    return msgspec.msgpack.Ext(kind.itemsize, numbers[:1].tobytes() + steps.astype(kind).tobytes())
+    numbers = value.astype(np.int64)  # this and the deltas may overflow, which decoding reverses
+    deltas = np.diff(numbers, prepend=numbers[:1])
+    dtype = np.min_scalar_type(min(int(deltas.min()), -1 - int(deltas.max())))
+    return msgspec.msgpack.Ext(
+        dtype.itemsize, numbers[:1].tobytes() + deltas.astype(dtype).tobytes()
+    )
 
 
-def _to_array(wanted: type, value: object) -> object:
-    if wanted is object:  # a value from the details of a finding
+def _decode_array(array_type: type, value: object) -> object:
+    """Decode an array of the type ``array_type``, with or without delta encoding."""
+    if array_type is object:  # a value from the details of a finding
         return value
-    kind = get_args(get_args(wanted)[1])[0]
+    dtype = get_args(get_args(array_type)[1])[0]
     if isinstance(value, msgspec.msgpack.Ext):
         data = bytes(value.data)
         numbers = np.frombuffer(data, f"i{value.code}", offset=8).astype(np.int64)
         numbers[:1] = np.frombuffer(data, np.int64, 1)
-        return np.cumsum(numbers, out=numbers).astype(kind, copy=False)
+        return np.cumsum(numbers, out=numbers).astype(dtype, copy=False)
     if not isinstance(value, bytes):
         raise TypeError("an array is not bytes")
-    return np.frombuffer(value, kind)
+    return np.frombuffer(value, dtype)
 
 
-_ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=_to_steps)
+_ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=_encode_deltas)
 #: Earlier releases read the batches of ``__consumer_offsets`` in a database of this schema.
 _INTERNAL_ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=_to_bytes)
-_SCANS: Final = msgspec.msgpack.Decoder(CachedScan, dec_hook=_to_array)
-_ROWS: Final = msgspec.msgpack.Decoder(CachedRows, dec_hook=_to_array)
+_SCAN_DECODER: Final = msgspec.msgpack.Decoder(CachedScan, dec_hook=_decode_array)
+_ROWS_DECODER: Final = msgspec.msgpack.Decoder(CachedRows, dec_hook=_decode_array)
 
 
 def encode_scan(cached: CachedScan) -> bytes | None:
     """Encode a scan. Return ``None`` if decoding the result would not restore the same report."""
     try:
         data = _ENCODER.encode(cached)
-        same = _SCANS.decode(data).report == cached.report
+        same = _SCAN_DECODER.decode(data).report == cached.report
     except (TypeError, ValueError, OverflowError):
         return None
     return _pack(data) if same else None
@@ -154,7 +157,7 @@ def encode_scan(cached: CachedScan) -> bytes | None:
 
 def decode_scan(data: object) -> CachedScan:
     """Decode a scan. Raises :class:`CacheError`."""
-    return _read(_SCANS, data)
+    return _decode(_SCAN_DECODER, data)
 
 
 def encode_rows(batch: RowBatch) -> bytes:
@@ -174,11 +177,11 @@ def encode_rows(batch: RowBatch) -> bytes:
 
 def decode_rows(segment: SegmentRef, data: object) -> RowBatch:
     """Decode a batch. Raises :class:`CacheError`."""
-    rows = _read(_ROWS, data)
+    rows = _decode(_ROWS_DECODER, data)
     runs, events = rows.producers, rows.aggregates
     if not (
-        _lead(runs.producer, runs.producers)
-        and _lead(events.key, events.keys)
+        _are_valid_indexes(runs.producer, runs.producers)
+        and _are_valid_indexes(events.key, events.keys)
         and rows.settled.is_valid()
         and np.all(runs.first_sequence <= runs.last_sequence)
         and np.all(runs.last_sequence - runs.first_sequence < np.uint64(max(rows.count, 0)))
@@ -187,29 +190,30 @@ def decode_rows(segment: SegmentRef, data: object) -> RowBatch:
     return RowBatch(segment, *(getattr(rows, name) for name in CachedRows.__struct_fields__))
 
 
-def _lead(numbers: NDArray[np.int64], names: Sequence[bytes]) -> bool:
+def _are_valid_indexes(numbers: NDArray[np.int64], names: Sequence[bytes]) -> bool:
     """Is every element of ``numbers`` a valid index into ``names``?"""
     return not len(numbers) or bool(numbers.min() >= 0 and numbers.max() < len(names))
 
 
 def _pack(data: bytes) -> bytes:
-    if len(data) < _COMPRESSED_FROM:
-        return _PLAIN + data
+    """Prefix ``data`` with its marker byte, and compress it if that saves enough space."""
+    if len(data) < _MIN_COMPRESSED_BYTES:
+        return _UNCOMPRESSED + data
     compressed = zlib.compress(data, 1)
     # Long runs of snapshots are compressed already. Every update would unpack them for nothing.
-    return _COMPRESSED + compressed if len(compressed) < 0.75 * len(data) else _PLAIN + data
+    return _COMPRESSED + compressed if len(compressed) < 0.75 * len(data) else _UNCOMPRESSED + data
 
 
-def _read(decoder: msgspec.msgpack.Decoder[Cached], data: object) -> Cached:
+def _decode(decoder: msgspec.msgpack.Decoder[Cached], data: object) -> Cached:
     try:
         if not isinstance(data, bytes):
             raise TypeError("not bytes")
-        return decoder.decode(_unpacked(data[1:]) if data[:1] == _COMPRESSED else data[1:])
+        return decoder.decode(_decompress(data[1:]) if data[:1] == _COMPRESSED else data[1:])
     except (ValueError, TypeError, zlib.error) as error:
         raise CacheError(f"cached data cannot be read: {error}") from None
 
 
-def _unpacked(data: bytes) -> bytes:
+def _decompress(data: bytes) -> bytes:
     inflater = zlib.decompressobj()
     body = inflater.decompress(data, _MAX_UNPACKED)
     if not inflater.eof:
@@ -217,13 +221,13 @@ def _unpacked(data: bytes) -> bytes:
     return body
 
 
-class KnownSegments:
+class ScanResults:
     """The scan results of every segment, so that the segments need not be scanned again."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self.connection = connection
         self.summaries: dict[str, Summary] = {}
-        self._known: dict[str, tuple[int, SegmentFiles, SegmentReport]] = {}
+        self._by_path: dict[str, tuple[int, SegmentFiles, SegmentReport]] = {}
 
     def add(
         self, file_id: int, files: SegmentFiles, report: SegmentReport, summary: Summary
@@ -231,22 +235,23 @@ class KnownSegments:
         """Add the scan result of a segment."""
         if report.scan.segment != files.ref:
             report = replace(report, scan=replace(report.scan, segment=files.ref))
-        self._known[files.ref.path] = (file_id, files, report)
+        self._by_path[files.ref.path] = (file_id, files, report)
         self.summaries[files.ref.path] = summary
 
     @property
     def internal_bytes(self) -> int:
         """The size of all segments of ``__consumer_offsets``."""
-        return sum(files.ref.size for _, files, _ in self._known.values() if files.ref.internal)
+        return sum(files.ref.size for _, files, _ in self._by_path.values() if files.ref.internal)
 
     def report(self, files: SegmentFiles) -> SegmentReport:
         """The report of one segment."""
-        return self._known[files.ref.path][2]
+        _, _, report = self._by_path[files.ref.path]
+        return report
 
     def scans(self, segments: Iterable[SegmentFiles]) -> Iterator[Scanned]:
         """The scan results of ``segments``. Reading their rows can raise :class:`CacheError`."""
         for files in segments:
-            file_id, _, report = self._known[files.ref.path]
+            file_id, _, report = self._by_path[files.ref.path]
             yield Scanned(report, self.rows(file_id, files.ref))
 
     def rows(self, file_id: int, ref: SegmentRef, first: int = 0) -> Iterator[RowBatch]:
@@ -260,7 +265,8 @@ class KnownSegments:
 
     def producer_runs(self, ref: SegmentRef) -> Iterator[ProducerRuns]:
         """The runs of producer sequences that a broker reads in a segment, batch by batch."""
-        return (batch.producers for batch in self.rows(self._known[ref.path][0], ref))
+        file_id, _, _ = self._by_path[ref.path]
+        return (batch.producers for batch in self.rows(file_id, ref))
 
     def scan_for_inventory(
         self, evidence: Evidence
@@ -272,14 +278,14 @@ class KnownSegments:
         """
 
         def scan(ref: SegmentRef, visit: Callable[[RecordBatch], None] | None) -> SegmentScan:
-            known = self._known.get(ref.path)
-            if known is None:
+            entry = self._by_path.get(ref.path)
+            if entry is None:
                 return evidence.scan(ref, visit)
-            file_id, files, report = known
+            file_id, files, report = entry
             clean = report.scan.end == "clean" and not report.scan.findings
-            alike = (ref.size, ref.deleted) == (files.ref.size, files.ref.deleted)
+            same_file = (ref.size, ref.deleted) == (files.ref.size, files.ref.deleted)
             clean &= ref.gaps_allowed or not files.ref.gaps_allowed
-            if not (alike and (clean or _has_same_damage(report.scan, ref))):
+            if not (same_file and (clean or _has_same_damage(report.scan, ref))):
                 return evidence.scan(ref, visit)
             if visit is not None:
                 for batch in self.rows(file_id, ref):
@@ -290,11 +296,15 @@ class KnownSegments:
 
 
 def _has_same_damage(scan: SegmentScan, ref: SegmentRef) -> bool:
-    """Would a scan of ``ref``, which ends at the records of other releases, find the same?"""
-    own = scan.segment
-    foreign = any("decoded" in item.detail for item in scan.findings)  # of each other format
+    """Return whether a scan of ``ref`` for the inventory would find the same damage as ``scan``.
+
+    Such a scan stops at records in the format of another release, so a segment with those does not
+    count.
+    """
+    scanned_ref = scan.segment
+    has_other_format = any("decoded" in item.detail for item in scan.findings)
     same_role = all(
-        getattr(own, name) == getattr(ref, name)
+        getattr(scanned_ref, name) == getattr(ref, name)
         for name in ("base", "active", "in_use", "gaps_allowed", "number")
     )
-    return scan.end == "damaged" and same_role and not foreign
+    return scan.end == "damaged" and same_role and not has_other_format

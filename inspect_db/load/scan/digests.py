@@ -1,5 +1,8 @@
 """Compute digests of files, block by block, while a scan reads them.
 
+A build stores the digests, so that updates and readers of records can tell whether bytes have
+changed. A *hole* is an unallocated range of a sparse file, which is hashed without being read.
+
 Each block is 1 MiB. The digest of a file is computed from the digests of its blocks, so that only
 the new part of a growing file has to be read.
 """
@@ -19,7 +22,7 @@ from cursus.replay.interfaces import Entry, RecordBatch, SegmentRef, SegmentScan
 
 BLOCK_BYTES: Final = 1 << 20
 _ZEROS: Final = bytes(BLOCK_BYTES)
-_OF_ZEROS: Final = hashlib.sha256(_ZEROS).digest()
+_ZERO_BLOCK_DIGEST: Final = hashlib.sha256(_ZEROS).digest()
 
 
 @dataclass(slots=True)
@@ -74,13 +77,13 @@ class BlockDigester:
         view = memoryview(data)
         if self._whole is not None:
             self._whole.update(view)
-        at = 0
-        while at < len(view):
-            room = BLOCK_BYTES - self.position % BLOCK_BYTES
-            part = view[at : at + room]
+        start = 0
+        while start < len(view):
+            remaining = BLOCK_BYTES - self.position % BLOCK_BYTES
+            part = view[start : start + remaining]
             self._block.update(part)
             self.position += len(part)
-            at += len(part)
+            start += len(part)
             if self.position % BLOCK_BYTES == 0:
                 self._digests.append(self._block.digest())
                 self._block = hashlib.sha256()
@@ -91,7 +94,7 @@ class BlockDigester:
             head = min(length, -self.position % BLOCK_BYTES)
             self.update(_ZEROS[:head])
             blocks, length = divmod(length - head, BLOCK_BYTES)
-            self._digests += [_OF_ZEROS] * blocks
+            self._digests += [_ZERO_BLOCK_DIGEST] * blocks
             self.position += blocks * BLOCK_BYTES
         while length:
             part = min(length, BLOCK_BYTES)
@@ -135,29 +138,38 @@ class DigestingDirectory(LogDirectory):
         self.blocks = None
         known = self.known if resume_from is not None else ()
         digester = BlockDigester(whole=self.hashes, known=known[:-1])
-        seen = resume_from is None or self._before(
+        prefix_matches = resume_from is None or self._hash_prefix(
             segment.path, resume_from.end_position, digester, known
         )
 
-        def take(position: int, part: memoryview) -> None:
+        def hash_bytes(position: int, part: memoryview) -> None:
             digester.update(part)
             if on_bytes is not None:
                 on_bytes(position, part)
 
-        def skip(position: int, length: int) -> None:
+        def hash_hole(position: int, length: int) -> None:
             digester.zeros(length)
             if on_hole is not None:
                 on_hole(position, length)
 
-        skips = skip if (on_bytes is None or on_hole is not None) and not self.hashes else None
-        scan = super().scan(
-            segment, visit, index, on_bytes=take, on_hole=skips, resume_from=resume_from
+        hole_callback = (
+            hash_hole if (on_bytes is None or on_hole is not None) and not self.hashes else None
         )
-        if seen and scan.end != "unreadable" and digester.position == segment.size:
+        scan = super().scan(
+            segment,
+            visit,
+            index,
+            on_bytes=hash_bytes,
+            on_hole=hole_callback,
+            resume_from=resume_from,
+        )
+        if prefix_matches and scan.end != "unreadable" and digester.position == segment.size:
             self.blocks = digester.close()
         return scan
 
-    def _before(self, path: str, end: int, digester: BlockDigester, known: Sequence[bytes]) -> bool:
+    def _hash_prefix(
+        self, path: str, end: int, digester: BlockDigester, known: Sequence[bytes]
+    ) -> bool:
         """Compute the digests of the bytes before the start of a scan.
 
         Return whether the digests match ``known``.

@@ -1,4 +1,4 @@
-"""Scan many segments in one or more processes, and combine the results.
+"""Scan many segments in one or more processes, for :mod:`inspect_db.load.pipeline`.
 
 The main process scans segments from the first to the last, and writes to the database. Worker
 processes scan from the last to the first, and write to separate files (*shards*). When all segments
@@ -23,50 +23,57 @@ from cursus.host.processes import Child, count_cores, start_child, wait_for_mess
 from inspect_db.load.options import BuildError, BuildOptions
 from inspect_db.load.scan.digests import DigestingDirectory
 from inspect_db.load.scan.records import RecordHeaders
-from inspect_db.load.scan.segment_loader import Item, ScannedItem, SegmentLoader
-from inspect_db.load.scan.worker import TABLES, Advanced, Done, Failed, Setup, Shard
+from inspect_db.load.scan.segment_loader import ScanResult, ScanTask, SegmentLoader
+from inspect_db.load.scan.worker import (
+    TABLES,
+    BytesScanned,
+    ScanDone,
+    ShardReady,
+    WorkerFailed,
+    WorkerSetup,
+)
 
 #: By default, use several processes only if there are at least this many bytes to scan. A single
 #: process is faster for less data.
-SHARED_FROM: Final = 64 << 20
+MIN_PARALLEL_BYTES: Final = 64 << 20
 #: Each worker gets segments in advance until their total size reaches this number of bytes. So it
 #: does not have to wait for the next segment.
-_AHEAD: Final = 8 << 20
-_AHEAD_ITEMS: Final = 32
+_QUEUED_BYTES: Final = 8 << 20
+_QUEUED_ITEMS: Final = 32
 
 
-def processes(options: BuildOptions, items: Sequence[Item]) -> int:
+def count_scan_processes(options: BuildOptions, items: Sequence[ScanTask]) -> int:
     """The number of processes that scan, including this one."""
     if options.jobs is not None:
         return max(1, min(options.jobs, len(items)))
-    enough = sum(item.bytes for item in items) >= SHARED_FROM
+    enough = sum(item.bytes for item in items) >= MIN_PARALLEL_BYTES
     return min(2, count_cores(), len(items)) if enough and items else 1
 
 
-def scan_here(
+def scan_in_process(
     connection: apsw.Connection,
     evidence: DigestingDirectory,
     options: BuildOptions,
-    items: Sequence[Item],
-    advanced: Callable[[int], None],
-) -> Iterator[ScannedItem]:
+    items: Sequence[ScanTask],
+    on_progress: Callable[[int], None],
+) -> Iterator[ScanResult]:
     """Scan in this process, and write directly to the database."""
     headers = RecordHeaders()
-    headers.know(connection)
-    loader = SegmentLoader(connection, evidence, options, headers, advanced)
+    headers.load_existing(connection)
+    loader = SegmentLoader(connection, evidence, options, headers, on_progress)
     for item in items:
         yield loader.load(item)
 
 
-def scan_shared(
+def scan_in_parallel(
     connection: apsw.Connection,
     evidence: DigestingDirectory,
     shards: str,
     options: BuildOptions,
-    items: Sequence[Item],
+    items: Sequence[ScanTask],
     jobs: int,
-    advanced: Callable[[int], None],
-) -> Iterator[ScannedItem]:
+    on_progress: Callable[[int], None],
+) -> Iterator[ScanResult]:
     """Scan in ``jobs`` processes, including this one, or in as many as the system allows.
 
     There must be no open transaction. ``shards`` is the prefix of the path of each shard. Raises
@@ -74,11 +81,13 @@ def scan_shared(
     raised.
     """
     headers = RecordHeaders(step=jobs)
-    headers.know(connection)
+    headers.load_existing(connection)
     handles = evidence.handles()
     setups = [
-        Setup(evidence.location, f"{shards}-{at}", options, headers.next + at, jobs, handles)
-        for at in range(1, jobs)
+        WorkerSetup(
+            evidence.location, f"{shards}-{index}", options, headers.next + index, jobs, handles
+        )
+        for index in range(1, jobs)
     ]
     workers: list[Child] = []
     with ExitStack() as stack:
@@ -88,7 +97,7 @@ def scan_shared(
                 stack.callback(worker.end)
                 worker.send(setup)
         loader = SegmentLoader(connection, evidence, options, headers)
-        yield from _Pool(loader, workers, items, advanced).run()
+        yield from _Pool(loader, workers, items, on_progress).run()
 
 
 class _Pool:
@@ -98,26 +107,26 @@ class _Pool:
         self,
         loader: SegmentLoader,
         workers: list[Child],
-        items: Sequence[Item],
-        advanced: Callable[[int], None],
+        items: Sequence[ScanTask],
+        on_progress: Callable[[int], None],
     ) -> None:
         self.loader = loader
         self.connection = loader.connection
         #: For each worker, the items that it has not finished.
         self.workers: dict[Child, deque[int]] = {worker: deque() for worker in workers}
         self.items = items
-        self.advanced = advanced
+        self.on_progress = on_progress
         #: This process scans the items before ``_front``. Workers scan the items from ``_back``
         #: onwards.
         self._front, self._back = 0, len(items)
         self._shards: dict[int, list[str]] = {}
-        self._done: dict[int, ScannedItem] = {}
-        loader.advanced = self._own_advanced
+        self._done: dict[int, ScanResult] = {}
+        loader.on_progress = self._on_own_progress
 
-    def run(self) -> Iterator[ScannedItem]:
+    def run(self) -> Iterator[ScanResult]:
         """Scan all segments. Yield the result of each when its rows are in the database."""
         for worker in self.workers:
-            self._hand_out(worker)
+            self._assign_items(worker)
         while self._front < self._back:
             item = self.items[self._front]
             self._front += 1
@@ -125,51 +134,51 @@ class _Pool:
             scanned = self.loader.load(item)
             self.connection.execute("commit")
             yield scanned
-        for at in range(self._back, len(self.items)):
-            while at not in self._done:
-                self._listen(None)
-            for path in self._shards.pop(at, ()):
-                self._join_shard(path)
-            yield self._done.pop(at)
+        for index in range(self._back, len(self.items)):
+            while index not in self._done:
+                self._receive_messages(None)
+            for path in self._shards.pop(index, ()):
+                self._merge_shard(path)
+            yield self._done.pop(index)
 
-    def _hand_out(self, worker: Child) -> None:
-        ahead = self.workers[worker]
+    def _assign_items(self, worker: Child) -> None:
+        assigned = self.workers[worker]
         while (
             self._front < self._back
-            and len(ahead) < _AHEAD_ITEMS
-            and sum(self.items[at].bytes for at in ahead) < _AHEAD
+            and len(assigned) < _QUEUED_ITEMS
+            and sum(self.items[index].bytes for index in assigned) < _QUEUED_BYTES
         ):
             self._back -= 1
-            ahead.append(self._back)
+            assigned.append(self._back)
             worker.send(self.items[self._back])
 
-    def _own_advanced(self, size: int) -> None:
-        self.advanced(size)
-        self._listen(0)
+    def _on_own_progress(self, size: int) -> None:
+        self.on_progress(size)
+        self._receive_messages(0)
 
-    def _listen(self, timeout: float | None) -> None:
-        """Read one answer from each worker that has sent one.
+    def _receive_messages(self, timeout: float | None) -> None:
+        """Read one message from each worker that has sent one.
 
-        If ``timeout`` is ``None``, wait until there is an answer.
+        If ``timeout`` is ``None``, wait until there is a message.
         """
         for worker in wait_for_messages(self.workers, timeout):
             try:
-                answer = worker.receive()
-            except EOFError as how:
+                message = worker.receive()
+            except EOFError as error:
                 raise BuildError(
-                    f"a process that read segments {how}; no database was made"
+                    f"a process that read segments {error}; no database was made"
                 ) from None
-            if isinstance(answer, Advanced):
-                self.advanced(answer.bytes)
-            elif isinstance(answer, Shard):
-                self._shards.setdefault(self.workers[worker][0], []).append(answer.path)
-            elif isinstance(answer, Done):
-                self._done[self.workers[worker].popleft()] = answer.scanned
-                self._hand_out(worker)
+            if isinstance(message, BytesScanned):
+                self.on_progress(message.bytes)
+            elif isinstance(message, ShardReady):
+                self._shards.setdefault(self.workers[worker][0], []).append(message.path)
+            elif isinstance(message, ScanDone):
+                self._done[self.workers[worker].popleft()] = message.scanned
+                self._assign_items(worker)
             else:
-                _raise(answer)
+                _raise_worker_error(message)
 
-    def _join_shard(self, path: str) -> None:
+    def _merge_shard(self, path: str) -> None:
         connection = self.connection
         connection.execute("attach ? as shard", (path,))
         try:
@@ -183,7 +192,8 @@ class _Pool:
         os.unlink(path)
 
 
-def _raise(failed: Failed) -> NoReturn:
+def _raise_worker_error(failed: WorkerFailed) -> NoReturn:
+    """Raise the error that a worker has reported, with its original kind."""
     if failed.kind == "database":
         raise getattr(apsw, failed.name, apsw.Error)(failed.message)
     if failed.kind == "evidence":

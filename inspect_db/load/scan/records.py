@@ -1,8 +1,10 @@
-"""Insert the columns of a batch into ``_record_rows``, without a loop over records.
+"""Insert the records of a batch into ``_record_rows``, column by column.
+
+:mod:`inspect_db.load.scan.segment_loader` calls :func:`insert_rows` for each batch.
 
 Many records have the same values in fields such as the producer. Each combination of these values
-is written once, to ``_record_headers``. Each transaction has combinations of its own, because its
-epoch is one of the values.
+(a *header*) is written once, to ``_record_headers``. Each transaction has combinations of its own,
+because its epoch is one of the values.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from inspect_db.values import SqlName, name, name_or_none
 #: Maximum number of combinations in memory. If there are more, some are written twice.
 MAX_HEADERS: Final = 50_000
 #: Keys are stored in the headers if a batch has at least this many records for each key.
-_SHARED_FROM: Final = 8
+_MIN_RECORDS_PER_KEY: Final = 8
 #: Fields of a record, by column of ``_record_headers``.
 _TEXT_COLUMNS: Final = {
     "producer": "producer_id",
@@ -57,11 +59,11 @@ class RecordHeaders:
     """
 
     def __init__(self, first: int = 1, step: int = 1) -> None:
-        self._numbers: dict[tuple[Any, ...], int] = {}
+        self._ids: dict[tuple[Any, ...], int] = {}
         self._next = first
         self._step = step
 
-    def know(self, connection: apsw.Connection) -> None:
+    def load_existing(self, connection: apsw.Connection) -> None:
         """Read the combinations that are likely to recur from an existing database."""
         highest = connection.execute("select coalesce(max(header_id), 0) from _record_headers").get
         self._next = max(self._next, highest + 1)
@@ -70,8 +72,8 @@ class RecordHeaders:
             "where header_id > ? and transactional_id is null",
             (highest - MAX_HEADERS,),
         ):
-            at, *header = row
-            self._numbers[tuple(header)] = int(str(at))
+            header_id, *header = row
+            self._ids[tuple(header)] = int(str(header_id))
 
     @property
     def next(self) -> int:
@@ -80,16 +82,16 @@ class RecordHeaders:
 
     def assign(self, connection: apsw.Connection, headers: Iterable[tuple[Any, ...]]) -> list[int]:
         """The ID of each combination. New combinations are written to the database."""
-        known, found, new = self._numbers, [], []
+        known, ids, new = self._ids, [], []
         for header in headers:
-            at = known.get(header)
-            if at is None:
+            header_id = known.get(header)
+            if header_id is None:
                 if len(known) >= MAX_HEADERS:
                     known.clear()
-                at = known[header] = self._next
+                header_id = known[header] = self._next
                 self._next += self._step
-                new.append((at, *header))
-            found.append(at)
+                new.append((header_id, *header))
+            ids.append(header_id)
         if new:
             lists = zip(("header_id", *_HEADER), map(list, zip(*new, strict=True)), strict=True)
             columns: dict[str, Column] = {
@@ -97,7 +99,7 @@ class RecordHeaders:
                 for column, values in lists
             }
             insert_lists(connection, "_record_headers", len(new), columns)
-        return found
+        return ids
 
 
 def insert_rows(
@@ -122,33 +124,35 @@ def insert_rows(
         {
             "file_id": file_id,
             "position": columns.position.tolist(),
-            "length": _same_or_each(columns.length),
-            "header_id": _header_numbers(connection, headers, segment, columns, keys),
+            "length": _scalar_or_list(columns.length),
+            "header_id": _assign_header_ids(connection, headers, segment, columns, keys),
             "record_offset": None if estimated else store_unsigned(columns.offset),
             "sequence": _unsigned_or_none(columns.sequence),
             "aggregate_version": _unsigned_or_none(columns.aggregate_version),
-            "key": _names(columns.key) if keys is None else None,
-            "metadata": _names(columns.metadata),
-            "payload_bytes": _same_or_each(columns.payload.length),
-            "payload": _payloads(columns.payload, payload_bytes) if payload_bytes else None,
+            "key": _store_names(columns.key) if keys is None else None,
+            "metadata": _store_names(columns.metadata),
+            "payload_bytes": _scalar_or_list(columns.payload.length),
+            "payload": _store_payloads(columns.payload, payload_bytes) if payload_bytes else None,
         },
         _INSERT,
     )
     if isinstance(columns, ExtendedColumns):
-        _insert_later(connection, file_id, columns)
+        _insert_later_fields(connection, file_id, columns)
 
 
-def _insert_later(connection: apsw.Connection, file_id: int, columns: ExtendedColumns) -> None:
+def _insert_later_fields(
+    connection: apsw.Connection, file_id: int, columns: ExtendedColumns
+) -> None:
     """Write the additional fields of the records that later releases wrote."""
     later = columns.rows(columns.generation > 2)
     values: dict[str, Column] = {
         "file_id": file_id,
         "position": later.position.tolist(),
-        "generation": _same_or_each(later.generation),
+        "generation": _scalar_or_list(later.generation),
         "leader_epoch": [None if epoch < 0 else epoch for epoch in later.leader_epoch.tolist()],
         "append_time_ms": _unsigned_or_none(later.append_time_ms.astype(np.uint64)),
-        "event_id": _names(later.event_id),
-        "payload_digest": _names(later.payload_digest),
+        "event_id": _store_names(later.event_id),
+        "payload_digest": _store_names(later.payload_digest),
     }
     insert_lists(connection, "_later_records", len(later), values, _INSERT)
 
@@ -156,7 +160,8 @@ def _insert_later(connection: apsw.Connection, file_id: int, columns: ExtendedCo
 # -- column values -------------------------------------------------------------------------
 
 
-def _same_or_each(values: Int64s) -> Column:
+def _scalar_or_list(values: Int64s) -> Column:
+    """Return the one value that all rows have, or else a list of the values."""
     first = int(values[0])
     return first if bool((values == first).all()) else values.tolist()
 
@@ -166,46 +171,46 @@ def _unsigned_or_none(values: UInt64s) -> Column:
     zeros = values == 0
     if bool(zeros.all()):
         return None
-    found = store_unsigned(values)
-    for at in np.flatnonzero(zeros).tolist():
-        found[at] = None
-    return found
+    stored = store_unsigned(values)
+    for index in np.flatnonzero(zeros).tolist():
+        stored[index] = None
+    return stored
 
 
-def _names(column: TextColumn) -> Column:
+def _store_names(column: TextColumn) -> Column:
     """Convert names to their stored form. Empty names become null."""
     present = column.present
     if not present.any():
         return None
     values = column.values()
-    found: list[Any]
+    stored: list[Any]
     try:
-        found = list(map(bytes.decode, values))
+        stored = list(map(bytes.decode, values))
     except UnicodeDecodeError:
         return [name_or_none(value) for value in values]
     if b"\0" in b"".join(values):
         return [name_or_none(value) for value in values]
-    for at in np.flatnonzero(~present).tolist():
-        found[at] = None
-    return found
+    for index in np.flatnonzero(~present).tolist():
+        stored[index] = None
+    return stored
 
 
-def _payloads(column: TextColumn, most: int) -> list[Any]:
+def _store_payloads(column: TextColumn, max_bytes: int) -> list[Any]:
     """The beginning of each payload, as text if possible.
 
-    ``most`` is the maximum number of bytes. An incomplete character at the end is omitted.
+    ``max_bytes`` is the maximum number of bytes. An incomplete character at the end is omitted.
     """
-    values = TextColumn(column.data, column.start, np.minimum(column.length, most)).values()
+    values = TextColumn(column.data, column.start, np.minimum(column.length, max_bytes)).values()
     try:
-        found = list(map(bytes.decode, values))
+        texts = list(map(bytes.decode, values))
         if b"\0" not in b"".join(values):
-            return found
+            return texts
     except UnicodeDecodeError:
         pass
-    return list(map(cut_payload, values, column.length.tolist()))
+    return list(map(store_truncated_payload, values, column.length.tolist()))
 
 
-def cut_payload(start: bytes, length: int) -> SqlName:
+def store_truncated_payload(start: bytes, length: int) -> SqlName:
     """The stored form of the ``start`` of a payload that has ``length`` bytes."""
     return name(_whole_characters(start) if length > len(start) else start)
 
@@ -229,26 +234,27 @@ def _shared_keys(columns: RecordColumns) -> _Codes | None:
     The key of an offset snapshot is four times as long as the rest of its row.
     """
     values, codes = columns.key.distinct()
-    return (codes, len(values)) if len(values) * _SHARED_FROM <= len(columns) else None
+    return (codes, len(values)) if len(values) * _MIN_RECORDS_PER_KEY <= len(columns) else None
 
 
-def _header_numbers(
+def _assign_header_ids(
     connection: apsw.Connection,
     headers: RecordHeaders,
     segment: SegmentRef,
     columns: RecordColumns,
     keys: _Codes | None,
 ) -> Column:
-    codes, rows = _combinations([*_codes(columns), *([keys] if keys else [])])
+    """Return the header ID of each record, and store the headers that are new."""
+    codes, rows = _number_combinations([*_field_codes(columns), *([keys] if keys else [])])
     examples = columns.rows(np.array(rows))
-    numbers = headers.assign(connection, _headers(examples, segment, with_keys=keys is not None))
+    ids = headers.assign(connection, _header_values(examples, segment, with_keys=keys is not None))
     if codes is None:
-        return numbers[0]
-    chosen: list[Any] = np.array(numbers, np.int64)[codes].tolist()
-    return chosen
+        return ids[0]
+    row_ids: list[Any] = np.array(ids, np.int64)[codes].tolist()
+    return row_ids
 
 
-def _combinations(fields: Iterable[_Codes]) -> tuple[NDArray[np.intp] | None, list[int]]:
+def _number_combinations(fields: Iterable[_Codes]) -> tuple[NDArray[np.intp] | None, list[int]]:
     """Assign a number to each distinct combination of values.
 
     Return the number for each row, and an example row for each combination. The first result is
@@ -256,24 +262,24 @@ def _combinations(fields: Iterable[_Codes]) -> tuple[NDArray[np.intp] | None, li
     """
     combined: NDArray[np.int64] | None = None
     bound = 1
-    for codes, different in fields:
-        if different == 1:
+    for codes, distinct in fields:
+        if distinct == 1:
             continue
         if combined is None:
-            combined, bound = codes, different
+            combined, bound = codes, distinct
             continue
-        if bound > 2**62 // different:  # renumber the codes to avoid an overflow
+        if bound > 2**62 // distinct:  # renumber the codes to avoid an overflow
             values, combined = np.unique(combined, return_inverse=True)
             bound = len(values)
-        combined = combined * different + codes
-        bound *= different
+        combined = combined * distinct + codes
+        bound *= distinct
     if combined is None:
         return None, [0]
     _, rows, codes = np.unique(combined, return_index=True, return_inverse=True)
     return codes, rows.tolist()
 
 
-def _codes(columns: RecordColumns) -> Iterator[_Codes]:
+def _field_codes(columns: RecordColumns) -> Iterator[_Codes]:
     """For each field of a combination, yield a code for each row, and the number of codes."""
     for field in (*_TEXTS, "topic"):
         column = columns.text(field)
@@ -284,17 +290,20 @@ def _codes(columns: RecordColumns) -> Iterator[_Codes]:
         numbers = getattr(columns, field)
         if bool((numbers == numbers[0]).all()):
             continue
-        different, codes = np.unique(numbers, return_inverse=True)
-        yield codes.astype(np.int64), len(different)
+        distinct, codes = np.unique(numbers, return_inverse=True)
+        yield codes.astype(np.int64), len(distinct)
 
 
-def _headers(
+def _header_values(
     columns: RecordColumns, segment: SegmentRef, *, with_keys: bool
 ) -> Iterator[tuple[Any, ...]]:
     """The values of each row for the columns in :data:`_HEADER`."""
     return zip(
         _repeated_names(columns.topic, segment.topic.encode("utf-8", "surrogateescape")),
-        [None if it == segment.partition else it for it in columns.partition.tolist()],
+        [
+            None if partition == segment.partition else partition
+            for partition in columns.partition.tolist()
+        ],
         *(_repeated_names(columns.text(field)) for field in _TEXTS),
         *(getattr(columns, field).tolist() for field in _NUMBERS),
         _repeated_names(columns.key) if with_keys else [None] * len(columns),

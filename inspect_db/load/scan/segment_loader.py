@@ -1,7 +1,9 @@
 """Scan one segment and write the results to the database.
 
-One scan produces the rows of the records, the digests of the blocks, a summary, and the data for
-the replay (``scan_cache``). The replay runs later, possibly in another process.
+The main process and the workers of :mod:`inspect_db.load.scan.pool` each use a
+:class:`SegmentLoader`. One scan produces the rows of the records, the digests of the blocks, a
+summary, and the data for the startup check (:mod:`inspect_db.load.scan.cache`). That check runs
+later, possibly in another process.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from inspect_db.load.scan.records import RecordHeaders, insert_rows
 from inspect_db.offsets.offset_runs import RunCollector
 
 #: For each segment, this many of the largest records are stored.
-LARGEST: Final = 100
+MAX_LARGEST_RECORDS: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +46,7 @@ class ResumePoint:
 
 
 @dataclass(frozen=True, slots=True)
-class Item:
+class ScanTask:
     """A segment to scan. If ``resume`` is ``None``, the scan begins at the first byte."""
 
     file_id: int
@@ -55,15 +57,15 @@ class Item:
     @property
     def bytes(self) -> int:
         """The number of bytes to scan."""
-        before = self.resume.scan.end_position if self.resume is not None else 0
-        return self.files.ref.size - before
+        skipped = self.resume.scan.end_position if self.resume is not None else 0
+        return self.files.ref.size - skipped
 
 
 @dataclass(slots=True)
-class ScannedItem:
+class ScanResult:
     """The result of a scan. ``blocks`` is ``None`` if the segment was not read completely."""
 
-    item: Item
+    item: ScanTask
     report: SegmentReport
     summary: Summary
     blocks: Blocks | None
@@ -72,59 +74,63 @@ class ScannedItem:
 class _Summariser:
     """Computes the summary of one segment."""
 
-    def __init__(self, item: Item) -> None:
-        before = item.resume.summary if item.resume is not None else None
-        self._runs = RunCollector(before.runs if before else None)
-        self._sums = msgspec.structs.replace(before) if before else Summary(self._runs.runs())
-        self._sums.largest = list(self._sums.largest)
-        self._sums.unreachable_sequences = list(self._sums.unreachable_sequences)
+    def __init__(self, item: ScanTask) -> None:
+        previous = item.resume.summary if item.resume is not None else None
+        self._runs = RunCollector(previous.runs if previous else None)
+        self._summary = (
+            msgspec.structs.replace(previous) if previous else Summary(self._runs.runs())
+        )
+        self._summary.largest = list(self._summary.largest)
+        self._summary.unreachable_sequences = list(self._summary.unreachable_sequences)
         # Compaction causes gaps between sequences, so compacted segments are omitted.
         self._with_sequences = not (item.files.ref.gaps_allowed or item.files.ref.deleted)
 
-    def take(self, batch: RecordBatch, columns: RecordColumns) -> None:
+    def add_batch(self, batch: RecordBatch, columns: RecordColumns) -> None:
         """Add the records of a batch."""
-        sums = self._sums
-        sums.records += len(columns)
-        sums.bytes += int(columns.length.sum())
-        sums.payload_bytes += int(columns.payload.length.sum())
-        sums.keyed += int(np.count_nonzero(columns.key.length))
-        sums.transactional += int(np.count_nonzero(columns.transactional_id.length))
+        summary = self._summary
+        summary.records += len(columns)
+        summary.bytes += int(columns.length.sum())
+        summary.payload_bytes += int(columns.payload.length.sum())
+        summary.keyed += int(np.count_nonzero(columns.key.length))
+        summary.transactional += int(np.count_nonzero(columns.transactional_id.length))
         control = columns.control_type.length + columns.transaction_marker.length
-        sums.control += int(np.count_nonzero(control))
-        self._look_at_sizes(columns, estimated=batch.estimated)
-        self._runs.take(columns.by_offset() if batch.older else columns, reachable=batch.reachable)
+        summary.control += int(np.count_nonzero(control))
+        self._track_largest(columns, estimated=batch.estimated)
+        self._runs.add_batch(
+            columns.by_offset() if batch.older else columns, reachable=batch.reachable
+        )
         if self._with_sequences and not batch.reachable:
-            sums.unreachable_sequences.append(replay_rows.producer_runs(columns))
+            summary.unreachable_sequences.append(replay_rows.producer_runs(columns))
 
     def close(self) -> Summary:
         """Return the summary. Call this method after you have added all records."""
-        self._sums.runs = self._runs.runs()
-        return self._sums
+        self._summary.runs = self._runs.runs()
+        return self._summary
 
-    def _look_at_sizes(self, columns: RecordColumns, *, estimated: bool) -> None:
+    def _track_largest(self, columns: RecordColumns, *, estimated: bool) -> None:
         """Remember the largest records. Of records with the same size, prefer the first one."""
-        held, length = self._sums.largest, columns.length
-        least = held[-1].length if len(held) == LARGEST else -1
-        if int(length.max()) <= least:
+        largest, length = self._summary.largest, columns.length
+        threshold = largest[-1].length if len(largest) == MAX_LARGEST_RECORDS else -1
+        if int(length.max()) <= threshold:
             return
-        rows = np.flatnonzero(length > least)
-        rows = rows[np.argsort(-length[rows], kind="stable")[:LARGEST]]
-        found: tuple[Any, ...] = (
+        rows = np.flatnonzero(length > threshold)
+        rows = rows[np.argsort(-length[rows], kind="stable")[:MAX_LARGEST_RECORDS]]
+        fields: tuple[Any, ...] = (
             length,
             columns.position,
             np.full(len(length), None) if estimated else columns.offset,
             columns.payload.length,
         )
-        held += map(LargeRecord, *(column[rows].tolist() for column in found))
-        held.sort(key=lambda item: (-item.length, item.position))
-        del held[LARGEST:]
+        largest += map(LargeRecord, *(column[rows].tolist() for column in fields))
+        largest.sort(key=lambda item: (-item.length, item.position))
+        del largest[MAX_LARGEST_RECORDS:]
 
 
 @dataclass(slots=True)
 class SegmentLoader:
     """Scans segments and writes the results to a database.
 
-    The function ``advanced`` is called with the size of each batch. This function may replace
+    The function ``on_progress`` is called with the size of each batch. This function may replace
     ``connection``.
     """
 
@@ -132,10 +138,10 @@ class SegmentLoader:
     evidence: DigestingDirectory
     options: BuildOptions
     headers: RecordHeaders
-    advanced: Callable[[int], None] | None = None
+    on_progress: Callable[[int], None] | None = None
     _batches: int = 0
 
-    def load(self, item: Item) -> ScannedItem:
+    def load(self, item: ScanTask) -> ScanResult:
         """Scan one segment."""
         summary, resume = _Summariser(item), item.resume
         self._batches = resume.batches if resume is not None else 0
@@ -144,17 +150,17 @@ class SegmentLoader:
         report = scan_segment(
             self.evidence,
             item.files,
-            lambda batch: self._take(item, batch, summary),
+            lambda batch: self._store_batch(item, batch, summary),
             resume.scan if resume is not None else None,
         )
-        return ScannedItem(item, report, summary.close(), self.evidence.blocks)
+        return ScanResult(item, report, summary.close(), self.evidence.blocks)
 
-    def _take(self, item: Item, batch: RecordBatch, summary: _Summariser) -> None:
+    def _store_batch(self, item: ScanTask, batch: RecordBatch, summary: _Summariser) -> None:
         if not len(batch):
             return
         columns, options = batch.columns(), self.options
-        replay = batch.to_rows(aggregates=item.files.aggregates)
-        summary.take(batch, columns)
+        replay_data = batch.to_rows(aggregates=item.files.aggregates)
+        summary.add_batch(batch, columns)
         if options.records == "all" or (options.records == "internal" and batch.segment.internal):
             insert_rows(
                 self.connection,
@@ -165,11 +171,11 @@ class SegmentLoader:
                 options.payload_bytes,
                 estimated=batch.estimated,
             )
-        if not replay.is_empty:
+        if not replay_data.is_empty:
             self.connection.execute(
                 "insert into _batches (file_id, batch, data) values (?, ?, ?)",
-                (item.file_id, self._batches, encode_rows(replay)),
+                (item.file_id, self._batches, encode_rows(replay_data)),
             )
             self._batches += 1
-        if self.advanced is not None:
-            self.advanced(int(columns.length.sum()))
+        if self.on_progress is not None:
+            self.on_progress(int(columns.length.sum()))

@@ -1,4 +1,4 @@
-"""A worker process of ``pool``, which scans segments.
+"""Scan segments in a worker process of :mod:`inspect_db.load.scan.pool`.
 
 The parent starts a new interpreter and does not fork, because it may have threads and has an open
 database. The worker writes rows to *shards*, which are small databases with the same tables. The
@@ -22,7 +22,7 @@ from cursus.host.processes import Channel, connect_to_parent
 from inspect_db.load.options import BuildOptions
 from inspect_db.load.scan.digests import DigestingDirectory
 from inspect_db.load.scan.records import RecordHeaders
-from inspect_db.load.scan.segment_loader import Item, ScannedItem, SegmentLoader
+from inspect_db.load.scan.segment_loader import ScanResult, ScanTask, SegmentLoader
 from inspect_db.load.writer import open_for_writing
 from inspect_db.schema import empty_database
 
@@ -33,10 +33,11 @@ TABLES: Final = ("_record_headers", "_record_rows", "_later_records", "_batches"
 
 
 @dataclass(frozen=True, slots=True)
-class Setup:
-    """The first order to a worker.
+class WorkerSetup:
+    """The first message to a worker.
 
-    ``shards`` is the prefix of the path of each shard. ``handles`` has the paths through which a
+    ``shards`` is the prefix of the path of each shard. The worker assigns the record header IDs
+    ``first_header``, ``first_header + step`` and so on. ``handles`` has the paths through which a
     worker can open the files that the parent keeps open.
     """
 
@@ -49,28 +50,28 @@ class Setup:
 
 
 @dataclass(frozen=True, slots=True)
-class Advanced:
+class BytesScanned:
     """The worker has scanned this number of additional bytes."""
 
     bytes: int
 
 
 @dataclass(frozen=True, slots=True)
-class Shard:
+class ShardReady:
     """A shard is complete."""
 
     path: str
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class ScanDone:
     """A segment was scanned, and all of its shards are complete."""
 
-    scanned: ScannedItem
+    scanned: ScanResult
 
 
 @dataclass(frozen=True, slots=True)
-class Failed:
+class WorkerFailed:
     """The worker has failed. ``kind`` is ``database``, ``evidence``, ``system`` or ``other``."""
 
     kind: str
@@ -79,19 +80,20 @@ class Failed:
     errno: int | None = None
 
 
-Answer = Advanced | Shard | Done | Failed
+WorkerMessage = BytesScanned | ShardReady | ScanDone | WorkerFailed
 
 
 class _Worker:
-    def __init__(self, setup: Setup, parent: Channel) -> None:
+    def __init__(self, setup: WorkerSetup, parent: Channel) -> None:
         self.setup = setup
         self.parent = parent
         self.headers = RecordHeaders(setup.first_header, setup.step)
-        self._shards = 0
-        self._in_shard = 0
+        self._shard_count = 0
+        self._shard_bytes = 0
         self._path = ""
 
-    def carry_out(self, item: Item) -> None:
+    def scan(self, item: ScanTask) -> None:
+        """Scan one segment, and send its progress, its shards and its result to the parent."""
         entries = [item.entry, *([item.files.index] if item.files.index is not None else [])]
         options = self.setup.options
         with DigestingDirectory.at(self.setup.log_dir, walk=False) as evidence:
@@ -99,25 +101,25 @@ class _Worker:
             evidence.hashes = options.hashes
             loader = SegmentLoader(self._new_shard(), evidence, options, self.headers)
 
-            def advanced(size: int) -> None:
-                self.parent.send(Advanced(size))
-                self._in_shard += size
-                if self._in_shard >= SHARD_BYTES:
-                    self._hand_over(loader.connection)
+            def on_progress(size: int) -> None:
+                self.parent.send(BytesScanned(size))
+                self._shard_bytes += size
+                if self._shard_bytes >= SHARD_BYTES:
+                    self._send_shard(loader.connection)
                     loader.connection = self._new_shard()
 
-            loader.advanced = advanced
+            loader.on_progress = on_progress
             try:
                 scanned = loader.load(item)
-                self._hand_over(loader.connection)
+                self._send_shard(loader.connection)
             finally:
                 loader.connection.close()
-        self.parent.send(Done(scanned))
+        self.parent.send(ScanDone(scanned))
 
     def _new_shard(self) -> apsw.Connection:
-        self._shards += 1
-        self._in_shard = 0
-        self._path = f"{self.setup.shards}-{self._shards}"
+        self._shard_count += 1
+        self._shard_bytes = 0
+        self._path = f"{self.setup.shards}-{self._shard_count}"
         os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
         connection = open_for_writing(self._path)
         for statement in _shard_tables():
@@ -125,10 +127,10 @@ class _Worker:
         connection.execute("begin")
         return connection
 
-    def _hand_over(self, connection: apsw.Connection) -> None:
+    def _send_shard(self, connection: apsw.Connection) -> None:
         connection.execute("commit")
         connection.close()
-        self.parent.send(Shard(self._path))
+        self.parent.send(ShardReady(self._path))
 
 
 @cache
@@ -139,15 +141,15 @@ def _shard_tables() -> tuple[str, ...]:
     return tuple(str(statements[table]) for table in TABLES)
 
 
-def _failure(error: BaseException) -> Failed:
+def _describe_failure(error: BaseException) -> WorkerFailed:
     name, message = type(error).__name__, str(error)
     if isinstance(error, apsw.Error):
-        return Failed("database", name, message)
+        return WorkerFailed("database", name, message)
     if isinstance(error, LogDirectoryError):
-        return Failed("evidence", name, message)
+        return WorkerFailed("evidence", name, message)
     if isinstance(error, OSError):
-        return Failed("system", name, error.strerror or message, error.errno)
-    return Failed("other", name, message)
+        return WorkerFailed("system", name, error.strerror or message, error.errno)
+    return WorkerFailed("other", name, message)
 
 
 def main() -> None:
@@ -157,8 +159,8 @@ def main() -> None:
     try:
         worker = _Worker(parent.receive(), parent)
         while True:
-            worker.carry_out(parent.receive())
+            worker.scan(parent.receive())
     except BaseException as error:
         with suppress(BrokenPipeError):  # the error may be that the parent has exited
-            parent.send(_failure(error))
+            parent.send(_describe_failure(error))
     os._exit(1)

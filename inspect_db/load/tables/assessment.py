@@ -1,8 +1,9 @@
-"""Store the assessment of a directory, or keep the one that an update finds.
+"""Store the assessment of a directory: its incidents, their impact and the recovery steps.
 
-An assessment can read logs again, so an update repeats it only if its *basis* has changed. That is
-a digest of what it depends on. ``update.check`` has already compared the version of the program,
-the path of the directory, the options and the configuration.
+:mod:`inspect_db.load.pipeline` calls :func:`assess` in each build. An assessment can read logs
+again, so an update repeats it only if its *basis* has changed. That is a digest of what the
+assessment depends on. :mod:`inspect_db.load.update` has already compared the version of the
+program, the path of the directory, the options and the configuration.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ def assess(writer: Writer, evidence: LogDirectory, plan: Plan, config: StartupCo
     connection = writer.connection
     # Taken first, so that a change during the assessment is noticed by the next update.
     facts = hashlib.sha256()
-    for fact in (*_files(connection, evidence), *_judged(plan), *_surroundings(evidence)):
+    for fact in (*_file_facts(connection, evidence), *_plan_facts(plan), *_host_facts(evidence)):
         facts.update(ascii(fact).encode())
 
     def basis() -> bytes:
@@ -48,16 +49,19 @@ def assess(writer: Writer, evidence: LogDirectory, plan: Plan, config: StartupCo
         return
     for table in TABLES:
         connection.execute(f"delete from {table}")
-    found = assessment(evidence, plan, config)
-    load_assessment(writer, found)
-    compared = load_orphans(writer, evidence, plan)
+    result = assessment(evidence, plan, config)
+    load_assessment(writer, result)
+    orphans_compared = load_orphans(writer, evidence, plan)
     # Without an incident, the assessment costs nothing.
-    if compared and found.incidents and found.impact != _UNCOUNTED:
+    if orphans_compared and result.incidents and result.impact != _UNCOUNTED:
         connection.execute("insert into _assessed values (?)", (basis(),))
 
 
-def _files(connection: apsw.Connection, evidence: LogDirectory) -> Iterator[object]:
-    """Each unpacking of an archive gives new inodes and times, so its digests are used."""
+def _file_facts(connection: apsw.Connection, evidence: LogDirectory) -> Iterator[object]:
+    """Return the state of each file, for the basis.
+
+    Each unpacking of an archive gives new inodes and change times, so its digests are used instead.
+    """
     return iter(
         connection.execute(
             "select path, type, mode, iif(type = 'file', size, 0), "
@@ -70,29 +74,40 @@ def _files(connection: apsw.Connection, evidence: LogDirectory) -> Iterator[obje
     )
 
 
-def _judged(plan: Plan) -> Iterator[object]:
-    """The assumed time is different in every update. It matters only through the findings."""
+def _plan_facts(plan: Plan) -> Iterator[object]:
+    """Yield the result of the startup check, for the basis.
+
+    The assumed startup time is left out. It differs in every update, and matters only through the
+    findings.
+    """
     yield plan.in_use, plan.verdict
-    yield [(it.code, it.effect, it.path, it.position, it.message) for it in plan.findings]
+    yield [
+        (finding.code, finding.effect, finding.path, finding.position, finding.message)
+        for finding in plan.findings
+    ]
 
 
-def _surroundings(evidence: LogDirectory) -> Iterator[object]:
-    """The commands of the way out name new files, and depend on what this user may do."""
+def _host_facts(evidence: LogDirectory) -> Iterator[object]:
+    """Yield the facts outside the log directory on which the recovery steps depend.
+
+    Their commands name new files, and depend on free space and on what this user may do.
+    """
     from inspect_db.bootstrap.steps import new_paths
     from inspect_db.incident import output_folder
 
     log_dir = os.path.realpath(evidence.log_dir)
     yield log_dir, evidence.location.is_copy, os.environ.get("HOME")
     yield os.geteuid(), os.getgroups(), os.access(log_dir, os.W_OK)
-    most = output_folder.of_recovery(evidence).written + output_folder.LEAST
+    needed_bytes = output_folder.of_recovery(evidence).written + output_folder.LEAST
     for folder in output_folder.usual(log_dir):
         with suppress(OSError):
-            # Free space changes all the time, but matters only while some route does not fit.
+            # Free space changes all the time, but matters only while some recovery procedure does
+            # not fit.
             room = Room.at(folder)
             yield (
                 folder,
                 output_folder.unfit(folder, log_dir),
-                min(room.free, most + room.reserve()),
+                min(room.free, needed_bytes + room.reserve()),
             )
             yield output_folder.can_rename(log_dir, folder)
             prefix = os.path.basename(new_paths(log_dir, folder, [""])[0])

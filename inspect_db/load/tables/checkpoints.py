@@ -1,4 +1,8 @@
-"""Load aggregates and checkpoints, and compare the checkpoints with the logs."""
+"""Write the tables of checkpoints and aggregates, and compare checkpoints with the logs.
+
+:mod:`inspect_db.load.pipeline` calls this module with the plan, the result of the startup check. An
+*aggregate* is the stream of events of one key in an event-sourcing topic.
+"""
 
 from __future__ import annotations
 
@@ -13,19 +17,19 @@ from inspect_db.load.writer import Row, Writer
 from inspect_db.values import difference
 
 
-def load_checkpoints(writer: Writer, judged: Plan) -> None:
+def load_checkpoints(writer: Writer, plan: Plan) -> None:
     """Write the checkpoints."""
     writer.insert(
         "checkpoints",
         (
             row | {"file_id": row["path"]}
-            for row in (*_partitions(judged), *_topics(writer, judged))
+            for row in (*_partition_checkpoints(plan), *_topic_checkpoints(writer, plan))
         ),
     )
 
 
-def _partitions(judged: Plan) -> Iterator[dict[str, object]]:
-    for partition in judged.partitions.values():
+def _partition_checkpoints(plan: Plan) -> Iterator[dict[str, object]]:
+    for partition in plan.partitions.values():
         if not partition.live:
             continue
         hwm, producers = partition.hwm, partition.producers
@@ -35,7 +39,7 @@ def _partitions(judged: Plan) -> Iterator[dict[str, object]]:
             "path": hwm.path,
             "kind": "hwm",
             "present": hwm.present,
-            **_compared(hwm.written, hwm.effective),
+            **_comparison_columns(hwm.written, hwm.effective),
         }
         checkpoint = producers.checkpoint
         yield {
@@ -48,9 +52,9 @@ def _partitions(judged: Plan) -> Iterator[dict[str, object]]:
         }
 
 
-def _topics(writer: Writer, judged: Plan) -> Iterator[dict[str, object]]:
-    definitions = judged.manifest.by_name
-    for topic in judged.topics.topics.values():
+def _topic_checkpoints(writer: Writer, plan: Plan) -> Iterator[dict[str, object]]:
+    definitions = plan.manifest.by_name
+    for topic in plan.topics.topics.values():
         path = layout.topic_file(topic.name, layout.LIFECYCLE_EPOCH)
         if path not in writer.ids and topic.marker_epoch is None:
             continue
@@ -60,29 +64,32 @@ def _topics(writer: Writer, judged: Plan) -> Iterator[dict[str, object]]:
             "kind": "lifecycle_epoch",
             "topic": topic.name,
             "present": path in writer.ids,
-            **_compared(topic.marker_epoch, definition.lifecycle_epoch if definition else None),
+            **_comparison_columns(
+                topic.marker_epoch, definition.lifecycle_epoch if definition else None
+            ),
         }
 
 
-def _compared(stored: int | None, actual: int | None) -> Row:
+def _comparison_columns(stored: int | None, actual: int | None) -> Row:
+    """Return the columns that compare a value in a checkpoint with the actual value."""
     if stored is None or actual is None:
         return {"stored": stored, "actual": actual}
     return {"stored": stored, "actual": actual, "difference": difference(stored, actual)}
 
 
-def load_aggregates(writer: Writer, evidence: Evidence, judged: Plan) -> None:
+def load_aggregates(writer: Writer, evidence: Evidence, plan: Plan) -> None:
     """Write the aggregates of event-sourcing topics, their gaps, and their snapshots."""
-    held = [item.aggregates for item in judged.partitions.values() if item.live]
-    troubled = {(item.topic, item.partition): item for item in examined(evidence, judged)}
+    indexes = [item.aggregates for item in plan.partitions.values() if item.live]
+    with_gaps = {(item.topic, item.partition): item for item in examined(evidence, plan)}
     writer.insert(
         "aggregates",
         (
             {"topic": item.topic, "partition": item.partition, "key": key, "version": version}
-            for item in held
-            for key, version in troubled.get((item.topic, item.partition), item).versions.items()
+            for item in indexes
+            for key, version in with_gaps.get((item.topic, item.partition), item).versions.items()
         ),
     )
-    writer.insert("aggregate_gaps", _gaps(troubled.values()))
+    writer.insert("aggregate_gaps", _gap_rows(with_gaps.values()))
     writer.insert(
         "aggregate_snapshots",
         (
@@ -98,14 +105,14 @@ def load_aggregates(writer: Writer, evidence: Evidence, judged: Plan) -> None:
                 "position": row.position,
                 "length": row.length,
             }
-            for item in held
+            for item in indexes
             for row in item.snapshots
         ),
     )
 
 
-def _gaps(troubled: Iterable[Examined]) -> Iterator[Row]:
-    gaps = ((item, gap) for item in troubled for gap in item.gaps)
+def _gap_rows(with_gaps: Iterable[Examined]) -> Iterator[Row]:
+    gaps = ((item, gap) for item in with_gaps for gap in item.gaps)
     for number, (item, gap) in enumerate(gaps, 1):
         yield {
             "gap_id": number,

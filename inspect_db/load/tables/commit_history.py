@@ -1,6 +1,11 @@
-"""Summarise the snapshots of each group: its commits, disputed revisions and lost offsets.
+"""Summarise the commits of each group, for :mod:`inspect_db.load.tables.consumers`.
 
-Unlike the replay, a summary covers every snapshot outside deleted segments, even if a broker
+Each commit is stored as a *snapshot* of the group's offsets for one topic, with a revision number.
+A *history* is all snapshots of one group, topic and epoch, and a *run* is a sequence of its
+consecutive revisions in which no offset falls. A revision is *disputed* if it occurs twice with
+different offsets.
+
+Unlike the startup check, a summary covers every snapshot outside deleted segments, even if a broker
 rejects or ignores it.
 """
 
@@ -22,7 +27,7 @@ class Commit(NamedTuple):
 
     epoch: int
     offset: int | None
-    at: int | None
+    committed_at: int | None
 
 
 class Registration(NamedTuple):
@@ -50,42 +55,49 @@ class Summaries:
     """The summaries of all histories.
 
     ``disputed`` has the segment and position of each snapshot whose revision also occurs with other
-    offsets, and ``two_histories`` has their groups and topics. These have no ``losses``.
+    offsets, and ``disputed_topics`` has their groups and topics. These have no ``losses``.
     """
 
     commits: dict[HistoryName, Commits] = field(default_factory=dict)
     disputed: list[tuple[int, int]] = field(default_factory=list)
-    two_histories: set[tuple[str, str]] = field(default_factory=set)
+    disputed_topics: set[tuple[str, str]] = field(default_factory=set)
     losses: dict[tuple[str, str], list[Loss]] = field(default_factory=dict)
 
 
-def summarise(snapshots: Snapshots, registered: dict[str, Registration]) -> Summaries:
-    """``registered`` has the last registration of each group."""
-    found = Summaries()
-    for subject, names in groupby(sorted(snapshots.histories), key=lambda name: name[:2]):
-        runs = (run for name in names for run in _counted(snapshots, name, found))
-        losses = list(_find_losses(runs, registered.get(subject[0], Registration(0, False))))
-        if losses and subject not in found.two_histories:
-            found.losses[subject] = losses
-    return found
+def summarise_commits(snapshots: Snapshots, registered: dict[str, Registration]) -> Summaries:
+    """Count the commits, and find disputed revisions and lost offsets.
+
+    ``registered`` has the last registration of each group.
+    """
+    summaries = Summaries()
+    for group_and_topic, names in groupby(sorted(snapshots.histories), key=lambda name: name[:2]):
+        runs = (run for name in names for run in _count_runs(snapshots, name, summaries))
+        losses = list(
+            _find_losses(runs, registered.get(group_and_topic[0], Registration(0, False)))
+        )
+        if losses and group_and_topic not in summaries.disputed_topics:
+            summaries.losses[group_and_topic] = losses
+    return summaries
 
 
-def _counted(snapshots: Snapshots, name: HistoryName, found: Summaries) -> Iterator[Run]:
-    """Yield the runs of a history in the order of their revisions, and add them to ``found``."""
+def _count_runs(snapshots: Snapshots, name: HistoryName, summaries: Summaries) -> Iterator[Run]:
+    """Yield the runs of a history in revision order, and add them to ``summaries``."""
     commits = Commits()
-    for same in snapshots.histories[name].by_revision(lambda held: held.state != "deleted"):
-        first = same[0].run
+    for duplicates in snapshots.histories[name].by_revision(
+        lambda located: located.state != "deleted"
+    ):
+        first = duplicates[0].run
         commits.count += first.count
-        if not all(same_offsets(first, held.run) for held in same[1:]):
+        if not all(same_offsets(first, located.run) for located in duplicates[1:]):
             commits.disputed = True
-            found.disputed += (held.order for held in same)
-            found.two_histories.add(name[:2])
-        for held in same:
-            ended = held.run.ended
+            summaries.disputed += (located.order for located in duplicates)
+            summaries.disputed_topics.add(name[:2])
+        for located in duplicates:
+            ended = located.run.ended
             commits.last = ended if commits.last is None else max(commits.last, ended)
-            yield held.run
+            yield located.run
     if commits.count:
-        found.commits[name] = commits
+        summaries.commits[name] = commits
 
 
 def _find_losses(runs: Iterator[Run], registered: Registration) -> Iterator[Loss]:
@@ -116,6 +128,7 @@ def _find_losses(runs: Iterator[Run], registered: Registration) -> Iterator[Loss
 
 
 def _continues(previous: Run, run: Run) -> bool:
+    """Return whether ``run`` follows ``previous`` in the same epoch, without a lower offset."""
     same = (run.epoch, run.partitions) == (previous.epoch, previous.partitions)
     return same and all(map(le, previous.last, run.first))
 

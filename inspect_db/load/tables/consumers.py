@@ -1,6 +1,9 @@
-"""Load the result of replaying ``__consumer_offsets``: dispositions, groups and offsets.
+"""Write the tables of consumer groups and offsets from the replay of ``__consumer_offsets``.
 
-The snapshots themselves are already in the database (:mod:`inspect_db.load.tables.snapshots`).
+:mod:`inspect_db.load.pipeline` calls this module. The log has *lifecycle records* (the registration
+or tombstone of a group, each of which starts an epoch) and *snapshots* (commits). The *disposition*
+of a record is what a starting broker does with it. The snapshots themselves are already in the
+database (:mod:`inspect_db.load.tables.snapshots`).
 """
 
 from __future__ import annotations
@@ -20,37 +23,44 @@ from cursus.replay.checks.consumer_state import (
 )
 from cursus.replay.checks.later_groups import LaterReplay, LaterResult
 from cursus.replay.survey.survey import Survey
-from inspect_db.load.scan.cache import KnownSegments
-from inspect_db.load.tables.commit_history import Commits, Registration, Summaries, summarise
+from inspect_db.load.scan.cache import ScanResults
+from inspect_db.load.tables.commit_history import (
+    Commits,
+    Registration,
+    Summaries,
+    summarise_commits,
+)
 from inspect_db.load.tables.later_consumers import load_later
-from inspect_db.load.tables.logs import Logs
-from inspect_db.load.tables.snapshots import content_digest, stored_name
+from inspect_db.load.tables.logs import LogOffsets
+from inspect_db.load.tables.snapshots import content_digest, store_history_key
 from inspect_db.load.writer import Row, Writer
-from inspect_db.offsets.partition_offsets import NO_LOG, PartitionOffsets, Reached
+from inspect_db.offsets.partition_offsets import NO_LOG, PartitionOffsets, ReadablePrefix
 
 
-def replay_all(survey: Survey, known: KnownSegments, judged: ConsumerResult) -> ConsumerResult:
+def replay_all(
+    survey: Survey, segments: ScanResults, broker_result: ConsumerResult
+) -> ConsumerResult:
     """Replay every record of ``__consumer_offsets`` on disk.
 
     A broker does not read records in undeclared directories, or records that follow a damaged part
-    of a file. So ``judged`` does not include these records, but an investigator needs them. If
-    there are no such records, the result is ``judged``.
+    of a file. So ``broker_result`` does not include these records, but an investigator needs them.
+    If there are no such records, the result is ``broker_result``.
     """
     partitions = [item for item in survey.partitions if item.internal]
-    reports = [known.report(files) for item in partitions for files in item.segments]
+    reports = [segments.report(files) for item in partitions for files in item.segments]
     if all(item.live for item in partitions) and not any(r.scan.unreachable for r in reports):
-        return judged
+        return broker_result
     replay = LaterReplay(max((item.partition for item in partitions), default=0) + 1)
-    replay.refused = isinstance(judged, LaterResult)
-    for scanned in known.scans(files for item in partitions for files in item.segments):
+    replay.refused = isinstance(broker_result, LaterResult)
+    for scanned in segments.scans(files for item in partitions for files in item.segments):
         for batch in scanned.rows:
             replay.visit(replace(batch, reachable=True))
-    replay.adopt(judged.adopted)
-    return replace(replay.finish(), status=judged.status, failure=judged.failure)
+    replay.adopt(broker_result.adopted)
+    return replace(replay.finish(), status=broker_result.status, failure=broker_result.failure)
 
 
 @dataclass(frozen=True, slots=True)
-class _Read:
+class _LifecycleRecord:
     """A decoded registration or tombstone. ``content`` is its digest."""
 
     row: ConsumerRow
@@ -62,40 +72,45 @@ class _Read:
 def load_consumers(
     writer: Writer,
     result: ConsumerResult,
-    logs: Logs,
+    logs: LogOffsets,
     doubts: Mapping[str, str] = MappingProxyType({}),
 ) -> None:
-    """Write the result of the replay, and the records that are not snapshots."""
-    read = [
-        _Read(row, row.decoded, _state(row, logs.reached), _digest(row.decoded))
+    """Write the result of the replay, and the records that are not snapshots.
+
+    ``doubts`` says, by group, why its offsets are unverified.
+    """
+    lifecycle_records = [
+        _LifecycleRecord(row, row.decoded, _record_state(row, logs.reached), _digest(row.decoded))
         for row in result.others
         if row.decoded is not None
     ]
-    on_disk = [item for item in read if item.state != "deleted"]
-    summaries = summarise(result.snapshots, _registered(on_disk))
+    on_disk = [item for item in lifecycle_records if item.state != "deleted"]
+    summaries = summarise_commits(result.snapshots, _last_registrations(on_disk))
     _load_recovery(writer, result)
     _load_dispositions(writer, result.snapshots, summaries)
-    rows = (_consumer_row(row, _state(row, logs.reached)) for row in result.others)
+    rows = (_consumer_row(row, _record_state(row, logs.reached)) for row in result.others)
     writer.insert("consumer_records", rows)
     if isinstance(result, LaterResult):
-        load_later(writer, result.later, lambda row: _state(row, logs.reached))
-    writer.insert("lifecycle_records", map(_lifecycle_row, read))
-    writer.insert("initial_offsets", (row for item in read for row in _initial(item)))
+        load_later(writer, result.later, lambda row: _record_state(row, logs.reached))
+    writer.insert("lifecycle_records", map(_lifecycle_row, lifecycle_records))
+    writer.insert(
+        "initial_offsets", (row for item in lifecycle_records for row in _initial_offset_rows(item))
+    )
     writer.insert(
         "historical_offsets",
         (
-            {"group_name": group, **_compared(topic, partition, offset, logs.offsets)}
+            {"group_name": group, **_offset_columns(topic, partition, offset, logs.offsets)}
             for (group, topic, partition), offset in sorted(result.historical.items())
         ),
     )
-    disputed = summaries.two_histories
-    _load_groups(writer, result, {group for group, _ in disputed}, _contradicted(on_disk), doubts)
-    writer.insert("group_lives", _lives(on_disk, summaries))
-    writer.insert("offset_losses", _losses(summaries))
-    writer.insert("committed_offsets", _committed(result, disputed, logs.offsets))
+    disputed = summaries.disputed_topics
+    _load_groups(writer, result, {group for group, _ in disputed}, _find_conflicts(on_disk), doubts)
+    writer.insert("group_lives", _epoch_rows(on_disk, summaries))
+    writer.insert("offset_losses", _loss_rows(summaries))
+    writer.insert("committed_offsets", _committed_offset_rows(result, disputed, logs.offsets))
 
 
-def _state(row: ConsumerRow, reached: Mapping[str, Reached]) -> str:
+def _record_state(row: ConsumerRow, reached: Mapping[str, ReadablePrefix]) -> str:
     if row.state == "deleted":
         return "deleted"
     return "live" if row.position < reached[row.path].bytes else "unreachable"
@@ -109,11 +124,11 @@ def _digest(record: ConsumerRecord) -> int:
 
 def _load_recovery(writer: Writer, result: ConsumerResult) -> None:
     status, failure = result.status, result.failure
-    told = {name: value for name, value in status.as_dict().items() if name != "failure"}
+    status_columns = {name: value for name, value in status.as_dict().items() if name != "failure"}
     writer.insert(
         "consumer_recovery",
         [
-            told
+            status_columns
             | {
                 "failure": status.failure or None,
                 "failure_code": failure.code if failure else None,
@@ -125,15 +140,15 @@ def _load_recovery(writer: Writer, result: ConsumerResult) -> None:
 # -- records -------------------------------------------------------------------------------
 
 
-def _address(row: ConsumerRow) -> dict[str, object]:
+def _position_columns(row: ConsumerRow) -> dict[str, object]:
     return {"file_id": row.path, "position": row.position}
 
 
 def _consumer_row(row: ConsumerRow, state: str) -> Row:
-    known = row.decoded
-    kind = known.type if known else row.later.type if row.later else None
+    decoded = row.decoded
+    kind = decoded.type if decoded else row.later.type if row.later else None
     return {
-        **_address(row),
+        **_position_columns(row),
         "length": row.length,
         "log_partition": row.log_partition,
         "log_offset": row.log_offset,
@@ -143,13 +158,13 @@ def _consumer_row(row: ConsumerRow, state: str) -> Row:
         "type": kind or None,
         "generation": f"version {row.later.version}" if row.later else row.form,
         "key": row.key or None,
-        "payload": row.payload or None if known is None else None,
+        "payload": row.payload or None if decoded is None else None,
     }
 
 
-def _lifecycle_row(item: _Read) -> Row:
+def _lifecycle_row(item: _LifecycleRecord) -> Row:
     return {
-        **_address(item.row),
+        **_position_columns(item.row),
         "group_name": item.record.group,
         "topic": item.record.topic,
         "epoch": item.record.epoch,
@@ -164,7 +179,10 @@ def _lifecycle_row(item: _Read) -> Row:
 
 
 def _load_dispositions(writer: Writer, snapshots: Snapshots, summaries: Summaries) -> None:
-    """Mark the snapshots. An update first removes what the previous replay has written."""
+    """Store the usual disposition of each history, and the snapshots that differ from it.
+
+    An update first removes what the previous replay has written.
+    """
     connection = writer.connection
     connection.execute(
         "delete from _consumer_records where history_id is null;"
@@ -177,12 +195,15 @@ def _load_dispositions(writer: Writer, snapshots: Snapshots, summaries: Summarie
     )
     connection.executemany(
         "update _histories set disposition = ? where (group_name, topic, epoch) = (?, ?, ?)",
-        ((usual, *stored_name(history)) for history, usual in snapshots.usual.items()),
+        ((usual, *store_history_key(history)) for history, usual in snapshots.usual.items()),
     )
     ids = [writer.ids[segment.path] for segment in snapshots.segments]
     connection.executemany(
         "update _consumer_records set disposition = ?, code = ? where file_id = ? and position = ?",
-        ((*own, ids[segment], position) for (segment, position), own in snapshots.own.items()),
+        (
+            (*exception, ids[segment], position)
+            for (segment, position), exception in snapshots.own.items()
+        ),
     )
     connection.executemany(
         "update _consumer_records set disputed = 1 where file_id = ? and position = ?",
@@ -190,36 +211,39 @@ def _load_dispositions(writer: Writer, snapshots: Snapshots, summaries: Summarie
     )
 
 
-def _initial(item: _Read) -> Iterator[Row]:
-    for held in item.record.initial_offsets:
-        common = _address(item.row) | {"topic": held.topic, "revision": held.revision}
-        if not held.offsets:
+def _initial_offset_rows(item: _LifecycleRecord) -> Iterator[Row]:
+    for topic_offsets in item.record.initial_offsets:
+        common = _position_columns(item.row) | {
+            "topic": topic_offsets.topic,
+            "revision": topic_offsets.revision,
+        }
+        if not topic_offsets.offsets:
             yield common | {"partition": -1}
-        for offset in held.offsets:
+        for offset in topic_offsets.offsets:
             yield common | {"partition": offset.partition, "committed_offset": offset.offset}
 
 
 # -- groups --------------------------------------------------------------------------------
 
 
-def _registered(read: Iterable[_Read]) -> dict[str, Registration]:
+def _last_registrations(lifecycle_records: Iterable[_LifecycleRecord]) -> dict[str, Registration]:
     """The last registration of each group. A tombstone proves one in the previous epoch."""
     highest: dict[str, tuple[int, bool]] = {}
-    for item in read:
-        life = (item.record.epoch, item.record.type == REGISTRATION)
-        highest[item.record.group] = max(highest.get(item.record.group, life), life)
+    for item in lifecycle_records:
+        latest = (item.record.epoch, item.record.type == REGISTRATION)
+        highest[item.record.group] = max(highest.get(item.record.group, latest), latest)
     return {
-        group: Registration(epoch if lives else epoch - 1, lives)
-        for group, (epoch, lives) in highest.items()
+        group: Registration(epoch if is_registered else epoch - 1, is_registered)
+        for group, (epoch, is_registered) in highest.items()
     }
 
 
-def _contradicted(read: Iterable[_Read]) -> set[tuple[str, int]]:
+def _find_conflicts(lifecycle_records: Iterable[_LifecycleRecord]) -> set[tuple[str, int]]:
     """Groups and epochs with two different lifecycle records."""
     seen: dict[tuple[str, int], int] = {}
     return {
         (item.record.group, item.record.epoch)
-        for item in read
+        for item in lifecycle_records
         if seen.setdefault((item.record.group, item.record.epoch), item.content) != item.content
     }
 
@@ -255,28 +279,29 @@ def _load_groups(
     )
 
 
-def _committed(
+def _committed_offset_rows(
     result: ConsumerResult,
-    two_histories: set[tuple[str, str]],
+    disputed_topics: set[tuple[str, str]],
     offsets: Mapping[PartitionKey, PartitionOffsets],
 ) -> Iterator[Row]:
     """Compare the committed offsets of live groups with the logs."""
-    written = result.snapshots.committed_at
-    for group, topic, partition, offset in _offsets(result.groups.values()):
+    commit_times = result.snapshots.committed_at
+    for group, topic, partition, offset in _iter_offsets(result.groups.values()):
         yield {
             "group_name": group.name,
-            **_compared(topic, partition, offset, offsets),
+            **_offset_columns(topic, partition, offset, offsets),
             "epoch": group.epoch,
             "revision": group.revisions[topic],
-            "committed_at": written.get((group.name, topic)),
-            "disputed": (group.name, topic) in two_histories,
+            "committed_at": commit_times.get((group.name, topic)),
+            "disputed": (group.name, topic) in disputed_topics,
             "log_start": offsets.get((topic, partition), NO_LOG).base,
         }
 
 
-def _compared(
+def _offset_columns(
     topic: str, partition: int, offset: int, offsets: Mapping[PartitionKey, PartitionOffsets]
 ) -> Row:
+    """Return the columns that compare a committed offset with the log of its partition."""
     log = offsets.get((topic, partition), NO_LOG)
     return {
         "topic": topic,
@@ -289,18 +314,18 @@ def _compared(
     }
 
 
-def _offsets(groups: Iterable[GroupState]) -> Iterator[tuple[GroupState, str, int, int]]:
+def _iter_offsets(groups: Iterable[GroupState]) -> Iterator[tuple[GroupState, str, int, int]]:
     for group in groups:
-        for topic, held in group.offsets.items():
-            for partition, offset in held.items():
+        for topic, by_partition in group.offsets.items():
+            for partition, offset in by_partition.items():
                 yield group, topic, partition, offset
 
 
-# -- lives ---------------------------------------------------------------------------------
+# -- epochs --------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
-class _Life:
+class _EpochSummary:
     """A summary of the records of one group and epoch. Times are in nanoseconds."""
 
     topic: str | None = None
@@ -310,7 +335,7 @@ class _Life:
     content: int | None = None
     conflict: bool = False
 
-    def take(self, item: _Read) -> None:
+    def add_record(self, item: _LifecycleRecord) -> None:
         record = item.record
         if record.type == REGISTRATION:
             self.topic = self.topic or record.topic
@@ -320,57 +345,59 @@ class _Life:
             self.content = item.content
         self.conflict |= self.content != item.content
 
-    def add(self, commits: Commits) -> None:
+    def add_commits(self, commits: Commits) -> None:
         self.commits += commits.count
         self.conflict |= commits.disputed
         times = (self.last_commit, commits.last)
         self.last_commit = max((time for time in times if time is not None), default=None)
 
 
-def _lives(read: Iterable[_Read], summaries: Summaries) -> Iterator[Row]:
+def _epoch_rows(
+    lifecycle_records: Iterable[_LifecycleRecord], summaries: Summaries
+) -> Iterator[Row]:
     """One row for each group and epoch that has a registration or a snapshot.
 
     A tombstone proves that the group also existed in the previous epoch.
     """
-    lives: dict[tuple[str, int], _Life] = {}
+    epochs: dict[tuple[str, int], _EpochSummary] = {}
     highest: dict[str, int] = {}
     ended: dict[tuple[str, int], int] = {}
-    for item in read:
+    for item in lifecycle_records:
         record = item.record
-        lives.setdefault((record.group, record.epoch), _Life()).take(item)
+        epochs.setdefault((record.group, record.epoch), _EpochSummary()).add_record(item)
         highest[record.group] = max(highest.get(record.group, 0), record.epoch)
         if record.type == TOMBSTONE:
             key = (record.group, record.epoch - 1)
             ended[key] = min(ended.get(key, record.timestamp), record.timestamp)
-            lives.setdefault(key, _Life())
+            epochs.setdefault(key, _EpochSummary())
     for (group, _, epoch), commits in summaries.commits.items():
-        lives.setdefault((group, epoch), _Life()).add(commits)
-    for (group, epoch), life in lives.items():
-        if life.began is None and not life.commits and (group, epoch) not in ended:
+        epochs.setdefault((group, epoch), _EpochSummary()).add_commits(commits)
+    for (group, epoch), summary in epochs.items():
+        if summary.began is None and not summary.commits and (group, epoch) not in ended:
             continue  # the epoch has only a tombstone
         state = "unregistered"
-        if life.conflict:
+        if summary.conflict:
             state = "conflict"
         elif highest.get(group, 0) > epoch:
             state = "over"
-        elif life.content is not None:
+        elif summary.content is not None:
             state = "current"
         yield {
             "group_name": group,
             "epoch": epoch,
-            "topic": life.topic,
+            "topic": summary.topic,
             "state": state,
-            "began": life.began,
+            "began": summary.began,
             "ended": ended.get((group, epoch)),
-            "last_commit": life.last_commit,
-            "commits": life.commits,
+            "last_commit": summary.last_commit,
+            "commits": summary.commits,
         }
 
 
 # -- losses --------------------------------------------------------------------------------
 
 
-def _losses(summaries: Summaries) -> Iterator[Row]:
+def _loss_rows(summaries: Summaries) -> Iterator[Row]:
     """Pairs of consecutive commits whose second one is lower, of a new epoch, or missing."""
     for (group, topic), losses in summaries.losses.items():
         for partition, before, after in losses:
@@ -380,8 +407,8 @@ def _losses(summaries: Summaries) -> Iterator[Row]:
                 "partition": partition,
                 "epoch_before": before.epoch,
                 "offset_before": before.offset,
-                "committed_before": before.at,
+                "committed_before": before.committed_at,
                 "epoch_after": after.epoch,
                 "offset_after": after.offset,
-                "committed_after": after.at,
+                "committed_after": after.committed_at,
             }

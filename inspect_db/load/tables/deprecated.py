@@ -1,4 +1,8 @@
-"""Load the two tables of schema 2 that no view can replace if a build omits the records."""
+"""Write the deprecated tables ``unreachable_runs`` and ``producer_runs``.
+
+:mod:`inspect_db.load.pipeline` calls this module, so that SQL written for schema 2 keeps working.
+Other deprecated tables are views. These two cannot be, because a build may omit the records.
+"""
 
 from __future__ import annotations
 
@@ -8,24 +12,24 @@ from typing import Final
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Partition, Plan
 from inspect_db.load.bulk import insert_arrays, store_names
-from inspect_db.load.scan.cache import KnownSegments
+from inspect_db.load.scan.cache import ScanResults
 from inspect_db.load.tables.sequences import count_sequences
-from inspect_db.load.tables.stale_rows import LowestEpochs, Outdated
+from inspect_db.load.tables.stale_rows import LowestEpochs, OutdatedRows
 from inspect_db.load.writer import Writer
 from inspect_db.values import SqlName, SqlNumber, name, number
 
-_OF_PARTITION: Final = "from producer_runs where topic = ? and partition = ?"
+_FROM_PARTITION: Final = "from producer_runs where topic = ? and partition = ?"
 
 
 def load_runs(
-    writer: Writer, judged: Plan, known: KnownSegments, outdated: Outdated | None
+    writer: Writer, plan: Plan, segments: ScanResults, outdated: OutdatedRows | None
 ) -> None:
     """Write ``unreachable_runs``, and all rows of ``producer_runs`` or the ``outdated`` ones."""
     writer.insert(
         "unreachable_runs",
         (
             {"file_id": scan.segment.path} | asdict(run)
-            for partition in judged.partitions.values()
+            for partition in plan.partitions.values()
             for scan in (*partition.log.segments, *partition.log.deleted)
             for run in scan.unreachable
         ),
@@ -34,17 +38,17 @@ def load_runs(
     changed = outdated.producers if outdated is not None else {}
     for key, lowest in changed.items():
         connection.executemany(
-            f"delete {_OF_PARTITION} and producer = ? and epoch >= ?",
+            f"delete {_FROM_PARTITION} and producer = ? and epoch >= ?",
             [(*_store_key(key), *pair) for pair in lowest.items()],
         )
-    for key, partition in judged.partitions.items():
+    for key, partition in plan.partitions.items():
         # A change of the manifest can add or remove all rows, although no segment has changed.
         if not partition.live:
-            connection.execute(f"delete {_OF_PARTITION}", _store_key(key))
-        elif not connection.execute(f"select 1 {_OF_PARTITION} limit 1", _store_key(key)).get:
-            _insert_runs(writer, key, partition, known, None)
+            connection.execute(f"delete {_FROM_PARTITION}", _store_key(key))
+        elif not connection.execute(f"select 1 {_FROM_PARTITION} limit 1", _store_key(key)).get:
+            _insert_runs(writer, key, partition, segments, None)
         elif key in changed:
-            _insert_runs(writer, key, partition, known, changed[key])
+            _insert_runs(writer, key, partition, segments, changed[key])
 
 
 def _store_key(key: PartitionKey) -> tuple[SqlName, SqlNumber]:
@@ -55,14 +59,16 @@ def _insert_runs(
     writer: Writer,
     key: PartitionKey,
     partition: Partition,
-    known: KnownSegments,
-    wanted: LowestEpochs | None,
+    segments: ScanResults,
+    outdated_epochs: LowestEpochs | None,
 ) -> None:
     scans = partition.log.segments
     names, table = count_sequences(
-        (runs for scan in scans for runs in known.producer_runs(scan.segment)), wanted
+        (runs for scan in scans for runs in segments.producer_runs(scan.segment)), outdated_epochs
     )
     if table:
         table["producer"] = store_names(names, table["producer"])
-        place = dict(zip(("topic", "partition"), _store_key(key), strict=True))
-        insert_arrays(writer.connection, "producer_runs", len(table["epoch"]), {**place, **table})
+        partition_columns = dict(zip(("topic", "partition"), _store_key(key), strict=True))
+        insert_arrays(
+            writer.connection, "producer_runs", len(table["epoch"]), {**partition_columns, **table}
+        )

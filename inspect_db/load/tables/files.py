@@ -1,4 +1,4 @@
-"""Load the entries of the log directory, and digests of their content."""
+"""Write the table ``files``: the entries of the log directory, and digests of their content."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _HASHED_CLASSES: Final = {FileClass.AUTHORITATIVE, FileClass.DERIVED, FileClass.
 
 
 @dataclass(frozen=True, slots=True)
-class Content:
+class FileDigests:
     """Digests of a file.
 
     ``sha256`` is the digest of the whole file. It is computed only with ``--hash``.
@@ -28,23 +28,23 @@ class Content:
 
 
 def load_files(
-    writer: Writer, evidence: LogDirectory, known: Mapping[str, Content], *, hashes: bool
+    writer: Writer, evidence: LogDirectory, known: Mapping[str, FileDigests], *, hashes: bool
 ) -> None:
     """Write a row for every entry. A file is read only if its digests are not in ``known``."""
     contents = {
         entry.path: known[entry.path]
         if entry.path in known
-        else _read(writer, evidence, entry, hashes)
+        else _digest_file(writer, evidence, entry, hashes)
         for entry in evidence.entries
         if entry.type == "file"
     }
-    writer.insert("files", _rows(evidence, contents))
+    writer.insert("files", _file_rows(evidence, contents))
 
 
-def _rows(evidence: LogDirectory, contents: Mapping[str, Content]) -> Iterator[Row]:
-    nothing = Content()
+def _file_rows(evidence: LogDirectory, contents: Mapping[str, FileDigests]) -> Iterator[Row]:
+    no_digests = FileDigests()
     for entry in evidence.entries:
-        content = contents.get(entry.path, nothing)
+        content = contents.get(entry.path, no_digests)
         yield dict(
             file_id=entry.path,
             path=entry.path,
@@ -69,21 +69,21 @@ def _rows(evidence: LogDirectory, contents: Mapping[str, Content]) -> Iterator[R
         )
 
 
-def _read(writer: Writer, evidence: LogDirectory, entry: Entry, hashes: bool) -> Content:
-    wanted = file_class(entry.kind) in _HASHED_CLASSES
-    if not (wanted or hashes):
-        return Content()
+def _digest_file(writer: Writer, evidence: LogDirectory, entry: Entry, hashes: bool) -> FileDigests:
+    needs_digest = file_class(entry.kind) in _HASHED_CLASSES
+    if not (needs_digest or hashes):
+        return FileDigests()
     blocks = read_blocks(evidence, entry, whole=hashes)
     if blocks is None:
-        return Content()
+        return FileDigests()
     # Without digests, a later read would compare the inode, which every unpacked copy changes.
     # The journal has payloads, so it must be as readable in a copy as the logs are.
     if hashes or evidence.location.is_copy or entry.path == JOURNAL:
         writer.insert("_file_blocks", blocks.rows(entry.path))
-    return Content(blocks.content if wanted else None, blocks.whole)
+    return FileDigests(blocks.content if needs_digest else None, blocks.whole)
 
 
-def stamp(entry: Entry) -> tuple[object, ...]:
+def change_stamp(entry: Entry) -> tuple[object, ...]:
     """The values that show whether a file has changed.
 
     The modification time alone is not enough, because programs can set it.

@@ -1,4 +1,7 @@
-"""Load findings, startup steps, startup actions, and the description of the build."""
+"""Write the tables of findings, startup steps and actions, and the description of the build.
+
+:mod:`inspect_db.load.pipeline` calls this module with the plan, the result of the startup check.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from inspect_db.load.options import BuildOptions, config_text
 from inspect_db.load.writer import Row, Writer
 
 
-def load_findings(writer: Writer, judged: Judged) -> None:
+def load_findings(writer: Writer, plan: Judged) -> None:
     """Write the catalogue, the steps and actions of the plan, and every finding."""
     writer.insert(
         "finding_codes",
@@ -31,7 +34,7 @@ def load_findings(writer: Writer, judged: Judged) -> None:
     )
     writer.insert(
         "recovery_steps",
-        ({"step": item.step, "name": item.name, "outcome": item.outcome} for item in judged.steps),
+        ({"step": item.step, "name": item.name, "outcome": item.outcome} for item in plan.steps),
     )
     writer.insert(
         "recovery_actions",
@@ -46,40 +49,41 @@ def load_findings(writer: Writer, judged: Judged) -> None:
                 "message": action.message,
                 "detail": json.dumps({"files": [outcome_json(item) for item in action.files]}),
             }
-            for number, action in enumerate(judged.actions, 1)
+            for number, action in enumerate(plan.actions, 1)
         ),
     )
-    writer.insert("findings", _rows(judged.findings, 1))
+    writer.insert("findings", _finding_rows(plan.findings, 1))
 
 
-def load_assessment(writer: Writer, found: Assessment) -> None:
-    """Write the incident, the impact and the way out."""
+def load_assessment(writer: Writer, assessment: Assessment) -> None:
+    """Write the incidents, their impact and the recovery steps."""
     columns = {"group": "group_name", "without": "without_it"}
-    for table, items in assessment_json(found).items():
-        order = "step" if table == "way_out" else "number"
+    for table, items in assessment_json(assessment).items():
+        order_column = "step" if table == "way_out" else "number"
         writer.insert(
             table,
             (
-                {order: number} | {columns.get(key, key): value for key, value in item.items()}
+                {order_column: number}
+                | {columns.get(key, key): value for key, value in item.items()}
                 for number, item in enumerate(items, 1)
             ),
         )
 
 
-def _rows(findings: Iterable[Finding], start: int) -> Iterator[Row]:
+def _finding_rows(findings: Iterable[Finding], start: int) -> Iterator[Row]:
     for number, item in enumerate(findings, start):
         yield finding_row(item) | {
             "finding_id": number,
             "file_id": item.path,
-            "detail": _detail(item.detail),
+            "detail": _encode_detail(item.detail),
         }
 
 
 def load_changes(
-    writer: Writer, changed: Sequence[str], appeared: Sequence[str], judged: Plan
+    writer: Writer, changed: Sequence[str], appeared: Sequence[str], plan: Plan
 ) -> None:
     """Mark the files that changed during the build, and report new files."""
-    told = {i.path for i in judged.findings if i.code == "file_changed_while_reading"}
+    reported = {item.path for item in plan.findings if item.code == "file_changed_while_reading"}
     for path in changed:
         writer.connection.execute(
             "update files set changed = 1 where file_id = ?", (writer.ids[path],)
@@ -88,58 +92,60 @@ def load_changes(
         path: "The file changed, or was removed, during the build. Its rows may mix old "
         "and new content."
         for path in changed
-        if path not in told
+        if path not in reported
     }
     for path in appeared:
         messages[path] = "The file appeared during the build. It has no rows in the database."
-    found = (
+    findings = (
         finding("file_changed_while_reading", path, message=message)
         for path, message in messages.items()
     )
-    writer.insert("findings", _rows(found, len(judged.findings) + 1))
+    writer.insert("findings", _finding_rows(findings, len(plan.findings) + 1))
 
 
 def load_build(
     writer: Writer,
     options: BuildOptions,
-    judged: Judged,
+    plan: Judged,
     inventory: bytes | None,
-    refusal: str | None,
+    inventory_error: str | None,
     changed: int,
 ) -> None:
     """Write how and when the database was built."""
-    cause = judged.first_cause
+    cause = plan.first_cause
     row = {
         "schema_version": SCHEMA_VERSION,
         "tool_version": cursus.__version__,
         "built_at": timestamps.from_datetime(datetime.now(UTC)),
-        "log_dir": judged.log_dir,
+        "log_dir": plan.log_dir,
         "as_of": options.as_of,
-        "in_use": judged.in_use,
-        "verdict": judged.verdict,
-        "first_cause": cause and next(n for n, i in enumerate(judged.findings, 1) if i is cause),
+        "in_use": plan.in_use,
+        "verdict": plan.verdict,
+        "first_cause": cause
+        and next(number for number, item in enumerate(plan.findings, 1) if item is cause),
         "records": options.records,
         "payload_bytes": options.payload_bytes,
         "hashed": options.hashes,
         "config": config_text(options),
         "changed_files": changed,
         "inventory": inventory,
-        "inventory_error": refusal,
+        "inventory_error": inventory_error,
     }
     writer.insert("build", [row])
 
 
-def _detail(detail: Mapping[str, object]) -> str:
-    return json.dumps(_plain(detail), sort_keys=True)
+def _encode_detail(detail: Mapping[str, object]) -> str:
+    return json.dumps(_to_json_value(detail), sort_keys=True)
 
 
-def _plain(value: object) -> object:
+def _to_json_value(value: object) -> object:
+    """Convert a value from the details of a finding to types that JSON can encode."""
     if isinstance(value, bytes):
         return value.decode("utf-8", "surrogateescape")
     if isinstance(value, Mapping):
-        return {str(key): _plain(item) for key, item in value.items()}
+        return {str(key): _to_json_value(item) for key, item in value.items()}
     if isinstance(value, (list, tuple, set, frozenset)):
-        return [_plain(item) for item in value]
+        return [_to_json_value(item) for item in value]
     if value is None or isinstance(value, (bool, int, str)):
         return value
     return str(value)

@@ -1,8 +1,13 @@
-"""Find the transactions in the frames of the journal: how each ended, and what it had staged.
+"""Reconstruct past transactions from the journal: how each ended, and what it had staged.
 
-The replay keeps only the last state of each transactional ID, so earlier transactions are read from
-the file again. Every frame repeats the records that were staged before it. So the last frame of a
-transaction is usually the only one to decode, and one transaction is in memory at a time.
+:mod:`inspect_db.load.tables.transactions` calls this module. A *frame* is one entry of the journal,
+with the state of one transactional ID: a full snapshot, or a delta to the previous state. An
+*initialisation* is the frame in which a producer gets a new epoch.
+
+The startup check keeps only the last state of each transactional ID, so earlier transactions are
+read from the file again. Every frame repeats the records that were staged before it. So the last
+frame of a transaction is usually the only one to decode, and one transaction is in memory at a
+time.
 
 Source: docs/spec/journal.md, sections 1.3, 1.5 and 3.1.
 """
@@ -22,17 +27,17 @@ from cursus.replay.checks.journal_scan import VERSIONS, JournalFrame
 from cursus.replay.interfaces import ByteSource
 
 #: A frame with the same records can be this many bytes shorter, because of its state and times.
-_SLACK: Final = 32
+_LENGTH_TOLERANCE: Final = 32
 _OUTCOMES: Final = {
     **{state: state for state in ("open", "committing", "committed", "aborted")},
     "prepare_commit": "committing",
     "prepare_abort": "aborted",
 }
-_Read = Callable[[JournalFrame], Envelope | None]
+_FrameReader = Callable[[JournalFrame], Envelope | None]
 
 
 @dataclass(slots=True)
-class Attempt:
+class JournalTransaction:
     """One transaction with its ``frames``, which can begin with an initialisation.
 
     ``end`` is the frame that committed or aborted it. That can be the next initialisation.
@@ -59,9 +64,9 @@ def read_frame(source: ByteSource, frame: JournalFrame) -> Envelope | None:
         return None
 
 
-def attempts(
+def read_transactions(
     source: ByteSource, frames: Sequence[JournalFrame], decoded: Mapping[int, Transaction]
-) -> Iterator[Attempt]:
+) -> Iterator[JournalTransaction]:
     """The transactions of each ID in turn. ``frames`` are in the order of the file.
 
     ``decoded`` has the states that are already in memory, by the position of their frame.
@@ -76,84 +81,99 @@ def attempts(
     damage = [b.position for a, b in pairwise(frames) if a.position + a.length != b.position]
     by_id: dict[str, list[JournalFrame]] = {}
     for frame in frames:
-        named = _named(source, frame) if frame.salvage and frame.kind == "delta" else frame
-        if named.transactional_id:
-            by_id.setdefault(named.transactional_id, []).append(named)
-    for own in by_id.values():
-        found = _split(read, own)
-        for number, attempt in enumerate(found, 1):
-            _read_contents(read, attempt)
-            _decide(attempt, found[number] if number < len(found) else None, damage)
-            yield attempt
-            attempt.records = []
+        identified = (
+            _identify_delta(source, frame) if frame.salvage and frame.kind == "delta" else frame
+        )
+        if identified.transactional_id:
+            by_id.setdefault(identified.transactional_id, []).append(identified)
+    for id_frames in by_id.values():
+        transactions = _split_into_transactions(read, id_frames)
+        for number, transaction in enumerate(transactions, 1):
+            _read_contents(read, transaction)
+            _set_outcome(
+                transaction, transactions[number] if number < len(transactions) else None, damage
+            )
+            yield transaction
+            transaction.records = []
 
 
-def _state(envelope: Envelope | None) -> Transaction:
+def _transaction_state(envelope: Envelope | None) -> Transaction:
     if envelope is None:
         return Transaction()
     return envelope.delta["metadata"] if envelope.delta else envelope.transaction or Transaction()
 
 
-def _named(source: ByteSource, frame: JournalFrame) -> JournalFrame:
-    """A delta after damage, with the values that the scan could not merge."""
-    it = _state(read_frame(source, frame))
+def _identify_delta(source: ByteSource, frame: JournalFrame) -> JournalFrame:
+    """Fill in the ID and state of a delta that follows damage, which the scan could not merge."""
+    state = _transaction_state(read_frame(source, frame))
     return replace(
-        frame, transactional_id=it.id, state=it.state, epoch=it.epoch, revision=it.revision
+        frame,
+        transactional_id=state.id,
+        state=state.state,
+        epoch=state.epoch,
+        revision=state.revision,
     )
 
 
-def _split(read: _Read, frames: Sequence[JournalFrame]) -> list[Attempt]:
+def _split_into_transactions(
+    read: _FrameReader, frames: Sequence[JournalFrame]
+) -> list[JournalTransaction]:
     """Divide the frames of one ID into transactions."""
-    found: list[Attempt] = []
+    transactions: list[JournalTransaction] = []
     finished = False
-    for frame, then in zip(frames, [*frames[1:], None], strict=True):
+    for frame, next_frame in zip(frames, [*frames[1:], None], strict=True):
         # Only an initialised producer can begin, so most of these frames need no decoding.
         initialises = frame.state == "aborted" and (
-            (then is not None and (then.state, then.epoch) == ("open", frame.epoch))
-            or _state(read(frame)).ready
+            (
+                next_frame is not None
+                and (next_frame.state, next_frame.epoch) == ("open", frame.epoch)
+            )
+            or _transaction_state(read(frame)).ready
         )
         if (
             initialises
-            or not found
-            or frame.epoch != found[-1].frames[0].epoch
+            or not transactions
+            or frame.epoch != transactions[-1].frames[0].epoch
             or (finished and frame.state not in tj.FINISHED)
         ):
-            found.append(Attempt([frame], initialises))
+            transactions.append(JournalTransaction([frame], initialises))
         else:
-            found[-1].frames.append(frame)
+            transactions[-1].frames.append(frame)
         finished = frame.state in tj.FINISHED and not initialises
-    return found
+    return transactions
 
 
-def _read_contents(read: _Read, attempt: Attempt) -> None:
+def _read_contents(read: _FrameReader, transaction: JournalTransaction) -> None:
     """Find the records and topics of a transaction, and its own frame that ends it."""
     seen: set[tuple[str, int, Message]] = set()
-    covered = 0
-    for frame in reversed(attempt.frames[attempt.initialised :]):
+    covered_length = 0
+    for frame in reversed(transaction.frames[transaction.initialised :]):
         finished = frame.state in tj.FINISHED
-        if not finished and frame.kind == "snapshot" and frame.length <= covered:
+        if not finished and frame.kind == "snapshot" and frame.length <= covered_length:
             continue
         if (envelope := read(frame)) is None:
             continue
         if frame.kind == "snapshot":
-            covered = frame.length + _SLACK
-        if finished and not _state(envelope).expired:
-            attempt.end = frame
-        attempt.topics.update(tj.topics_besides_records(envelope))
+            covered_length = frame.length + _LENGTH_TOLERANCE
+        if finished and not _transaction_state(envelope).expired:
+            transaction.end = frame
+        transaction.topics.update(tj.topics_besides_records(envelope))
         for item, record in enumerate(tj.records_in(envelope)):
             # A repeated request is staged twice, but a commit appends its record once.
             identity = (record.topic, record.partition, record.message)
             if identity not in seen:
                 seen.add(identity)
-                attempt.topics.add(record.topic)
-                attempt.records.append((frame, item, record))
+                transaction.topics.add(record.topic)
+                transaction.records.append((frame, item, record))
 
 
-def _decide(attempt: Attempt, following: Attempt | None, damage: Sequence[int]) -> None:
+def _set_outcome(
+    transaction: JournalTransaction, following: JournalTransaction | None, damage: Sequence[int]
+) -> None:
     """Set the outcome. An initialisation aborts a transaction that is still open."""
-    last = attempt.frames[-1]
-    attempt.outcome = _OUTCOMES.get(last.state, "undecided")
-    if attempt.outcome != "open" or following is None:
+    last = transaction.frames[-1]
+    transaction.outcome = _OUTCOMES.get(last.state, "undecided")
+    if transaction.outcome != "open" or following is None:
         return
     first = following.frames[0]
     # A damaged part between the two frames may have had the commit.
@@ -161,6 +181,6 @@ def _decide(attempt: Attempt, following: Attempt | None, damage: Sequence[int]) 
         bisect_right(damage, last.position) == bisect_right(damage, first.position)
     )
     if following.initialised and adjacent:
-        attempt.outcome, attempt.end = "aborted", first
+        transaction.outcome, transaction.end = "aborted", first
     else:
-        attempt.outcome = "undecided"
+        transaction.outcome = "undecided"

@@ -1,4 +1,8 @@
-"""Load the consumer metadata that only later releases write."""
+"""Write the consumer metadata that only later releases of upstream Cursus store.
+
+:mod:`inspect_db.load.tables.consumers` calls this module for the records of version 2 and higher in
+``__consumer_offsets``.
+"""
 
 from __future__ import annotations
 
@@ -14,30 +18,30 @@ def load_later(
     writer: Writer, rows: Sequence[LaterRow], state: Callable[[ConsumerRow], str]
 ) -> None:
     """Write the records of version 2 and higher. ``state`` says whether a record is live."""
-    writer.insert("later_consumer_records", (_record(item, state(item.row)) for item in rows))
-    writer.insert("later_consumer_items", (row for item in rows for row in _items(item)))
+    writer.insert("later_consumer_records", (_record_row(item, state(item.row)) for item in rows))
+    writer.insert("later_consumer_items", (row for item in rows for row in _item_rows(item)))
 
 
-def _record(found: LaterRow, state: str) -> Row:
+def _record_row(later_row: LaterRow, state: str) -> Row:
     # This much is known even of a record that cannot be decoded.
-    seen, record = found.row.later, found.record
-    assert seen is not None
+    header, record = later_row.row.later, later_row.record
+    assert header is not None
     row: dict[str, object] = {
-        "file_id": found.row.path,
-        "position": found.row.position,
+        "file_id": later_row.row.path,
+        "position": later_row.row.position,
         "state": state,
-        "version": seen.version,
-        "type": seen.type or None,
-        "group_name": seen.group or None,
-        "current": found.current,
-        "problem": found.problem,
-        "payload": found.payload,
+        "version": header.version,
+        "type": header.type or None,
+        "group_name": header.group or None,
+        "current": later_row.current,
+        "problem": later_row.problem,
+        "payload": later_row.payload,
     }
     if record is None:
         return row
     row |= {
-        "epoch": seen.epoch,
-        "revision": seen.revision,
+        "epoch": header.epoch,
+        "revision": header.revision,
         "topic": record.subscription or None,
         "written_at": record.written_at,
     }
@@ -48,16 +52,16 @@ def _record(found: LaterRow, state: str) -> Row:
             "producer_epoch": record.producer_epoch,
             "coordinator_epoch": record.coordinator_epoch,
         }
-    if (life := record.lifecycle) is not None:
-        row |= {"generation": life.generation, "members": len(life.members or ())}
+    if (lifecycle := record.lifecycle) is not None:
+        row |= {"generation": lifecycle.generation, "members": len(lifecycle.members or ())}
     return row
 
 
-def _items(found: LaterRow) -> Iterator[Row]:
-    for number, item in enumerate(found.record.items() if found.record else ()):
+def _item_rows(later_row: LaterRow) -> Iterator[Row]:
+    for number, item in enumerate(later_row.record.items() if later_row.record else ()):
         yield {
-            "file_id": found.row.path,
-            "position": found.row.position,
+            "file_id": later_row.row.path,
+            "position": later_row.row.position,
             "item": number,
             "role": item.role,
             "topic": item.topic,

@@ -1,4 +1,8 @@
-"""Load topics, partitions and segments, and the offsets that consumers do not receive."""
+"""Write the tables of topics, partitions and segments, and of missing or damaged offsets.
+
+:mod:`inspect_db.load.pipeline` calls this module with the plan, the result of the startup check. A
+record is *reachable* if a broker can read it, because no error precedes it in its segment.
+"""
 
 from __future__ import annotations
 
@@ -19,16 +23,17 @@ from cursus.replay.losses import keeps_head
 from cursus.replay.plan import Partition, Plan
 from cursus.replay.survey.topics import TopicStorage
 from inspect_db.load.scan.cache import Summary
-from inspect_db.load.scan.segment_loader import LARGEST
+from inspect_db.load.scan.segment_loader import MAX_LARGEST_RECORDS
 from inspect_db.load.writer import Row, Writer
 from inspect_db.offsets.partition_offsets import (
     LiveSegment,
     PartitionOffsets,
-    Reached,
+    ReadablePrefix,
+    find_readable_prefix,
     partition_offsets,
-    reached,
 )
 
+#: The value of the column ``seam`` for each finding about the boundary between two segments.
 _SEAMS: Final = {
     "segment_offsets_gap": "gap",
     "segment_offsets_overlap": "overlap",
@@ -36,40 +41,46 @@ _SEAMS: Final = {
 }
 
 
-def load_topics(writer: Writer, judged: Plan) -> None:
+def load_topics(writer: Writer, plan: Plan) -> None:
     """Write the topics that are in the manifest or have a directory."""
-    definitions, storage = judged.manifest.by_name, judged.topics.topics
-    known = judged.manifest.definitions is not None
-    later = judged.manifest.later.topics if judged.manifest.later else {}
-    timed = bool(judged.manifest.later and judged.manifest.later.retention_time)
+    definitions, storage = plan.manifest.by_name, plan.topics.topics
+    has_manifest = plan.manifest.definitions is not None
+    later = plan.manifest.later.topics if plan.manifest.later else {}
+    has_retention_time = bool(plan.manifest.later and plan.manifest.later.retention_time)
     writer.insert(
         "topics",
         (
             {
-                **_topic(topic, definitions.get(topic), storage.get(topic), known=known),
+                **_topic_row(
+                    topic, definitions.get(topic), storage.get(topic), has_manifest=has_manifest
+                ),
                 **(later[topic].additions() if topic in later else {}),
-                "retention_time": True if timed and topic in later else None,
+                "retention_time": True if has_retention_time and topic in later else None,
             }
             for topic in sorted({*definitions, *storage})
         ),
     )
 
 
-def _topic(
-    topic: str, definition: TopicDefinition | None, storage: TopicStorage | None, *, known: bool
+def _topic_row(
+    topic: str,
+    definition: TopicDefinition | None,
+    storage: TopicStorage | None,
+    *,
+    has_manifest: bool,
 ) -> Row:
-    parts = storage.partitions if storage is not None else {}
-    on_disk = {number for number, files in parts.items() if files.logs}
+    partitions = storage.partitions if storage is not None else {}
+    on_disk = {number for number, files in partitions.items() if files.logs}
     declared = definition.partitions if definition is not None else 0
     expected = sum(1 for number in on_disk if number < declared)
     row: dict[str, object] = {
         "topic": topic,
-        "declared": definition is not None if known else None,
-        "state": _state(storage, known=known, declared=definition is not None),
+        "declared": definition is not None if has_manifest else None,
+        "state": _topic_state(storage, has_manifest=has_manifest, declared=definition is not None),
         "partitions_on_disk": len(on_disk),
-        "missing_partitions": declared - expected if known else None,
-        "undeclared_partitions": len(on_disk) - expected if known else None,
-        "segments": sum(len(files.logs) + len(files.deleted) for files in parts.values()),
+        "missing_partitions": declared - expected if has_manifest else None,
+        "undeclared_partitions": len(on_disk) - expected if has_manifest else None,
+        "segments": sum(len(files.logs) + len(files.deleted) for files in partitions.values()),
         "marker_epoch": storage.marker_epoch if storage is not None else None,
     }
     if definition is not None:
@@ -98,8 +109,8 @@ def _encode_principals(principals: tuple[str, ...]) -> str:
     return json.dumps(principals, ensure_ascii=False).encode(errors="backslashreplace").decode()
 
 
-def _state(storage: TopicStorage | None, *, known: bool, declared: bool) -> str:
-    if not known:
+def _topic_state(storage: TopicStorage | None, *, has_manifest: bool, declared: bool) -> str:
+    if not has_manifest:
         return "unknown"
     if not declared:
         return "undeclared"
@@ -107,7 +118,7 @@ def _state(storage: TopicStorage | None, *, known: bool, declared: bool) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Logs:
+class LogOffsets:
     """The combined result for all segments of a directory.
 
     ``offsets`` has the offsets of each partition, and ``hwm`` has the high watermark from its
@@ -116,16 +127,18 @@ class Logs:
 
     offsets: dict[PartitionKey, PartitionOffsets] = field(default_factory=dict)
     hwm: dict[PartitionKey, int | None] = field(default_factory=dict)
-    reached: dict[str, Reached] = field(default_factory=dict)
+    reached: dict[str, ReadablePrefix] = field(default_factory=dict)
 
 
-def judge_logs(evidence: Evidence, judged: Plan, summaries: Mapping[str, Summary]) -> Logs:
-    """Find the offsets that each partition lacks.
+def compute_log_offsets(
+    evidence: Evidence, plan: Plan, summaries: Mapping[str, Summary]
+) -> LogOffsets:
+    """Find the missing, unreachable and damaged offsets of each partition.
 
     ``summaries`` maps the path of each segment to its summary.
     """
-    logs = Logs()
-    for key, partition in judged.partitions.items():
+    logs = LogOffsets()
+    for key, partition in plan.partitions.items():
         log, hwm = partition.log, partition.hwm
         if not partition.live:
             # The broker does not open this partition, but its checkpoint may be readable.
@@ -135,32 +148,33 @@ def judge_logs(evidence: Evidence, judged: Plan, summaries: Mapping[str, Summary
         logs.reached.update((item.scan.segment.path, item.reached) for item in live)
         logs.offsets[key] = partition_offsets(
             live,
-            keeps_head=_keeps_head(log, judged.manifest.by_name.get(log.topic)),
+            keeps_head=_starts_at_zero(log, plan.manifest.by_name.get(log.topic)),
             hwm=hwm.written,
         )
     return logs
 
 
-def _keeps_head(log: CheckedLog, definition: TopicDefinition | None) -> bool:
+def _starts_at_zero(log: CheckedLog, definition: TopicDefinition | None) -> bool:
+    """Return whether the log must start at offset 0, because retention does not apply to it."""
     # Releases with numbered segments had no retention.
     numbered = bool(log.segments) and log.segments[0].segment.number is not None
     return numbered or keeps_head(definition, internal=log.internal)
 
 
 def load_partitions(
-    writer: Writer, judged: Plan, logs: Logs, summaries: Mapping[str, Summary]
+    writer: Writer, plan: Plan, logs: LogOffsets, summaries: Mapping[str, Summary]
 ) -> None:
     """Write partitions, their segments, and the offsets that consumers do not receive."""
     writer.insert(
         "partitions",
-        (_partition(key, part, logs, summaries) for key, part in judged.partitions.items()),
+        (_partition_row(key, part, logs, summaries) for key, part in plan.partitions.items()),
     )
     writer.insert(
         "segments",
         (
             row
-            for partition in judged.partitions.values()
-            for row in _segments(partition.log, logs, summaries)
+            for partition in plan.partitions.values()
+            for row in _segment_rows(partition.log, logs, summaries)
         ),
     )
     writer.insert(
@@ -180,8 +194,8 @@ def load_partitions(
     )
 
 
-def _partition(
-    key: PartitionKey, partition: Partition, logs: Logs, summaries: Mapping[str, Summary]
+def _partition_row(
+    key: PartitionKey, partition: Partition, logs: LogOffsets, summaries: Mapping[str, Summary]
 ) -> Row:
     log, offsets = partition.log, logs.offsets[key]
     paths = [scan.segment.path for scan in log.segments]
@@ -211,28 +225,33 @@ def _partition(
     }
 
 
-def _segments(log: CheckedLog, logs: Logs, summaries: Mapping[str, Summary]) -> Iterator[Row]:
-    before: SegmentScan | None = None
-    unknown = False
-    found = {item.path: item for item in log.findings if item.code in _SEAMS}
+def _segment_rows(
+    log: CheckedLog, logs: LogOffsets, summaries: Mapping[str, Summary]
+) -> Iterator[Row]:
+    previous: SegmentScan | None = None
+    previous_unknown = False
+    boundary_findings = {item.path: item for item in log.findings if item.code in _SEAMS}
     for scan in log.segments:
         path = scan.segment.path
-        seam = _seam(scan, before, unknown, found.get(path))
+        seam = _classify_boundary(scan, previous, previous_unknown, boundary_findings.get(path))
         yield {
-            **_segment(scan, summaries[path], logs.reached[path]),
+            **_segment_row(scan, summaries[path], logs.reached[path]),
             "seam": seam,
-            "previous_last": before.last_offset if before else None,
+            "previous_last": previous.last_offset if previous else None,
         }
         if scan.end == "unreadable" or seam == "misnamed":
-            before, unknown = None, True
+            previous, previous_unknown = None, True
         elif scan.last_offset is not None:
-            before, unknown = scan, False
+            previous, previous_unknown = scan, False
     for scan in log.deleted:
         summary = summaries[scan.segment.path]
-        yield _segment(scan, summary, reached(scan, summary.runs)) | {"seam": "deleted"}
+        readable = find_readable_prefix(scan, summary.runs)
+        yield _segment_row(scan, summary, readable) | {"seam": "deleted"}
 
 
-def _segment(scan: SegmentScan, summary: Summary, reach: Reached) -> dict[str, object]:
+def _segment_row(
+    scan: SegmentScan, summary: Summary, readable: ReadablePrefix
+) -> dict[str, object]:
     ref = scan.segment
     return {
         "file_id": ref.path,
@@ -247,8 +266,8 @@ def _segment(scan: SegmentScan, summary: Summary, reach: Reached) -> dict[str, o
         "last_offset": scan.last_offset,
         "records": summary.records,
         "record_bytes": summary.bytes,
-        "reachable_records": reach.records,
-        "reachable_bytes": reach.bytes,
+        "reachable_records": readable.records,
+        "reachable_bytes": readable.bytes,
         "ends": scan.end,
         "end_position": scan.end_position,
         "payload_bytes": summary.payload_bytes,
@@ -259,29 +278,30 @@ def _segment(scan: SegmentScan, summary: Summary, reach: Reached) -> dict[str, o
     }
 
 
-def _seam(
-    scan: SegmentScan, before: SegmentScan | None, unknown: bool, judged: Finding | None
+def _classify_boundary(
+    scan: SegmentScan, previous: SegmentScan | None, previous_unknown: bool, finding: Finding | None
 ) -> str:
     """The column ``seam``: is there a gap or an overlap after the previous segment?"""
-    if judged is not None:
-        return _SEAMS[judged.code]
+    if finding is not None:
+        return _SEAMS[finding.code]
     if scan.end == "unreadable" and scan.first_offset is None:
         return "unknown"
     if scan.first_offset is None:
         return "empty"
-    if before is None or before.last_offset is None:
-        return "unknown" if unknown else "first"
+    if previous is None or previous.last_offset is None:
+        return "unknown" if previous_unknown else "first"
     # The records of older releases are not in order, so only a finding shows a gap.
-    unordered = scan.layouts and before.end == "clean" and not before.segment.gaps_allowed
-    if scan.first_offset == before.last_offset + 1 or (unordered and not scan.segment.gaps_allowed):
+    unordered = scan.layouts and previous.end == "clean" and not previous.segment.gaps_allowed
+    continues = scan.first_offset == previous.last_offset + 1
+    if continues or (unordered and not scan.segment.gaps_allowed):
         return "contiguous"
-    return "damaged" if before.end == "damaged" else "compacted"
+    return "damaged" if previous.end == "damaged" else "compacted"
 
 
 def load_largest(writer: Writer, summaries: Mapping[str, Summary]) -> None:
     """Write the largest records. Records of equal size are sorted by path and position."""
-    found = heapq.nsmallest(
-        LARGEST,
+    largest = heapq.nsmallest(
+        MAX_LARGEST_RECORDS,
         (
             (-item.length, path.encode("utf-8", "surrogateescape"), item.position, path, item)
             for path, summary in summaries.items()
@@ -290,7 +310,7 @@ def load_largest(writer: Writer, summaries: Mapping[str, Summary]) -> None:
         key=lambda row: row[:3],
     )
     rows = []
-    for rank, (_, _, _, path, item) in enumerate(found, 1):
+    for rank, (_, _, _, path, item) in enumerate(largest, 1):
         name = layout.classify(tuple(path.split("/")), directory=False)
         rows.append(
             {

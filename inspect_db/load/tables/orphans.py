@@ -1,4 +1,8 @@
-"""Compare each orphan with the live logs, and store the result."""
+"""Write ``orphan_contents``: which records of each orphan also exist in a live log.
+
+An *orphan* is a topic directory that the manifest does not declare.
+:mod:`inspect_db.load.tables.assessment` calls this module.
+"""
 
 from __future__ import annotations
 
@@ -26,57 +30,69 @@ def load_orphans(writer: Writer, evidence: LogDirectory, plan: Plan) -> bool:
         "join segments as s using (topic) where t.declared = 0 group by topic"
     )
     # Without a manifest, no topic can be called an orphan.
-    folders = {str(it): n for it, n in writer.connection.execute(sql) if plan.manifest.present}
-    copies = {it.folder: it for it in copied_folders(evidence, plan)} if folders else {}
-    rows = [_row(evidence, plan, it, copies.get(it), listed) for it, listed in folders.items()]
+    folders = {
+        str(topic): n for topic, n in writer.connection.execute(sql) if plan.manifest.present
+    }
+    copies = {copy.folder: copy for copy in copied_folders(evidence, plan)} if folders else {}
+    rows = [
+        _orphan_row(evidence, plan, folder, copies.get(folder), listed)
+        for folder, listed in folders.items()
+    ]
     writer.insert("orphan_contents", rows)
     return all("records" in row for row in rows)
 
 
-def _row(evidence: LogDirectory, plan: Plan, folder: str, copy: Copy | None, listed: int) -> Row:
-    """``listed`` is the number of records that the table ``segments`` has for the folder."""
+def _orphan_row(
+    evidence: LogDirectory, plan: Plan, folder: str, copy: Copy | None, listed: int
+) -> Row:
+    """Return the row of one orphan. ``listed`` is its number of records in ``segments``."""
     row = {"topic": folder, "disk_bytes": _disk_bytes(evidence, folder)}
     try:
-        found = compare_orphan(evidence, plan, folder, copy)
+        comparison = compare_orphan(evidence, plan, folder, copy)
     except (Failure, OSError):
         reason = "A file changed, or could not be read. Stop the broker, and build again."
         return {**row, "answer": "unknown", "reason": reason}
-    said = [found.reason, found.whereabouts]
-    if found.records > listed:
-        said.append(
-            f"The inventory and orphan_directories miss {found.records - listed:,} of its records, "
+    sentences = [comparison.reason, comparison.whereabouts]
+    if comparison.records > listed:
+        sentences.append(
+            f"The inventory and orphan_directories miss {comparison.records - listed:,} of its "
+            "records, "
             "because in this folder they do not read past damage in a file."
         )
     return {
         **row,
-        "answer": found.answer,
-        "named_topic": found.topic if found.records else None,
-        "records": found.records,
-        "in_live_log": found.records - found.only_here,
-        "only_here": None if found.answer == "unknown" else found.only_here,
-        "reason": " ".join(filter(None, said)),
+        "answer": comparison.answer,
+        "named_topic": comparison.topic if comparison.records else None,
+        "records": comparison.records,
+        "in_live_log": comparison.records - comparison.only_here,
+        "only_here": None if comparison.answer == "unknown" else comparison.only_here,
+        "reason": " ".join(filter(None, sentences)),
     }
 
 
 def _disk_bytes(evidence: LogDirectory, folder: str) -> int | None:
-    """The blocks of a file are freed only with its last name."""
+    """Return the space that deleting the directory would free, or ``None`` if that is unknown.
+
+    A file with a hard link outside the directory frees nothing.
+    """
     if evidence.location.is_copy:
         return None
     try:
-        found = [
-            os.lstat(os.path.join(evidence.location.path, it)) for it in _paths(evidence, folder)
+        stats = [
+            os.lstat(os.path.join(evidence.location.path, path))
+            for path in _walk_paths(evidence, folder)
         ]
     except OSError:
         return None
-    links = Counter((it.st_dev, it.st_ino) for it in found)
+    links = Counter((info.st_dev, info.st_ino) for info in stats)
     return _BLOCK_BYTES * sum(
-        it.st_blocks
-        for inode, it in {(it.st_dev, it.st_ino): it for it in found}.items()
-        if stat.S_ISDIR(it.st_mode) or links[inode] >= it.st_nlink
+        info.st_blocks
+        for inode, info in {(info.st_dev, info.st_ino): info for info in stats}.items()
+        if stat.S_ISDIR(info.st_mode) or links[inode] >= info.st_nlink
     )
 
 
-def _paths(evidence: LogDirectory, path: str) -> Iterator[str]:
+def _walk_paths(evidence: LogDirectory, path: str) -> Iterator[str]:
     yield path
     for entry in evidence.children(path):
-        yield from _paths(evidence, entry.path)
+        yield from _walk_paths(evidence, entry.path)

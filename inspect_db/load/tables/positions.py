@@ -1,4 +1,9 @@
-"""The groups of a database: after the startup, and with what damage leaves proven."""
+"""Adjust the replayed consumer groups before :mod:`inspect_db.load.pipeline` stores them.
+
+Replaying ``__consumer_offsets`` alone is not enough. A starting broker also finishes decided
+transactions and topic truncations. And if that log is damaged, the salvage code knows which
+committed offsets can still be verified.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +18,8 @@ from inspect_db.failure import Failure
 from inspect_db.salvage import Directory, definitions
 
 
-def after_startup(plan: Plan, replayed: ConsumerResult) -> ConsumerResult:
-    """The groups after a broker has finished decided commits and truncations."""
+def groups_after_startup(plan: Plan, replayed: ConsumerResult) -> ConsumerResult:
+    """Return the groups after a broker has finished decided commits and truncations."""
     if plan.after is None:
         # A decided commit counts even if this broker does not start, as it does in a salvage.
         decided = "committed" if isinstance(replayed, LaterResult) else "committing"
@@ -24,35 +29,45 @@ def after_startup(plan: Plan, replayed: ConsumerResult) -> ConsumerResult:
     return replace(replayed, groups=groups, deleted=replayed.deleted | deleted)
 
 
-def proven(
+def verify_group_offsets(
     evidence: Evidence, plan: Plan, result: ConsumerResult
 ) -> tuple[ConsumerResult, dict[str, str]]:
-    """Apply the salvage's proof of positions. Also return why each other group is in doubt.
+    """Return the groups with their verified offsets, and why each other group is unverified.
 
     If the registration of a group's last epoch is lost, the replay ends with an earlier epoch. A
-    broker that starts does use those offsets. Otherwise, nobody will, and the later ones count.
+    broker that starts does use those offsets. If no broker can start, the offsets of the last epoch
+    count instead.
     """
     if plan.release.age != "current" or definitions.doubt_about_offsets(plan) is None:
         return result, {}
     groups, doubts = dict(result.groups), {}
     revisions: dict[tuple[str, int], dict[str, int]] = {}
     for (name, topic, epoch), history in result.snapshots.histories.items():
-        revisions.setdefault((name, epoch), {})[topic] = max(it.run.last_revision for it in history)
+        revisions.setdefault((name, epoch), {})[topic] = max(
+            located.run.last_revision for located in history
+        )
     with suppress(Failure, OSError):  # a file has changed, which has a finding of its own
         epochs = result.highest_epochs
-        for saved in Directory(evidence, plan).positions.groups:
-            name, epoch = saved.group, epochs.get(saved.group, 0)
-            if saved.doubt:
-                doubts[name] = saved.doubt
+        for salvaged in Directory(evidence, plan).positions.groups:
+            name, epoch = salvaged.group, epochs.get(salvaged.group, 0)
+            if salvaged.doubt:
+                doubts[name] = salvaged.doubt
             elif epoch <= result.epochs.get(name, 0):
                 continue
             elif plan.after is not None or name not in groups:
                 doubts[name] = f"it has commits of epoch {epoch}, whose registration is lost"
             else:
-                last = dict.fromkeys(saved.offsets, 0) | revisions.get((name, epoch), {})
-                groups[name] = GroupState(
-                    name, saved.topic, saved.partitions, epoch, saved.offsets, last
+                last_revisions = dict.fromkeys(salvaged.offsets, 0) | revisions.get(
+                    (name, epoch), {}
                 )
-                for topic in saved.offsets:
+                groups[name] = GroupState(
+                    name,
+                    salvaged.topic,
+                    salvaged.partitions,
+                    epoch,
+                    salvaged.offsets,
+                    last_revisions,
+                )
+                for topic in salvaged.offsets:
                     result.snapshots.committed_at.pop((name, topic), None)
     return replace(result, groups=groups), doubts

@@ -1,4 +1,7 @@
-"""Load the producers of each partition, with their last and missing sequence numbers."""
+"""Write the producers of each partition, with their last and missing sequence numbers.
+
+:mod:`inspect_db.load.pipeline` calls this module with the plan, the result of the startup check.
+"""
 
 from __future__ import annotations
 
@@ -11,26 +14,26 @@ from cursus.replay.checks.producers import ProducerIndex, ProducerState
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Partition, Plan
 from cursus.replay.rows.records import ProducerRuns
-from inspect_db.load.scan.cache import KnownSegments
+from inspect_db.load.scan.cache import ScanResults
 from inspect_db.load.tables.sequences import Table, mark_heads, unite_sequences
 from inspect_db.load.writer import Row, Writer
 
 
-def load_producers(writer: Writer, evidence: Evidence, judged: Plan, known: KnownSegments) -> None:
+def load_producers(writer: Writer, evidence: Evidence, plan: Plan, segments: ScanResults) -> None:
     """Write the producers of every partition, and the gaps in their sequences."""
     writer.insert(
         "producers",
         (
             row
-            for partition in judged.partitions.values()
+            for partition in plan.partitions.values()
             if partition.live
-            for row in _producers(partition.producers)
+            for row in _producer_rows(partition.producers)
         ),
     )
-    writer.insert("producer_gaps", _gaps(evidence, judged, known))
+    writer.insert("producer_gaps", _gap_rows(evidence, plan, segments))
 
 
-def _producers(state: ProducerState) -> Iterator[Row]:
+def _producer_rows(state: ProducerState) -> Iterator[Row]:
     stored = state.checkpoint.producers if state.checkpoint else {}
     sources = {"log": state.from_log, "checkpoint": stored, "effective": state.effective}
     for producer in sorted({*state.from_log, *stored, *state.effective}):
@@ -45,27 +48,27 @@ def _producers(state: ProducerState) -> Iterator[Row]:
         yield row
 
 
-def _gaps(evidence: Evidence, judged: Plan, known: KnownSegments) -> Iterator[Row]:
-    for (topic, number), partition in judged.partitions.items():
-        if judged.topics.topics[topic].partitions[number].markers:
+def _gap_rows(evidence: Evidence, plan: Plan, segments: ScanResults) -> Iterator[Row]:
+    for (topic, number), partition in plan.partitions.items():
+        if plan.topics.topics[topic].partitions[number].markers:
             continue  # compaction causes gaps in the sequences
-        names, ranges = unite_sequences(_all_runs(partition, known))
+        names, ranges = unite_sequences(_all_runs(partition, segments))
         if not ranges:
             continue
-        checkpoint = _checkpoint(evidence, partition)
-        for gap in _between(names, ranges, checkpoint.producers if checkpoint else {}):
+        checkpoint = _read_checkpoint(evidence, partition)
+        for gap in _find_gaps(names, ranges, checkpoint.producers if checkpoint else {}):
             yield {"topic": topic, "partition": number, **gap}
 
 
-def _all_runs(partition: Partition, known: KnownSegments) -> Iterator[ProducerRuns]:
+def _all_runs(partition: Partition, segments: ScanResults) -> Iterator[ProducerRuns]:
     """The runs of sequences in the live segments, also after damage."""
     for scan in partition.log.segments:
         if not scan.segment.gaps_allowed:
-            yield from known.producer_runs(scan.segment)
-            yield from known.summaries[scan.segment.path].unreachable_sequences
+            yield from segments.producer_runs(scan.segment)
+            yield from segments.summaries[scan.segment.path].unreachable_sequences
 
 
-def _checkpoint(evidence: Evidence, partition: Partition) -> ProducerCheckpoint | None:
+def _read_checkpoint(evidence: Evidence, partition: Partition) -> ProducerCheckpoint | None:
     """The producer checkpoint of a partition.
 
     It is read even if the broker does not open the partition.
@@ -76,30 +79,33 @@ def _checkpoint(evidence: Evidence, partition: Partition) -> ProducerCheckpoint 
     return ProducerIndex(log.topic, log.partition).finish(evidence, log, openable=False).checkpoint
 
 
-def _between(
-    names: Sequence[bytes], ranges: Table, stored: Mapping[str, ProducerEntry]
+def _find_gaps(
+    names: Sequence[bytes], ranges: Table, checkpoint: Mapping[str, ProducerEntry]
 ) -> Iterator[Row]:
-    """The sequences between ``ranges``, and those after them that the checkpoint has ``stored``."""
+    """Yield the gaps between the ``ranges`` of sequences that a log has.
+
+    There is also a gap after a producer's last range if the checkpoint has a higher sequence.
+    """
     producer, epoch, last = ranges["producer"], ranges["epoch"], ranges["last_sequence"]
 
-    def gap(at: int, last_missing: int, offset_after: int | None) -> Row:
+    def gap(row: int, last_missing: int, offset_after: int | None) -> Row:
         return {
-            "producer": names[producer.item(at)],
-            "producer_epoch": epoch.item(at),
-            "first_missing": last.item(at) + 1,
+            "producer": names[producer.item(row)],
+            "producer_epoch": epoch.item(row),
+            "first_missing": last.item(row) + 1,
             "last_missing": last_missing,
-            "offset_before": ranges["last_offset"].item(at),
+            "offset_before": ranges["last_offset"].item(row),
             "offset_after": offset_after,
         }
 
-    tails = np.roll(mark_heads(ranges), -1)
-    for at in map(int, np.flatnonzero(~tails)):
+    is_last_range = np.roll(mark_heads(ranges), -1)
+    for row in map(int, np.flatnonzero(~is_last_range)):
         yield gap(
-            at, ranges["first_sequence"].item(at + 1) - 1, ranges["first_offset"].item(at + 1)
+            row, ranges["first_sequence"].item(row + 1) - 1, ranges["first_offset"].item(row + 1)
         )
-    entries = [stored.get(name.decode("utf-8", "surrogateescape")) for name in names]
-    epochs = np.array([it.epoch if it else -1 for it in entries], np.int64)
-    for at in np.flatnonzero(tails & (epoch == epochs[producer])).tolist():
-        entry = entries[producer.item(at)]
-        if entry and entry.sequence > last.item(at):
-            yield gap(at, entry.sequence, None)
+    entries = [checkpoint.get(name.decode("utf-8", "surrogateescape")) for name in names]
+    epochs = np.array([stored.epoch if stored else -1 for stored in entries], np.int64)
+    for row in np.flatnonzero(is_last_range & (epoch == epochs[producer])).tolist():
+        entry = entries[producer.item(row)]
+        if entry and entry.sequence > last.item(row):
+            yield gap(row, entry.sequence, None)

@@ -1,8 +1,12 @@
-"""Combine the runs of producer sequences of a partition, by column.
+"""Merge the runs of producer sequence numbers of a partition, with NumPy.
+
+The loaders of ``producer_runs`` and ``producer_gaps`` call this module. A *run* is a range of
+consecutive sequences of one producer and epoch. In a sorted table, a *head* is the first row of a
+producer and epoch, and a *tail* is the last.
 
 Each transaction adds two runs to its partition: one for its records, and one for its marker. A
-compacted log can have a run for each record. So the runs are reduced again and again while they
-are read, and memory follows the size of the result.
+compacted log can have a run for each record. So the runs are merged repeatedly while they are read,
+and memory use is proportional to the result.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ from inspect_db.load.tables.stale_rows import LowestEpochs
 Table = dict[str, NDArray[Any]]
 _COPIED: Final = ("epoch", "first_sequence", "last_sequence", "first_offset", "last_offset")
 _COUNTS: Final = ("records", "gaps", "duplicates")
-#: Fewer new runs are not worth a reduction.
+#: Merging starts when at least this many new runs are pending.
 REDUCED_FROM: Final = 100_000
 _ONE: Final = np.uint64(1)
 
@@ -55,32 +59,35 @@ def mark_heads(table: Table) -> Mask:
 def _reduce(
     batches: Iterable[ProducerRuns], join: Callable[[Table], None], wanted: LowestEpochs | None
 ) -> tuple[list[bytes], Table]:
+    """Collect the runs of all batches, and shrink them with ``join`` when enough are pending."""
     names: dict[bytes, int] = {}
     table: Table = {}
     pieces: list[Table] = []
-    waiting = 0
-    for found in batches:
-        chosen = wanted.covers(found.producers, found.producer, found.epoch) if wanted else ...
-        codes = np.array([names.setdefault(it, len(names)) for it in found.producers], np.int32)
-        piece = {column: getattr(found, column)[chosen].copy() for column in _COPIED}
-        piece["producer"] = codes[found.producer[chosen]]
+    pending = 0
+    for runs in batches:
+        selected = wanted.covers(runs.producers, runs.producer, runs.epoch) if wanted else ...
+        codes = np.array([names.setdefault(name, len(names)) for name in runs.producers], np.int32)
+        piece = {column: getattr(runs, column)[selected].copy() for column in _COPIED}
+        piece["producer"] = codes[runs.producer[selected]]
         if join is _count:
             piece["records"] = piece["last_sequence"] - piece["first_sequence"] + _ONE
             piece["gaps"] = piece["duplicates"] = np.zeros(len(piece["epoch"]), np.uint64)
         pieces.append(piece)
-        waiting += len(piece["epoch"])
-        if waiting >= max(REDUCED_FROM, len(table.get("epoch", ()))):
-            table, waiting = _merge(table, pieces, join), 0
-    return list(names), _merge(table, pieces, join) if waiting else table
+        pending += len(piece["epoch"])
+        if pending >= max(REDUCED_FROM, len(table.get("epoch", ()))):
+            table, pending = _merge(table, pieces, join), 0
+    return list(names), _merge(table, pieces, join) if pending else table
 
 
 def _merge(table: Table, pieces: list[Table], join: Callable[[Table], None]) -> Table:
     """Join ``table`` and ``pieces``. Both are emptied column by column, which halves the memory."""
     parts = [table, *pieces] if table else pieces
-    found = {column: np.concatenate([it.pop(column) for it in parts]) for column in [*parts[0]]}
+    merged = {
+        column: np.concatenate([part.pop(column) for part in parts]) for column in [*parts[0]]
+    }
     pieces.clear()
-    join(found)
-    return found
+    join(merged)
+    return merged
 
 
 def _sort(table: Table, *within: str) -> Mask:
@@ -106,15 +113,18 @@ def _keep_first(table: Table, begins: Mask, joined: Table) -> None:
 
 
 def _count(table: Table) -> None:
+    """Reduce the table in place to one row per producer and epoch, counting gaps and duplicates."""
     heads = _sort(table)
     if heads.all():
         return
     first, last = table["first_sequence"], table["last_sequence"]
     highest = _find_highest(last, heads)
-    before = np.where(heads, first - _ONE, np.roll(highest, 1))
-    again = first <= before
-    table["gaps"] += ~again & (first - before != _ONE)
-    table["duplicates"][again] += np.minimum(last[again], before[again]) - first[again] + _ONE
+    highest_before = np.where(heads, first - _ONE, np.roll(highest, 1))
+    is_duplicate = first <= highest_before
+    table["gaps"] += ~is_duplicate & (first - highest_before != _ONE)
+    table["duplicates"][is_duplicate] += (
+        np.minimum(last[is_duplicate], highest_before[is_duplicate]) - first[is_duplicate] + _ONE
+    )
     starts, tails = np.flatnonzero(heads), np.roll(heads, -1)
     for column in _COUNTS:
         table[column] = np.add.reduceat(table[column], starts)
@@ -123,6 +133,7 @@ def _count(table: Table) -> None:
 
 
 def _unite(table: Table) -> None:
+    """Merge the overlapping or adjacent runs of each producer and epoch, in place."""
     heads = _sort(table, "first_sequence", "first_offset")
     if heads.all():
         return

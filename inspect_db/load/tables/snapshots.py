@@ -1,4 +1,8 @@
-"""Write the runs of offset snapshots of a segment, as soon as the segment is scanned.
+"""Write the offset snapshots of a segment of ``__consumer_offsets``, as soon as it is scanned.
+
+:mod:`inspect_db.load.pipeline` calls this module. A *snapshot* is one commit: a group's offsets for
+one topic. A *history* is all snapshots of one group, topic and epoch, and a *run* is a sequence of
+its consecutive revisions in which no offset falls.
 
 These rows depend only on the segment, so an update keeps them. What the replay decides about the
 snapshots is added later (:mod:`inspect_db.load.tables.consumers`).
@@ -51,7 +55,7 @@ def content_digest(content: tuple[object, ...]) -> int:
     return int.from_bytes(digest, "big", signed=True)
 
 
-def stored_name(history: HistoryName) -> tuple[SqlValue, ...]:
+def store_history_key(history: HistoryName) -> tuple[SqlValue, ...]:
     """The group, topic and epoch as the database stores them."""
     group, topic, epoch = history
     return name(group), name(topic), number(epoch)
@@ -64,82 +68,87 @@ class SnapshotLoader:
         self.connection = connection
         self._ids: dict[HistoryName, int] = {}
 
-    def insert(self, file_id: int, segment: SegmentRef, runs: Iterable[Run], reached: int) -> None:
-        """Write the runs of one batch. A broker reads the segment up to byte ``reached``."""
+    def insert(
+        self, file_id: int, segment: SegmentRef, runs: Iterable[Run], readable_end: int
+    ) -> None:
+        """Write the runs of one batch. A broker reads the segment up to byte ``readable_end``."""
         rows: list[tuple[Any, ...]] = []
-        for whole in runs:
-            history = self._history((whole.group, whole.topic, whole.epoch))
-            digits = _digits(whole)
-            narrow = sum(digits.values()) <= MAX_DIGITS
-            for run in (whole,) if narrow else whole.singles():
-                moving = digits if narrow else {}
-                self.connection.executemany(_INSERT_OFFSETS, _base_offsets(file_id, run, moving))
-                positions, *columns = _columns(run, moving)
-                states = _states(segment, positions, reached)
+        for full_run in runs:
+            history = self._history_id((full_run.group, full_run.topic, full_run.epoch))
+            digits = _count_digits(full_run)
+            fits = sum(digits.values()) <= MAX_DIGITS
+            for run in (full_run,) if fits else full_run.singles():
+                moving = digits if fits else {}
+                self.connection.executemany(
+                    _INSERT_OFFSETS, _base_offset_rows(file_id, run, moving)
+                )
+                positions, *columns = _snapshot_columns(run, moving)
+                states = _snapshot_states(segment, positions, readable_end)
                 common = (repeat(history), states, repeat(file_id), repeat(segment.partition))
                 rows += zip(positions, *columns, *common, strict=False)
         rows.sort(key=itemgetter(0))  # appended rows fill the pages of the table completely
         self.connection.executemany(_INSERT, rows)
 
-    def _history(self, history: HistoryName) -> int:
-        found = self._ids.get(history)
-        if found is None:
+    def _history_id(self, history: HistoryName) -> int:
+        history_id = self._ids.get(history)
+        if history_id is None:
             ((stored,),) = self.connection.execute(
                 "insert into _histories (group_name, topic, epoch, key) values (?, ?, ?, ?) "
                 "on conflict do update set key = excluded.key returning history_id",
-                (*stored_name(history), offset_key(*history[:2])),
+                (*store_history_key(history), offset_key(*history[:2])),
             )
-            found = self._ids[history] = int(str(stored))
-        return found
+            history_id = self._ids[history] = int(str(stored))
+        return history_id
 
 
-def _digits(run: Run) -> dict[int, int]:
+def _count_digits(run: Run) -> dict[int, int]:
     """The number of digits for each offset that moves, by its index in the snapshot."""
     if run.count == 1:
         return {}
     pairs = enumerate(zip(run.first, run.last, strict=True))
-    return {at: len(str(last - first)) for at, (first, last) in pairs if last != first}
+    return {index: len(str(last - first)) for index, (first, last) in pairs if last != first}
 
 
-def _base_offsets(file_id: int, run: Run, digits: dict[int, int]) -> Iterator[tuple[Any, ...]]:
+def _base_offset_rows(file_id: int, run: Run, digits: dict[int, int]) -> Iterator[tuple[Any, ...]]:
+    """Yield the rows of ``_base_offset_rows`` for the first snapshot of a run."""
     position, first_digit = run.address.position, 1
-    for at, (partition, offset) in enumerate(zip(run.partitions, run.first, strict=True)):
-        width = digits.get(at)
+    for index, (partition, offset) in enumerate(zip(run.partitions, run.first, strict=True)):
+        width = digits.get(index)
         yield file_id, position, partition, number(offset), width and first_digit, width
         first_digit += width or 0
 
 
-def _columns(run: Run, digits: dict[int, int]) -> tuple[Sequence[Any], ...]:
+def _snapshot_columns(run: Run, digits: dict[int, int]) -> tuple[Sequence[Any], ...]:
     """The first nine columns of :data:`_INSERT`, with one value for each snapshot."""
-    start, later = run.address, run.count - 1
-    if not later:
+    start, following = run.address, run.count - 1
+    if not following:
         revision, time = number(run.revision), _stored_time(run.time)
         row = (start.position, start.length, number(start.offset), revision, time)
-        (content,) = _contents(run, [list(map(Item, run.partitions, run.first))])
+        (content,) = _content_digests(run, [list(map(Item, run.partitions, run.first))])
         return tuple([value] for value in (*row, content, None, None, revision))
     steps, width = run.steps(), len(run.first)
     items = (
-        map(Item, repeat(partition), accumulate(steps.moves[at::width], initial=first))
-        if at in digits
+        map(Item, repeat(partition), accumulate(steps.moves[index::width], initial=first))
+        if index in digits
         else repeat(Item(partition, first), run.count)
-        for at, (partition, first) in enumerate(zip(run.partitions, run.first, strict=True))
+        for index, (partition, first) in enumerate(zip(run.partitions, run.first, strict=True))
     )
-    form = b"".join(b"%%0%dd" % count for count in digits.values())
-    distances = zip(*(accumulate(steps.moves[at::width]) for at in digits), strict=True)
+    moves_format = b"".join(b"%%0%dd" % count for count in digits.values())
+    distances = zip(*(accumulate(steps.moves[index::width]) for index in digits), strict=True)
     return (
         list(accumulate(steps.positions, initial=start.position)),
         [start.length, *steps.lengths],
         list(map(number, accumulate(steps.offsets, initial=start.offset))),
         range(run.revision, run.revision + run.count),
         list(map(_stored_time, [run.time, *steps.times])),
-        _contents(run, zip(*items, strict=True)),
-        [None, *[start.position] * later],
-        [None, *(map(form.__mod__, distances) if digits else [None] * later)],
-        [run.last_revision, *[None] * later],
+        _content_digests(run, zip(*items, strict=True)),
+        [None, *[start.position] * following],
+        [None, *(map(moves_format.__mod__, distances) if digits else [None] * following)],
+        [run.last_revision, *[None] * following],
     )
 
 
-def _contents(run: Run, snapshots: Iterable[Sequence[Item]]) -> list[int]:
+def _content_digests(run: Run, snapshots: Iterable[Sequence[Item]]) -> list[int]:
     return [content_digest((SNAPSHOT, run.topic, 0, items, ())) for items in snapshots]
 
 
@@ -150,9 +159,12 @@ def _stored_time(text: str) -> str | None:
     return time_text(timestamps.parse(text) if text else timestamps.ZERO)
 
 
-def _states(segment: SegmentRef, positions: Sequence[int], reached: int) -> Iterable[str | None]:
+def _snapshot_states(
+    segment: SegmentRef, positions: Sequence[int], readable_end: int
+) -> Iterable[str | None]:
+    """Return the column ``state`` for the snapshots at ``positions``. Null means live."""
     if segment.deleted:
         return repeat("deleted")
-    if positions[-1] < reached:
+    if positions[-1] < readable_end:
         return repeat(None)
-    return [None if position < reached else "unreachable" for position in positions]
+    return [None if position < readable_end else "unreachable" for position in positions]

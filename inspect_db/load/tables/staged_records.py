@@ -1,4 +1,7 @@
-"""Load the records that transactions have staged in the journal."""
+"""Write the records that transactions have staged in the journal, and whether a log has them.
+
+:mod:`inspect_db.load.tables.transactions` passes each transaction to :class:`StagedRecords`.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +9,8 @@ from typing import Final
 
 from cursus import layout
 from inspect_db.load.options import BuildOptions
-from inspect_db.load.scan.records import cut_payload
-from inspect_db.load.tables.journal_history import Attempt
+from inspect_db.load.scan.records import store_truncated_payload
+from inspect_db.load.tables.journal_history import JournalTransaction
 from inspect_db.load.writer import Writer
 from inspect_db.values import name, name_or_none, number
 
@@ -18,16 +21,16 @@ insert into staged_records (transactional_id, producer_epoch, topic, partition, 
     payload, payload_bytes, outcome, in_log, after_damage, file_id, position, item)
 values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """
-_WRITTEN: Final = """
+_COUNT_WRITTEN: Final = """
 select sum(written_records) from transaction_partitions
 where transactional_id = ? and producer_epoch = ? and topic = ? and partition = ?
 """
-_RECORD: Final = (
+_RECORD_IDENTITY: Final = (
     "topic, partition, transactional_id, producer_epoch, sequence, coalesce(key, ''), payload_bytes"
 )
 _COMPARE: Final = f"""
-update staged_records set in_log = ({_RECORD}) in (
-    select {_RECORD}
+update staged_records set in_log = ({_RECORD_IDENTITY}) in (
+    select {_RECORD_IDENTITY}
     from (select distinct topic, partition from staged_records where in_log = {_IN_DOUBT})
     cross join records using (topic, partition)
     where state <> 'deleted' and transactional_id is not null and control_type is null
@@ -45,24 +48,24 @@ class StagedRecords:
         self._options = options
         self._in_doubt = False
 
-    def add(self, attempt: Attempt) -> None:
+    def add(self, transaction: JournalTransaction) -> None:
         """Write the records of one transaction."""
         # No transaction can write to the internal topic.
-        if self._options.records != "all" or not attempt.records:
+        if self._options.records != "all" or not transaction.records:
             return
-        owner = name(attempt.frames[0].transactional_id), attempt.frames[0].epoch
-        places: dict[tuple[str, int], int] = {}
-        for _, _, record in attempt.records:
-            place = record.topic, record.partition
-            places[place] = places.get(place, 0) + 1
+        owner = name(transaction.frames[0].transactional_id), transaction.frames[0].epoch
+        staged_counts: dict[tuple[str, int], int] = {}
+        for _, _, record in transaction.records:
+            key = record.topic, record.partition
+            staged_counts[key] = staged_counts.get(key, 0) + 1
         in_log = {}
-        for (topic, partition), staged in places.items():
-            ((written,),) = self._cursor.execute(_WRITTEN, (*owner, name(topic), partition))
-            whole = written == staged and attempt.outcome == "committed"
-            in_log[topic, partition] = 1 if whole else _IN_DOUBT if written else 0
+        for (topic, partition), staged in staged_counts.items():
+            ((written,),) = self._cursor.execute(_COUNT_WRITTEN, (*owner, name(topic), partition))
+            is_complete = written == staged and transaction.outcome == "committed"
+            in_log[topic, partition] = 1 if is_complete else _IN_DOUBT if written else 0
         self._in_doubt |= _IN_DOUBT in in_log.values()
-        most = self._options.payload_bytes
-        for frame, item, record in attempt.records:
+        max_bytes = self._options.payload_bytes
+        for frame, item, record in transaction.records:
             message = record.message
             payload = message.payload.encode("utf-8", "surrogatepass")
             row = (
@@ -71,9 +74,9 @@ class StagedRecords:
                 record.partition,
                 number(message.sequence),
                 name_or_none(message.key),
-                cut_payload(payload[:most], len(payload)) if most else None,
+                store_truncated_payload(payload[:max_bytes], len(payload)) if max_bytes else None,
                 len(payload),
-                attempt.outcome,
+                transaction.outcome,
                 in_log[record.topic, record.partition],
                 frame.salvage,
                 self._file_id,

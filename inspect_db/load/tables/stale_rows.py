@@ -1,10 +1,12 @@
-"""Find the rows of transactions and producers that an update must write again.
+"""Track the rows of transactions and producers that ``build --update`` must write again.
 
 ``transaction_partitions`` and ``producer_runs`` grow with every transaction, so an update keeps
-most of their rows. A row depends only on the records and the journal state of its name and epoch.
-It is *outdated* if a discarded scan, a new scan, the old journal or the new journal mentions that
-name with this epoch or a lower one. Epochs usually rise, so few rows are outdated, and the primary
-keys find them. If epochs fall, more rows are written again than necessary.
+most of their rows. A row depends only on the records and the journal state of its name (a
+transactional ID or a producer ID) and epoch.
+
+A row is *outdated* if a discarded scan, a new scan, the old journal or the new journal mentions
+that name with this epoch or a lower one. Epochs usually rise, so few rows are outdated, and the
+primary keys find them. If epochs fall, more rows are written again than necessary.
 """
 
 from __future__ import annotations
@@ -46,14 +48,14 @@ class LowestEpochs:
 
     def covers(self, names: Sequence[bytes], codes: NDArray[Any], epochs: Int64s) -> Mask:
         """For each ``i``, is the row of ``names[codes[i]]`` and ``epochs[i]`` outdated?"""
-        found = [self._lowest.get(name(item)) for item in names]
-        mentioned = np.array([epoch is not None for epoch in found], np.bool_)
-        lowest = np.array([epoch or 0 for epoch in found], np.int64)
+        epoch_by_code = [self._lowest.get(name(item)) for item in names]
+        mentioned = np.array([epoch is not None for epoch in epoch_by_code], np.bool_)
+        lowest = np.array([epoch or 0 for epoch in epoch_by_code], np.int64)
         covered: Mask = mentioned[codes] & (epochs >= lowest[codes])
         return covered
 
 
-class Outdated:
+class OutdatedRows:
     """The outdated rows of transactional IDs, and those of the producers of each partition."""
 
     def __init__(self) -> None:
@@ -66,6 +68,8 @@ class Outdated:
         names = [kind.transactional_id for kind in runs.kinds]
         self.transactions.add_columns(names, runs.kind[new], runs.epoch[new])
         for batch in batches:
-            if len(found := batch.producers):
+            if len(producer_runs := batch.producers):
                 lowest = self.producers[batch.segment.topic, batch.segment.partition]
-                lowest.add_columns(found.producers, found.producer, found.epoch)
+                lowest.add_columns(
+                    producer_runs.producers, producer_runs.producer, producer_runs.epoch
+                )

@@ -1,4 +1,6 @@
-"""The output of ``cursus-storage manifest inspect`` in a database.
+"""Store and read back the *inventory*: the output of ``cursus-storage manifest inspect``.
+
+A build stores it, and ``inspect-db inventory`` prints it from the database.
 
 This document lists every record of ``__consumer_offsets``, so it is larger than that log. For a
 large log, ``build.inventory`` has ``null`` instead of the list, and the list is made on request
@@ -25,7 +27,7 @@ from cursus.formats.json import canonical as canonical_json
 from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.interfaces import Evidence, SegmentRef
 from inspect_db.db.record_reader import Rows
-from inspect_db.load.scan.cache import KnownSegments, decode_rows
+from inspect_db.load.scan.cache import ScanResults, decode_rows
 from inspect_db.values import from_number
 
 #: The records are stored if the segments of ``__consumer_offsets`` have at most this many bytes.
@@ -33,15 +35,19 @@ LISTED_UP_TO: Final = 4 << 20
 _RECORDS: Final = "consumer_metadata_records"
 
 
-def inventory_to_store(evidence: Evidence, known: KnownSegments) -> tuple[bytes | None, str | None]:
+def inventory_to_store(
+    evidence: Evidence, segments: ScanResults
+) -> tuple[bytes | None, str | None]:
     """The document, or the reason why there is none."""
-    whole = known.internal_bytes <= LISTED_UP_TO
+    with_records = segments.internal_bytes <= LISTED_UP_TO
     try:
-        found = take_inventory(evidence, known.scan_for_inventory(evidence), with_records=whole)
+        inventory = take_inventory(
+            evidence, segments.scan_for_inventory(evidence), with_records=with_records
+        )
     except InventoryError as error:
         return None, str(error)
-    document = inventory_document(found)
-    if not whole:
+    document = inventory_document(inventory)
+    if not with_records:
         problems = document.pop("problems", None)
         document[_RECORDS] = None
         if problems:
@@ -54,25 +60,36 @@ def completed(rows: Rows, stored: bytes) -> bytes:
     document = msgspec.json.decode(stored, type=dict[str, Any])
     document[_RECORDS] = [
         msgspec.Raw(canonical_json.compact(consumer_entry(entry)))
-        for entry in in_inventory_order(_entries(rows))
+        for entry in in_inventory_order(_read_consumer_entries(rows))
     ]
     if not document[_RECORDS]:
         del document[_RECORDS]
     return canonical_json.pretty(document)
 
 
-def _entries(rows: Rows) -> Iterator[ConsumerEntry]:
+def _read_consumer_entries(rows: Rows) -> Iterator[ConsumerEntry]:
     for partition, base, state, data in rows.execute(
         "select s.partition, s.base_offset, s.state, b.data "
         "from segments as s join _batches as b using (file_id) "
         "where s.topic = ? order by s.file_id, b.batch",
         (INTERNAL_TOPIC,),
     ):
-        place, deleted = (from_number(partition), from_number(base)), state == "deleted"
-        ref = SegmentRef("", INTERNAL_TOPIC, *place, 0, False, deleted, False, True)
+        segment_key, deleted = (from_number(partition), from_number(base)), state == "deleted"
+        ref = SegmentRef(
+            "",
+            INTERNAL_TOPIC,
+            *segment_key,
+            size=0,
+            active=False,
+            deleted=deleted,
+            gaps_allowed=False,
+            internal=True,
+        )
         batch = decode_rows(ref, data)
         if not batch.reachable or batch.consumers is None:
             continue
-        for offset, found in decoded_records(batch.consumers):
-            if isinstance(found, ConsumerRecord):
-                yield ConsumerEntry("deleted" if deleted else "active", *place, offset, found)
+        for offset, record in decoded_records(batch.consumers):
+            if isinstance(record, ConsumerRecord):
+                yield ConsumerEntry(
+                    "deleted" if deleted else "active", *segment_key, offset, record
+                )

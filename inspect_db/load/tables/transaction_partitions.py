@@ -1,9 +1,13 @@
-"""Load the outcome of each transaction's records in each partition.
+"""Write the outcome of each transaction's records in each partition.
+
+:mod:`inspect_db.load.tables.transactions` calls this module. The records come as *runs* of
+consecutive offsets (:mod:`inspect_db.offsets.offset_runs`). A *marker* is the control record that
+commits or aborts a transaction in a partition.
 
 The last journal frame of a transactional ID determines the outcome of its records. If the frame and
 the records have different epochs, the next marker in the partition determines the outcome.
 
-Nearly all transactions of an old log are *plain*: the journal no longer names them, no offset
+Nearly all transactions of an old log are *simple*: the journal no longer mentions them, no offset
 occurs twice, and one marker follows their records. Their rows are written by column.
 
 Source: docs/spec/journal.md, section 5.
@@ -24,7 +28,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Plan
 from inspect_db.load.bulk import insert_arrays, store_names
 from inspect_db.load.scan.cache import Summary
-from inspect_db.load.tables.stale_rows import LowestEpochs, Outdated
+from inspect_db.load.tables.stale_rows import LowestEpochs, OutdatedRows
 from inspect_db.load.writer import Row, Writer
 from inspect_db.offsets.offset_runs import OffsetRuns, RecordKind
 from inspect_db.values import from_name, name, number
@@ -34,16 +38,16 @@ _Codes = NDArray[np.int32]
 #: A transactional ID and a producer epoch.
 TransactionKey = tuple[str, int]
 #: The numbers of staged records and of staged offsets.
-_Staged = tuple[int, int]
-_NOTHING: Final[_Staged] = (0, 0)
+_StagedCounts = tuple[int, int]
+_NOTHING_STAGED: Final[_StagedCounts] = (0, 0)
 
 
-def load_written(
+def load_transaction_partitions(
     writer: Writer,
     states: Mapping[str, Transaction],
-    judged: Plan,
+    plan: Plan,
     summaries: Mapping[str, Summary],
-    outdated: Outdated | None,
+    outdated: OutdatedRows | None,
 ) -> None:
     """Write the rows of all transactions, or replace only those that are ``outdated``.
 
@@ -56,13 +60,15 @@ def load_written(
             changed.add(name(state.id), state.epoch)
         delete = f"delete from {_TABLE} where transactional_id = ? and producer_epoch >= ?"
         writer.connection.executemany(delete, changed.items())
-    staged = _staged(states.values())
-    for key, partition in judged.partitions.items():
+    staged = _count_staged(states.values())
+    for key, partition in plan.partitions.items():
         segments = (summaries[scan.segment.path] for scan in partition.log.segments)
-        if held := [summary.runs for summary in segments if summary.transactional]:
-            runs = _gather_runs(held, changed)
-            others = _insert_plain(writer, key, runs, states)
-            writer.insert(_TABLE, _other_rows(key, runs, others, states, staged.get(key, {})))
+        if segment_runs := [summary.runs for summary in segments if summary.transactional]:
+            runs = _gather_runs(segment_runs, changed)
+            other_transactions = _insert_simple(writer, key, runs, states)
+            writer.insert(
+                _TABLE, _other_rows(key, runs, other_transactions, states, staged.get(key, {}))
+            )
     writer.insert(
         _TABLE,
         (
@@ -93,41 +99,49 @@ def _gather_runs(segments: Iterable[OffsetRuns], changed: LowestEpochs | None) -
     pieces = []
     for runs in segments:
         names = [kind.transactional_id for kind in runs.kinds]
-        chosen = np.array([bool(it) for it in names])[runs.kind]
+        selected = np.array([bool(transactional_id) for transactional_id in names])[runs.kind]
         if changed is not None:
-            chosen &= changed.covers(names, runs.kind, runs.epoch)
+            selected &= changed.covers(names, runs.kind, runs.epoch)
         codes = np.array([kinds.setdefault(kind, len(kinds)) for kind in runs.kinds], np.int32)
         pieces.append(
-            (codes[runs.kind[chosen]], runs.epoch[chosen], runs.first[chosen], runs.last[chosen])
+            (
+                codes[runs.kind[selected]],
+                runs.epoch[selected],
+                runs.first[selected],
+                runs.last[selected],
+            )
         )
     ids = sorted({kind.transactional_id for kind in kinds})  # the order of the table
-    places = {owner: at for at, owner in enumerate(ids)}
-    owners = np.array([places[kind.transactional_id] for kind in kinds], np.int32)
+    id_numbers = {owner: index for index, owner in enumerate(ids)}
+    owners = np.array([id_numbers[kind.transactional_id] for kind in kinds], np.int32)
     return _Runs(ids, list(kinds), owners, *map(np.concatenate, zip(*pieces, strict=True)))
 
 
-def _insert_plain(
+def _insert_simple(
     writer: Writer, key: PartitionKey, runs: _Runs, states: Mapping[str, Transaction]
 ) -> Iterator[list[int]]:
-    """Write the plain transactions. Return the numbers of the runs of each other transaction."""
+    """Write the simple transactions. Return the numbers of the runs of each other transaction."""
     if not len(runs.kind):
         return iter(())
+    # After sorting, ``heads`` and ``tails`` are the first and last run of each transaction.
     order = np.lexsort((runs.first, runs.epoch, runs.owners[runs.kind]))
     kind, epoch = runs.kind[order], runs.epoch[order]
     first, last = runs.first[order], runs.last[order]
-    owner, control = runs.owners[kind], np.array([it.control for it in runs.kinds])[kind]
-    same = (owner[1:] == owner[:-1]) & (epoch[1:] == epoch[:-1])
-    heads = np.flatnonzero(np.append(True, ~same))
+    owner = runs.owners[kind]
+    control = np.array([record_kind.control for record_kind in runs.kinds])[kind]
+    same_transaction = (owner[1:] == owner[:-1]) & (epoch[1:] == epoch[:-1])
+    heads = np.flatnonzero(np.append(True, ~same_transaction))
     tails = np.append(heads[1:], len(order)) - 1
-    odd = np.append(same & (control[:-1] | (first[1:] <= last[:-1])), False)
-    plain = ~np.logical_or.reduceat(odd, heads) & control[tails] & (heads < tails)
-    plain &= ~_is_named(runs.ids, owner[heads], epoch[heads], states)
+    irregular = np.append(same_transaction & (control[:-1] | (first[1:] <= last[:-1])), False)
+    simple = ~np.logical_or.reduceat(irregular, heads) & control[tails] & (heads < tails)
+    simple &= ~_is_in_journal(runs.ids, owner[heads], epoch[heads], states)
     counts = np.add.reduceat((last - first + np.uint64(1)) * ~control, heads)
-    left = np.ones(len(heads), np.bool_)
+    remaining = np.ones(len(heads), np.bool_)
     for marker in ("commit", "abort"):
-        chosen = plain & np.array([it.marker == marker.encode() for it in runs.kinds])[kind[tails]]
-        left &= ~chosen
-        begins, ends = heads[chosen], tails[chosen]
+        is_marker = np.array([record_kind.marker == marker.encode() for record_kind in runs.kinds])
+        selected = simple & is_marker[kind[tails]]
+        remaining &= ~selected
+        begins, ends = heads[selected], tails[selected]
         insert_arrays(
             writer.connection,
             _TABLE,
@@ -138,7 +152,7 @@ def _insert_plain(
                 "topic": name(key[0]),
                 "partition": number(key[1]),
                 "outcome": _outcome(None, 0, marker),
-                "written_records": counts[chosen],
+                "written_records": counts[selected],
                 "first_offset": first[begins],
                 "last_offset": last[ends - 1],
                 "marker": marker,
@@ -147,18 +161,18 @@ def _insert_plain(
                 "staged_offsets": 0,
             },
         )
-    spans = zip(heads[left], tails[left], strict=True)
+    spans = zip(heads[remaining], tails[remaining], strict=True)
     return (sorted(order[head : tail + 1].tolist()) for head, tail in spans)
 
 
-def _is_named(
+def _is_in_journal(
     ids: Sequence[bytes], owner: _Codes, epoch: Int64s, states: Mapping[str, Transaction]
 ) -> Mask:
     """For each ID and epoch, does the journal have a state?"""
-    found = (states.get(from_name(it)) for it in ids)
-    epochs = [-1 if state is None else state.epoch for state in found]
-    named: Mask = np.array(epochs, np.int64)[owner] == epoch
-    return named
+    journal_states = (states.get(from_name(stored_id)) for stored_id in ids)
+    epochs = [-1 if state is None else state.epoch for state in journal_states]
+    in_journal: Mask = np.array(epochs, np.int64)[owner] == epoch
+    return in_journal
 
 
 def _other_rows(
@@ -166,18 +180,18 @@ def _other_rows(
     runs: _Runs,
     transactions: Iterable[list[int]],
     states: Mapping[str, Transaction],
-    staged: dict[str, _Staged],
+    staged: dict[str, _StagedCounts],
 ) -> Iterator[Row]:
-    """The rows of transactions that are not plain. What they report is removed from ``staged``."""
+    """The rows of transactions that are not simple. What they report is removed from ``staged``."""
     for numbers in transactions:
-        records = _Written()
-        for at in numbers:
-            kind = runs.kinds[runs.kind.item(at)]
-            records.add(kind, runs.first.item(at), runs.last.item(at))
+        records = _WrittenRecords()
+        for index in numbers:
+            kind = runs.kinds[runs.kind.item(index)]
+            records.add(kind, runs.first.item(index), runs.last.item(index))
         owner, epoch = from_name(kind.transactional_id), runs.epoch.item(numbers[0])
         state = states.get(owner)
         current = state is not None and state.epoch == epoch
-        counts = staged.get(owner, _NOTHING) if current else _NOTHING
+        counts = staged.get(owner, _NOTHING_STAGED) if current else _NOTHING_STAGED
         rows = _written_rows(state, (owner, epoch), key, records, counts)
         if rows and current:
             staged.pop(owner, None)
@@ -185,7 +199,7 @@ def _other_rows(
 
 
 @dataclass(slots=True)
-class _Written:
+class _WrittenRecords:
     """The records of a transaction in one partition, and its last marker in that partition.
 
     ``records`` lists ranges of offsets as (first, last).
@@ -204,46 +218,50 @@ class _Written:
 
     def split(self) -> Iterator[tuple[str | None, list[tuple[int, int]]]]:
         """Yield the records before the marker, and the records after it, which have no marker."""
-        merged = _merge(self.records)
-        at = self.marker_offset
-        before = [(first, min(last, at - 1)) for first, last in merged if first < at]
-        after = [(max(first, at + 1), last) for first, last in merged if last > at]
+        merged = _merge_ranges(self.records)
+        marker_offset = self.marker_offset
+        before = [
+            (first, min(last, marker_offset - 1)) for first, last in merged if first < marker_offset
+        ]
+        after = [
+            (max(first, marker_offset + 1), last) for first, last in merged if last > marker_offset
+        ]
         yield self.marker, before
         yield None, after
 
 
-def _merge(ranges: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+def _merge_ranges(ranges: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
     """The union of ranges in ascending order."""
-    found: list[tuple[int, int]] = []
+    merged: list[tuple[int, int]] = []
     for first, last in sorted(ranges):
-        if found and first <= found[-1][1] + 1:
-            found[-1] = (found[-1][0], max(found[-1][1], last))
+        if merged and first <= merged[-1][1] + 1:
+            merged[-1] = (merged[-1][0], max(merged[-1][1], last))
         else:
-            found.append((first, last))
-    return found
+            merged.append((first, last))
+    return merged
 
 
-def _staged(states: Iterable[Transaction]) -> dict[PartitionKey, dict[str, _Staged]]:
+def _count_staged(states: Iterable[Transaction]) -> dict[PartitionKey, dict[str, _StagedCounts]]:
     """What each transactional ID has staged, by partition."""
-    found: dict[PartitionKey, dict[str, _Staged]] = {}
+    counts: dict[PartitionKey, dict[str, _StagedCounts]] = {}
     for state in states:
         for item in state.messages:
-            ids = found.setdefault((item.topic, item.partition), {})
-            records, offsets = ids.get(state.id, _NOTHING)
+            ids = counts.setdefault((item.topic, item.partition), {})
+            records, offsets = ids.get(state.id, _NOTHING_STAGED)
             ids[state.id] = records + 1, offsets
-        for held in state.offsets:
-            ids = found.setdefault((held.topic, held.partition), {})
-            records, offsets = ids.get(state.id, _NOTHING)
+        for offset in state.offsets:
+            ids = counts.setdefault((offset.topic, offset.partition), {})
+            records, offsets = ids.get(state.id, _NOTHING_STAGED)
             ids[state.id] = records, offsets + 1
-    return found
+    return counts
 
 
 def _written_rows(
     state: Transaction | None,
     transaction: TransactionKey,
     key: PartitionKey,
-    records: _Written,
-    staged: _Staged,
+    records: _WrittenRecords,
+    staged: _StagedCounts,
 ) -> list[Row]:
     """One row for each outcome of the records. Only the first row reports what is ``staged``."""
     outcomes: dict[str, tuple[str | None, list[tuple[int, int]]]] = {}
@@ -252,7 +270,7 @@ def _written_rows(
             outcome = _outcome(state, transaction[1], marker)
             outcomes.setdefault(outcome, (marker, []))[1].extend(ranges)
     return [
-        _row(transaction, key, outcome, _NOTHING if at else staged)
+        _row(transaction, key, outcome, _NOTHING_STAGED if index else staged)
         | {
             "written_records": sum(last - first + 1 for first, last in ranges),
             "first_offset": min(first for first, _ in ranges),
@@ -260,12 +278,12 @@ def _written_rows(
             "marker": marker,
             "marker_offset": None if marker is None else records.marker_offset,
         }
-        for at, (outcome, (marker, ranges)) in enumerate(outcomes.items())
+        for index, (outcome, (marker, ranges)) in enumerate(outcomes.items())
     ]
 
 
 def _row(
-    transaction: TransactionKey, key: PartitionKey, outcome: str, staged: _Staged
+    transaction: TransactionKey, key: PartitionKey, outcome: str, staged: _StagedCounts
 ) -> dict[str, object]:
     return {
         "transactional_id": transaction[0],
@@ -281,11 +299,11 @@ def _row(
 
 def _outcome(state: Transaction | None, epoch: int, marker: str | None) -> str:
     """The outcome of a transaction's records. ``marker`` is the next marker in their partition."""
-    known = None
+    journal_state = None
     if state is not None and state.epoch == epoch and not state.expired:
-        known = state.state
-    if marker == "commit" and known in {"committed", None}:
+        journal_state = state.state
+    if marker == "commit" and journal_state in {"committed", None}:
         return "committed"
-    if known == "aborted" or (known is None and marker == "abort"):
+    if journal_state == "aborted" or (journal_state is None and marker == "abort"):
         return "aborted"
-    return "committing" if known == "committing" else "undecided"
+    return "committing" if journal_state == "committing" else "undecided"

@@ -1,6 +1,10 @@
-"""Load the transaction journal.
+"""Write the tables of the transaction journal, for :mod:`inspect_db.load.pipeline`.
 
-Frames that follow a damaged part of the journal are also used, although no broker reads them.
+A *frame* is one entry of the journal, with the state of one transactional ID. An *initialisation*
+is the frame in which a producer gets a new epoch.
+
+Frames that follow a damaged part of the journal (``salvage``) are also used, although no broker
+reads them.
 
 Source: docs/spec/journal.md, section 1.
 """
@@ -9,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from cursus import layout
 from cursus.console.progress import tick
@@ -25,40 +29,49 @@ from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.plan import Plan
 from inspect_db.load.options import BuildOptions
 from inspect_db.load.scan.cache import Summary
-from inspect_db.load.tables.journal_history import attempts
+from inspect_db.load.tables.journal_history import read_transactions
 from inspect_db.load.tables.staged_records import StagedRecords
-from inspect_db.load.tables.stale_rows import Outdated
-from inspect_db.load.tables.transaction_partitions import load_written
+from inspect_db.load.tables.stale_rows import OutdatedRows
+from inspect_db.load.tables.transaction_partitions import load_transaction_partitions
 from inspect_db.load.writer import Row, Writer
 
-#: The columns ``initialisation``, ``outcome`` and ``topics`` of a frame.
-_Mark = tuple[bool, str | None, str | None]
-_PLAIN: Final[_Mark] = (False, None, None)
-_INITIALISATION: Final[_Mark] = (True, None, None)
+
+class _FrameRole(NamedTuple):
+    """The columns of a frame that describe its role in its transaction."""
+
+    initialisation: bool = False
+    outcome: str | None = None
+    topics: str | None = None
+
+
+_NO_ROLE: Final = _FrameRole()
+_INITIALISATION: Final = _FrameRole(initialisation=True)
 
 
 def load_transactions(
     writer: Writer,
     evidence: Evidence,
-    judged: Plan,
+    plan: Plan,
     summaries: Mapping[str, Summary],
     options: BuildOptions,
-    outdated: Outdated | None,
+    outdated: OutdatedRows | None,
 ) -> None:
     """Write the journal and the records of its transactions."""
-    journal = judged.journal
+    journal = plan.journal
     frames = (*journal.frames, *journal.salvage)  # in the order of the file
-    last = {frame.transactional_id: frame for frame in frames if frame.transactional_id}
-    states = dict(_last_states(evidence, journal, last))
+    last_frames = {frame.transactional_id: frame for frame in frames if frame.transactional_id}
+    states = dict(_last_states(evidence, journal, last_frames))
     writer.insert(
-        "transactions", (_transaction(evidence, last[name], item) for name, item in states.items())
+        "transactions",
+        (_transaction_row(evidence, last_frames[name], item) for name, item in states.items()),
     )
-    writer.insert("staged_offsets", _staged_offsets(states.values()))
-    load_written(writer, states, judged, summaries, outdated)
-    decoded = {last[name].position: state for name, state in states.items()}
-    marks = _load_history(StagedRecords(writer, options), evidence, frames, decoded)
+    writer.insert("staged_offsets", _staged_offset_rows(states.values()))
+    load_transaction_partitions(writer, states, plan, summaries, outdated)
+    decoded = {last_frames[name].position: state for name, state in states.items()}
+    roles = _load_history(StagedRecords(writer, options), evidence, frames, decoded)
     writer.insert(
-        "journal_frames", (_frame(evidence, it, marks.get(it.position, _PLAIN)) for it in frames)
+        "journal_frames",
+        (_frame_row(evidence, frame, roles.get(frame.position, _NO_ROLE)) for frame in frames),
     )
 
 
@@ -70,29 +83,32 @@ def _load_history(
     evidence: Evidence,
     frames: Sequence[JournalFrame],
     decoded: Mapping[int, Transaction],
-) -> dict[int, _Mark]:
+) -> dict[int, _FrameRole]:
     """Write the staged records, and return what the frame at each position means."""
-    marks: dict[int, _Mark] = {}
+    roles: dict[int, _FrameRole] = {}
     if not frames:
-        return marks
+        return roles
     # If the journal has gone since its scan, the build reports it as a changed file.
     with suppress(OSError, UnreadableError), evidence.open(layout.JOURNAL) as source:
-        for attempt in attempts(source, frames, decoded):
+        for transaction in read_transactions(source, frames, decoded):
             tick()
-            staged.add(attempt)
-            topics = ",".join(sorted(attempt.topics)) or None
-            own, mark = attempt.frames, (False, None, topics)
-            if attempt.initialised:
-                marks.setdefault(own[0].position, _INITIALISATION)  # or it ended a transaction
-            for frame in own[attempt.initialised :]:
-                marks[frame.position] = mark
-            if end := attempt.end:
-                marks[end.position] = (end.position > own[-1].position, attempt.outcome, topics)
+            staged.add(transaction)
+            topics = ",".join(sorted(transaction.topics)) or None
+            own_frames, role = transaction.frames, _FrameRole(topics=topics)
+            if transaction.initialised:
+                roles.setdefault(
+                    own_frames[0].position, _INITIALISATION
+                )  # or it ended a transaction
+            for frame in own_frames[transaction.initialised :]:
+                roles[frame.position] = role
+            if end := transaction.end:
+                is_initialisation = end.position > own_frames[-1].position
+                roles[end.position] = _FrameRole(is_initialisation, transaction.outcome, topics)
     staged.finish()
-    return marks
+    return roles
 
 
-def _frame(evidence: Evidence, frame: JournalFrame, mark: _Mark) -> Row:
+def _frame_row(evidence: Evidence, frame: JournalFrame, role: _FrameRole) -> Row:
     return {
         "file_id": layout.JOURNAL,
         "position": frame.position,
@@ -104,11 +120,11 @@ def _frame(evidence: Evidence, frame: JournalFrame, mark: _Mark) -> Row:
         "revision": frame.revision,
         "state": frame.state or None,
         "updated_at": frame.updated_at,
-        "updated_at_written": _written_time(evidence, frame, "updated_at", frame.updated_at),
+        "updated_at_written": _out_of_range_time(evidence, frame, "updated_at", frame.updated_at),
         "after_damage": frame.salvage,
-        "initialisation": mark[0],
-        "outcome": mark[1],
-        "topics": mark[2],
+        "initialisation": role.initialisation,
+        "outcome": role.outcome,
+        "topics": role.topics,
     }
 
 
@@ -118,43 +134,45 @@ def _last_states(
     """Each transactional ID, and the transaction in its ``last`` frame."""
     for name in sorted(last):
         frame = last[name]
-        state = _read(evidence, frame) if frame.salvage else journal.transactions.get(name)
+        state = _read_state(evidence, frame) if frame.salvage else journal.transactions.get(name)
         if state is not None:
             yield name, state
 
 
-def _read(evidence: Evidence, frame: JournalFrame) -> Transaction | None:
+def _read_state(evidence: Evidence, frame: JournalFrame) -> Transaction | None:
     """The transaction in a frame that the replay did not read."""
     try:
-        payload = _payload(evidence, frame)
+        payload = _read_payload(evidence, frame)
         state = transaction_journal.decode(payload, versions=VERSIONS["B"]).transaction
     except (OSError, FormatError):
         return None  # the journal has changed since it was scanned
     return None if state is None else transaction_journal.packed(state)
 
 
-def _written_time(evidence: Evidence, frame: JournalFrame, member: str, moment: int) -> str | None:
+def _out_of_range_time(
+    evidence: Evidence, frame: JournalFrame, field: str, timestamp: int
+) -> str | None:
     """The original text of a timestamp in the frame, if its year is not between 0 and 9999.
 
     For any other timestamp, the result is ``None``.
     """
-    if timestamps.is_writable(moment):
+    if timestamps.is_writable(timestamp):
         return None
     try:
-        payload = canonical_json.parse(_payload(evidence, frame))
+        payload = canonical_json.parse(_read_payload(evidence, frame))
     except (OSError, JsonError):
         return None  # the journal has changed since it was scanned
     body = payload.get("transaction") if isinstance(payload, dict) else None
-    written = body.get(member) if isinstance(body, dict) else None
+    written = body.get(field) if isinstance(body, dict) else None
     return written if isinstance(written, str) else None
 
 
-def _payload(evidence: Evidence, frame: JournalFrame) -> bytes:
+def _read_payload(evidence: Evidence, frame: JournalFrame) -> bytes:
     with evidence.open(layout.JOURNAL) as source:
         return source.pread(frame.length - transaction_journal.OVERHEAD, frame.position + 4)
 
 
-def _transaction(evidence: Evidence, frame: JournalFrame, state: Transaction) -> Row:
+def _transaction_row(evidence: Evidence, frame: JournalFrame, state: Transaction) -> Row:
     return {
         "transactional_id": state.id,
         "producer": state.producer,
@@ -164,9 +182,9 @@ def _transaction(evidence: Evidence, frame: JournalFrame, state: Transaction) ->
         "ready": state.ready,
         "expired": state.expired,
         "began_at": state.created_at,
-        "began_at_written": _written_time(evidence, frame, "created_at", state.created_at),
+        "began_at_written": _out_of_range_time(evidence, frame, "created_at", state.created_at),
         "changed_at": state.updated_at,
-        "changed_at_written": _written_time(evidence, frame, "updated_at", state.updated_at),
+        "changed_at_written": _out_of_range_time(evidence, frame, "updated_at", state.updated_at),
         "after_damage": frame.salvage,
         "staged_records": len(state.messages),
         "staged_offsets": len(state.offsets),
@@ -174,15 +192,15 @@ def _transaction(evidence: Evidence, frame: JournalFrame, state: Transaction) ->
     }
 
 
-def _staged_offsets(states: Iterable[Transaction]) -> Iterator[Row]:
+def _staged_offset_rows(states: Iterable[Transaction]) -> Iterator[Row]:
     for state in states:
-        for item, held in enumerate(state.offsets):
+        for item, offset in enumerate(state.offsets):
             yield {
                 "transactional_id": state.id,
                 "item": item,
-                "group_name": held.group,
-                "topic": held.topic,
-                "partition": held.partition,
-                "committed_offset": held.offset,
-                "registration_epoch": held.registration_epoch,
+                "group_name": offset.group,
+                "topic": offset.topic,
+                "partition": offset.partition,
+                "committed_offset": offset.offset,
+                "registration_epoch": offset.registration_epoch,
             }

@@ -55,7 +55,7 @@ def test_orders_and_answers_larger_than_their_pipes(tmp_path: Path) -> None:
     topic.mkdir(parents=True)
     for partition in range(400):
         (topic / layout.segment_log(partition, 0)).write_bytes(b"no record")
-    many = "import inspect_db.load.scan.pool as pool; pool._AHEAD_ITEMS = 400; "
+    many = "import inspect_db.load.scan.pool as pool; pool._QUEUED_ITEMS = 400; "
     words = [*command(many), str(topic.parent), "-o", str(tmp_path / "i.db"), "--jobs", "2"]
     done = subprocess.run(words, capture_output=True, text=True, check=False, timeout=120)
     assert done.returncode == 0, done.stderr

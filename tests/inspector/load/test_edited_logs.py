@@ -32,7 +32,7 @@ def test_edited_between_the_comparison_of_its_beginning_and_its_scan(
     log = max(bench.logs("orders"), key=lambda path: path.name)
     end = log.stat().st_size
     updates.append(log)
-    real = pipeline.from_database
+    real = pipeline.plan_update
 
     def edited(*given: object) -> object:
         start = real(*given)  # type: ignore[arg-type]
@@ -44,7 +44,7 @@ def test_edited_between_the_comparison_of_its_beginning_and_its_scan(
         return start
 
     with monkeypatch.context() as patch:
-        patch.setattr(pipeline, "from_database", edited)
+        patch.setattr(pipeline, "plan_update", edited)
         assert bench.update().changed
     bench.update()
     bench.agrees()

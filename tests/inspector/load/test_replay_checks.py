@@ -14,9 +14,9 @@ from support.consumer_vectors import VECTORS, replay
 from cursus.findings import Finding
 from inspect_db import load
 from inspect_db.db.database import open_database
-from inspect_db.load.tables.logs import Logs
+from inspect_db.load.tables.logs import LogOffsets
 from inspect_db.load.tables.snapshots import SnapshotLoader
-from inspect_db.offsets.partition_offsets import Reached
+from inspect_db.offsets.partition_offsets import ReadablePrefix
 from inspect_db.values import from_name
 
 CHECKS = Path(__file__).with_name("replay_checks.sql").read_text("utf-8")
@@ -121,11 +121,11 @@ def test_on_every_vector(vector: dict[str, Any]) -> None:
     connection = apsw.Connection(":memory:")
     load.create_schema(connection)
     writer = load.Writer(connection, {f"p{number}": number + 1 for number in range(100)})
-    whole = {row.path: Reached(1 << 60, 0, 0) for row in result.rows}
+    whole = {row.path: ReadablePrefix(1 << 60, 0, 0) for row in result.rows}
     snapshots = SnapshotLoader(connection)
     for history in result.snapshots.histories.values():
         for held in history:
             segment = result.snapshots.segments[held.segment]
             snapshots.insert(writer.ids[segment.path], segment, [held.run], 1 << 60)
-    load.load_consumers(writer, result, Logs(reached=whole))
+    load.load_consumers(writer, result, LogOffsets(reached=whole))
     agree(connection, result.findings, declared=False)

@@ -473,7 +473,7 @@ def test_a_file_of_the_future_does_not_hide_one_of_now(tmp_path: Path) -> None:
     with LogDirectory.at(str(tmp_path / "log_dir")) as evidence:
         (entry,) = evidence.entries
         later = dataclasses.replace(entry, ctime_ns=entry.ctime_ns + 10**12)
-        pipeline._let_the_clock_tick([entry, later])
+        pipeline._wait_for_clock_tick([entry, later])
         assert time.time_ns() - entry.ctime_ns >= pipeline.TICK_NS
 
 

@@ -1,7 +1,8 @@
-"""Today's advice for a finding that an earlier release has stored.
+"""Replace outdated advice in the findings of a database that an earlier release built.
 
-The tables keep what that release wrote. But its advice can contradict today's way out, and some of
-it deletes data before anything has been saved.
+The verdict and the web pages call this module when they show a stored finding. The tables keep what
+the earlier release wrote. But that advice can contradict the current recovery steps, and some of it
+deletes data before anything has been saved.
 """
 
 from __future__ import annotations
@@ -12,7 +13,9 @@ from cursus.catalogue import FINDINGS
 from cursus.replay import release
 from inspect_db.schema import Rows
 
-_FOLLOW: Final = "Follow the way out that `inspect-db verdict` prints for the whole log directory."
+_DEFAULT_ADVICE: Final = (
+    "Follow the way out that `inspect-db verdict` prints for the whole log directory."
+)
 
 OLD_WAY_OUT: Final = (
     "note: version 0.3.0 built this database, and its way out is out of date. Keep the directory "
@@ -20,19 +23,22 @@ OLD_WAY_OUT: Final = (
 )
 
 
-def current(code: str, stored: str, schema_version: int) -> str:
-    """The advice for a finding, or the usual advice for its code."""
+def current(code: str, stored_advice: str, schema_version: int) -> str:
+    """Return the advice to show for a finding: the stored text, unless it is outdated."""
     if schema_version >= 6:
         # Only the advice for older storage has changed since version 0.3.0.
-        if "clean bootstrap" not in stored:
-            return stored
-        return release.OLDER_FORMAT if "bootstrap-plan" in stored else release.OLDER_DAMAGE
-    if stored.startswith("Keep the directory as it is"):  # for storage of a later release
-        return stored
-    return FINDINGS[code].action if code in FINDINGS else _FOLLOW
+        if "clean bootstrap" not in stored_advice:
+            return stored_advice
+        return release.OLDER_FORMAT if "bootstrap-plan" in stored_advice else release.OLDER_DAMAGE
+    if stored_advice.startswith("Keep the directory as it is"):  # for storage of a later release
+        return stored_advice
+    return FINDINGS[code].action if code in FINDINGS else _DEFAULT_ADVICE
 
 
 def has_old_way_out(rows: Rows) -> bool:
-    """Version 0.3.0 stored a way out that empties the directory before it restores anything."""
+    """Return whether the database has the unsafe recovery steps of version 0.3.0.
+
+    Those steps empty the directory before they restore anything.
+    """
     sql = "select 1 from build, way_out where tool_version = '0.3.0'"
     return bool(rows.execute(sql).fetchall())

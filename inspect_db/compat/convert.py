@@ -1,4 +1,6 @@
-"""Convert a copy of an older database to the current schema.
+"""Migrate a temporary copy of an older database to the current schema.
+
+:mod:`inspect_db.db.database` calls :func:`convert` when it opens a database of an earlier release.
 
 A *step* moves the data of one schema into tables that have the names and columns of the next. It
 need not care about types, keys, indexes, views or surplus columns: after the last step, these are
@@ -20,37 +22,39 @@ import apsw
 
 from inspect_db.schema import script
 from inspect_db.schema.coverage import coverage_of, journal_lack, lacking
-from inspect_db.schema.partial import fail, restrict
+from inspect_db.schema.partial import replace_with_failing_view, restrict
 
 
-def _from_2(copy: apsw.Connection) -> None:
+def _migrate_from_2(copy: apsw.Connection) -> None:
     from inspect_db.compat import schema2  # imports numpy, which no query needs
 
     schema2.convert(copy)
 
 
-def _from_4(copy: apsw.Connection) -> None:
+def _migrate_from_4(copy: apsw.Connection) -> None:
     copy.execute(script("compat", "from_4.sql"))
 
 
-def _from_6(copy: apsw.Connection) -> None:
-    if "journal_frames" in _objects(copy, "table"):  # a part of a directory has no journal
+def _migrate_from_6(copy: apsw.Connection) -> None:
+    if "journal_frames" in _create_statements(copy, "table"):  # partial evidence has no journal
         copy.execute(script("compat", "from_6.sql"))
 
 
-def _from_7(copy: apsw.Connection) -> None:
+def _migrate_from_7(copy: apsw.Connection) -> None:
     copy.execute("drop table if exists orphan_contents")
-    if {"topics", "segments"} <= _objects(copy, "table").keys():  # reports may have no logs
+    if {"topics", "segments"} <= _create_statements(
+        copy, "table"
+    ).keys():  # reports may have no logs
         copy.execute(script("compat", "from_7.sql"))
 
 
 #: The step that leaves each released schema. Schemas 1 and 3 were never released, and schemas 5
 #: and 8 need no step, because their successors only add to them.
 _STEPS: Final[Mapping[int, Callable[[apsw.Connection], None]]] = {
-    2: _from_2,
-    4: _from_4,
-    6: _from_6,
-    7: _from_7,
+    2: _migrate_from_2,
+    4: _migrate_from_4,
+    6: _migrate_from_6,
+    7: _migrate_from_7,
 }
 
 
@@ -61,55 +65,55 @@ def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
     ``build.schema_version`` still tells with which schema the database was built.
     """
     version = copy.pragma("user_version")
-    tables, views = _objects(current, "table"), _objects(current, "view")
+    tables, views = _create_statements(current, "table"), _create_statements(current, "view")
     # Renaming a table must not rewrite, or check, what refers to it.
     copy.pragma("legacy_alter_table", True)
     copy.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
     copy.execute("begin")
     # Version 0.3.0 filled every table from an incremental archive. These tables stay readable.
-    filled = {*_objects(copy, "table")} if version >= 6 else set()
-    ours = _objects(copy, "view").keys() & {*tables, *views}
-    for name in ours:
+    filled_tables = {*_create_statements(copy, "table")} if version >= 6 else set()
+    our_views = _create_statements(copy, "view").keys() & {*tables, *views}
+    for name in our_views:
         # A table that a user has dropped is an error. Below, it would come back empty.
         try:
             copy.execute(f"select * from {name} limit 0")
         except apsw.SQLError as error:
             if lacking(error) is None:
                 raise
-    for name in ours:
+    for name in our_views:
         copy.execute(f"drop view {name}")
-    for older, step in _STEPS.items():
-        if older >= version:
+    for step_version, step in _STEPS.items():
+        if step_version >= version:
             step(copy)
-    for name in _objects(copy, "table").keys() & tables.keys():
-        if _layout(copy, name) != _layout(current, name):
-            _rebuild(copy, name, tables[name])
+    for name in _create_statements(copy, "table").keys() & tables.keys():
+        if _column_layout(copy, name) != _column_layout(current, name):
+            _rebuild_table(copy, name, tables[name])
     for kind in ("table", "view", "index"):
         present = {name for (name,) in copy.execute("select name from sqlite_schema")}
-        for name, statement in _objects(current, kind).items():
+        for name, statement in _create_statements(current, kind).items():
             if name not in present:
                 copy.execute(statement)
     copy.execute(script("compat", "columns.sql"))
     copy.execute(script("load", "totals.sql"))
     copy.execute("commit")
     if coverage := coverage_of(copy):
-        # What the evidence lacked has come back as empty tables.
-        restrict(copy, replace(coverage, tables=coverage.tables | filled))
+        # The tables that partial evidence could not fill were recreated above, as empty tables.
+        restrict(copy, replace(coverage, tables=coverage.tables | filled_tables))
     elif message := journal_lack(copy):
-        fail(copy, "staged_records", message)
+        replace_with_failing_view(copy, "staged_records", message)
     copy.pragma("analysis_limit", 1000)
     copy.execute("analyze")
 
 
-def _objects(connection: apsw.Connection, kind: str) -> dict[str, str]:
-    """The statement that creates each table, view or index."""
+def _create_statements(connection: apsw.Connection, kind: str) -> dict[str, str]:
+    """Return the ``create`` statement of each table, view or index, by name."""
     rows = connection.execute(
         "select name, sql from sqlite_schema where type = ? and sql is not null", (kind,)
     )
     return {str(name): str(statement) for name, statement in rows}
 
 
-def _layout(connection: apsw.Connection, table: str) -> list[tuple[apsw.SQLiteValue, ...]]:
+def _column_layout(connection: apsw.Connection, table: str) -> list[tuple[apsw.SQLiteValue, ...]]:
     # The order of the columns of an internal table is not worth rewriting every record.
     order = "name" if table.startswith("_") else "cid"
     return connection.execute(
@@ -117,15 +121,15 @@ def _layout(connection: apsw.Connection, table: str) -> list[tuple[apsw.SQLiteVa
     ).fetchall()
 
 
-def _rebuild(copy: apsw.Connection, table: str, statement: str) -> None:
+def _rebuild_table(copy: apsw.Connection, table: str, statement: str) -> None:
     """Create a table again and copy its rows. What the older schema did not store is null."""
     copy.execute(f"alter table {table} rename to _replaced")
     copy.execute(statement.replace(" not null", ""))
-    shared = copy.execute(
+    shared_columns = copy.execute(
         "select name from pragma_table_info(?) "
         "intersect select name from pragma_table_info('_replaced')",
         (table,),
     )
-    columns = ", ".join(str(name) for (name,) in shared)
+    columns = ", ".join(str(name) for (name,) in shared_columns)
     copy.execute(f"insert into {table} ({columns}) select {columns} from _replaced")
     copy.execute("drop table _replaced")

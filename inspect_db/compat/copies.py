@@ -1,7 +1,8 @@
-"""Temporary copies of older databases. A process makes one for each file, and removes it at exit.
+"""Manage the temporary, converted copies through which older databases are read.
 
-A copy is an ordinary database file, so ``attach``, Datasette and SQLAlchemy need to know nothing
-about older schemas.
+:mod:`inspect_db.db.database` asks for a copy when it opens such a database. A process makes one
+copy of each file, and removes it at exit. A copy is an ordinary database file, so ``attach``,
+Datasette and SQLAlchemy need to know nothing about older schemas.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ class _Copy:
     path: str
     #: Identifies the content of the original, which a user may replace.
     stamp: tuple[int, ...]
-    process: int
+    owner_pid: int
 
     def remove(self) -> None:
-        if self.process == os.getpid():  # a forked child leaves the copies of its parent alone
+        if self.owner_pid == os.getpid():  # a forked child leaves the copies of its parent alone
             with suppress(OSError):
                 os.unlink(self.path)
 
@@ -34,15 +35,18 @@ _lock: Final = threading.Lock()
 
 
 def copy_of(original: str, write: Callable[[str, str], None]) -> str:
-    """The path of the copy. If there is none yet, ``write(original, path)`` fills an empty file."""
+    """Return the path of the copy of ``original``.
+
+    If there is no current copy, ``write(original, path)`` is called to fill an empty file.
+    """
     original = os.path.realpath(original)
     with _lock:
-        found = os.stat(original)
+        stat = os.stat(original)
         # On Windows, ``st_ctime_ns`` is the time of creation.
-        stamp = (found.st_dev, found.st_ino, found.st_size, found.st_ctime_ns, found.st_mtime_ns)
-        if known := _copies.get(original):
-            if known.stamp == stamp and os.path.exists(known.path):
-                return known.path
+        stamp = (stat.st_dev, stat.st_ino, stat.st_size, stat.st_ctime_ns, stat.st_mtime_ns)
+        if cached := _copies.get(original):
+            if cached.stamp == stamp and os.path.exists(cached.path):
+                return cached.path
             _copies.pop(original).remove()
         descriptor, path = tempfile.mkstemp(".db", "inspect-db-converted-")
         os.close(descriptor)

@@ -1,4 +1,8 @@
-"""Fit a query to an older database as it is on disk, for programs that cannot convert it."""
+"""Adapt a named query to an older database that is read without conversion.
+
+Plain Datasette, for example, opens the file as it is on disk. Where a missing column is optional,
+the adapted query reads null in its place.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ NEEDS_PACKAGE: Final = (
     "serve. To run it here, build the database again."
 )
 #: The columns that schemas 7 and 9 added. A query still makes sense if they are null.
-_OPTIONAL: Final = {
+_OPTIONAL_COLUMNS: Final = {
     "events": ("initialisation", "outcome"),
     "journal_frames": ("initialisation", "outcome", "topics"),
     "offset_losses": ("began_again", "explanation", "repeated_at_most"),
@@ -22,21 +26,26 @@ _OPTIONAL: Final = {
 
 
 def runnable(stored: apsw.Connection, sql: str) -> tuple[str | None, list[str]]:
-    """A form of ``sql`` that runs on ``stored``, or ``None``, and the columns that it lacks."""
+    """Return a form of ``sql`` that runs on ``stored``, and the columns that are null in it.
+
+    The statement is ``None`` if no such form exists.
+    """
     if _compiles(stored, sql):
         return sql, []
     words = set(re.findall(r"\w+", sql))
-    padded, empty = [], set()
-    for table in sorted(_OPTIONAL.keys() & words):
+    padded_tables, null_columns = [], set()
+    for table in sorted(_OPTIONAL_COLUMNS.keys() & words):
         present = {
-            it for (it,) in stored.execute("select name from pragma_table_xinfo(?)", (table,))
+            name for (name,) in stored.execute("select name from pragma_table_xinfo(?)", (table,))
         }
-        if lacking := [it for it in _OPTIONAL[table] if it in words and it not in present]:
-            nulls = ", ".join(f"null as {column}" for column in lacking)
-            padded.append(f"{table} as (select *, {nulls} from main.{table})")
-            empty.update(lacking)
-    sql = f"with {', '.join(padded)}\nselect * from (\n{sql}\n)"
-    return (sql, sorted(empty)) if padded and _compiles(stored, sql) else (None, [])
+        if missing := [
+            name for name in _OPTIONAL_COLUMNS[table] if name in words and name not in present
+        ]:
+            nulls = ", ".join(f"null as {column}" for column in missing)
+            padded_tables.append(f"{table} as (select *, {nulls} from main.{table})")
+            null_columns.update(missing)
+    sql = f"with {', '.join(padded_tables)}\nselect * from (\n{sql}\n)"
+    return (sql, sorted(null_columns)) if padded_tables and _compiles(stored, sql) else (None, [])
 
 
 def _compiles(stored: apsw.Connection, sql: str) -> bool:

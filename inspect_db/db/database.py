@@ -1,4 +1,4 @@
-"""Recognise databases and open them for reading.
+"""Recognise databases and open them for reading. Every reader of a database starts here.
 
 A database is an ordinary SQLite file with our application ID and a schema version. A database of
 an earlier release may be all that is left of a log directory, so it is never changed. It is read
@@ -82,7 +82,7 @@ def readable_path(path: str) -> str:
 
     This is ``path`` itself, or a temporary copy. Raises :class:`DatabaseFileError`.
     """
-    version = _checked_version(path)
+    version = _require_readable_version(path)
     if version == SCHEMA_VERSION:
         return path
     try:
@@ -118,7 +118,7 @@ def _write_converted(path: str, target: str) -> None:
 
 @contextmanager
 def as_stored(connection: apsw.Connection) -> Iterator[apsw.Connection]:
-    """The database of ``connection`` with the schema that it has on disk."""
+    """Yield a connection to the database as it is on disk, not to its converted copy."""
     try:
         original = copies.original_of(connection.filename)
     except UnicodeDecodeError:  # no copy has such a name
@@ -130,7 +130,8 @@ def as_stored(connection: apsw.Connection) -> Iterator[apsw.Connection]:
             yield stored
 
 
-def _checked_version(path: str) -> int:
+def _require_readable_version(path: str) -> int:
+    """Return the schema version. Raises :class:`DatabaseFileError` if it is not readable."""
     if not os.path.exists(path):
         raise DatabaseFileError(f"{path}: no such file")
     if os.path.isdir(path):
@@ -147,12 +148,12 @@ def _checked_version(path: str) -> int:
             f"inspect-db build LOG_DIR -o {shell.quote(path)}"
         ) from None
     if version not in READABLE_VERSIONS:
-        where = built_from(path) or "LOG_DIR"
+        log_dir = built_from(path) or "LOG_DIR"
         older = ", ".join(map(str, READABLE_VERSIONS[:-1]))
         raise DatabaseFileError(
             f"{path} has schema version {version}, this release reads {SCHEMA_VERSION} "
             f"(and the older {older}); use the release that made it, or "
-            f"build it again: inspect-db build {shell.quote(where)} "
+            f"build it again: inspect-db build {shell.quote(log_dir)} "
             f"-o {shell.quote(path)}"
         )
     return version
@@ -177,10 +178,10 @@ def built_from(path: str) -> str | None:
         return None
     try:
         with closing(_connect(path)) as connection:
-            found = connection.execute("select log_dir from build").fetchone()
+            row = connection.execute("select log_dir from build").fetchone()
     except apsw.Error:
         return None
-    name = found[0] if found else None
+    name = row[0] if row else None
     return from_name(name) if isinstance(name, str | bytes) else None
 
 

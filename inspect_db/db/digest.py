@@ -1,4 +1,4 @@
-"""A digest of a database, to compare two databases by their content.
+"""Compute a digest of a database, to compare two databases by their content.
 
 Every table is exported with paths instead of file IDs, in an order that does not depend on the
 build. The digest ignores values that can differ between two builds or two copies of a directory:
@@ -25,12 +25,13 @@ import apsw
 from cursus.catalogue import Trait, codes_with
 from cursus.console.progress import tick
 from inspect_db.db.database import as_stored
-from inspect_db.schema import PACKED_TABLES, described, schema_objects
+from inspect_db.schema import PACKED_TABLES, parse_description, schema_objects
 from inspect_db.schema.columns import NOT_IN_DIGEST
 from inspect_db.schema.coverage import lacking
 from inspect_db.values import SqlValue
 
-_NOT_EVIDENCE: Final = {
+#: Tables that describe the build or draw conclusions, instead of describing the log directory.
+_EXCLUDED_TABLES: Final = {
     *("build", "finding_codes", "record_shapes", "kept_scans", "kept_batches"),
     *("incidents", "impact", "way_out", "orphan_contents"),
 }
@@ -45,91 +46,101 @@ _CONDITIONS: Final = {
 def table_digests(connection: apsw.Connection) -> Iterator[tuple[str, int, str]]:
     """The name, number of rows and digest of each table, sorted by name."""
     with as_stored(connection) as stored:
-        for table, columns in sorted(_covered(stored).items()):
+        for table, columns in sorted(_covered_tables(stored).items()):
             try:
-                yield (table, *_digest(stored, table, columns))
+                yield (table, *_digest_table(stored, table, columns))
             except apsw.SQLError as error:
                 if lacking(error) is None:  # otherwise, the evidence had nothing for this view
                     raise
 
 
-def _covered(connection: apsw.Connection) -> dict[str, list[str]]:
-    """The tables that the digest covers, with their columns. The file itself tells which."""
+def _covered_tables(connection: apsw.Connection) -> dict[str, list[str]]:
+    """Return the tables that the digest covers, with their columns, as the file defines them."""
     rows = connection.execute(
         "select type, name, sql from sqlite_schema where name not like 'sqlite_%'"
     )
     statements = {
         str(name): str(sql)
         for kind, name, sql in rows
-        if (kind == "table" or name in {"records", *PACKED_TABLES}) and name not in _NOT_EVIDENCE
+        if (kind == "table" or name in {"records", *PACKED_TABLES}) and name not in _EXCLUDED_TABLES
     }
     if connection.pragma("user_version") == 2:
         names = "select name from pragma_table_info(?)"
-        found = {
+        columns = {
             table: [str(column) for (column,) in connection.execute(names, (table,))]
             for table in statements
         }
-        found["record_rows"] = found.pop("records", [])
-        return found
-    found = {
-        table: list(described(sql).columns)
+        columns["record_rows"] = columns.pop("records", [])
+        return columns
+    columns = {
+        table: list(parse_description(sql).columns)
         for table, sql in statements.items()
         if table in schema_objects()
     }
     # The files that the broker writes at startup include the current time.
-    if "recovery_actions" in found:
-        found["recovery_actions"].remove("detail")
-    return found
+    if "recovery_actions" in columns:
+        columns["recovery_actions"].remove("detail")
+    return columns
 
 
 def digest(connection: apsw.Connection) -> str:
     """One digest for the whole database (SHA-256, hexadecimal)."""
-    whole = hashlib.sha256()
-    for table, rows, value in table_digests(connection):
-        whole.update(f"{table} {rows} {value}\n".encode())
-    return whole.hexdigest()
+    total = hashlib.sha256()
+    for table, rows, table_digest in table_digests(connection):
+        total.update(f"{table} {rows} {table_digest}\n".encode())
+    return total.hexdigest()
 
 
-def _digest(connection: apsw.Connection, table: str, columns: list[str]) -> tuple[int, str]:
-    value = hashlib.sha256()
+def _digest_table(connection: apsw.Connection, table: str, columns: list[str]) -> tuple[int, str]:
+    sha256 = hashlib.sha256()
     count = 0
-    of_records = table in {"records", "record_rows"}
-    rows = _records(connection, columns) if of_records else _rows(connection, table, columns)
+    is_records_table = table in {"records", "record_rows"}
+    rows = (
+        _export_records(connection, columns)
+        if is_records_table
+        else _export_rows(connection, table, columns)
+    )
     for row in rows:
-        value.update(repr(row).encode("utf-8", "surrogatepass"))
+        sha256.update(repr(row).encode("utf-8", "surrogatepass"))
         count += 1
         if not count % 1024:
             tick()
-    return count, value.hexdigest()
+    return count, sha256.hexdigest()
 
 
-def _records(connection: apsw.Connection, columns: list[str]) -> Iterator[tuple[SqlValue, ...]]:
+def _export_records(
+    connection: apsw.Connection, columns: list[str]
+) -> Iterator[tuple[SqlValue, ...]]:
     """All records, sorted by the path of their file, without file IDs."""
-    shown = ", ".join(column for column in columns if column != "file_id")
+    expressions = ", ".join(column for column in columns if column != "file_id")
     files = connection.execute("select file_id from files order by cast(path as blob)").fetchall()
     for file_id in files:
         yield from connection.execute(
-            f"select {shown} from records where file_id = ? order by position", file_id
+            f"select {expressions} from records where file_id = ? order by position", file_id
         )
 
 
-def _rows(
+def _export_rows(
     connection: apsw.Connection, table: str, columns: list[str]
 ) -> Iterable[tuple[SqlValue, ...]]:
+    """Return the rows of a table in a fixed order, without values that differ between builds."""
     left_out = NOT_IN_DIGEST.get(table, set()) | _ROW_NUMBERS
-    wanted = [column for column in columns if column not in left_out]
-    shown = [_shown(table, column) for column in wanted]
+    included = [column for column in columns if column not in left_out]
+    expressions = [_column_expression(table, column) for column in included]
     if table == "files":
-        shown.append("case type when 'file' then size end")
-    ordered = [column for column in columns if column in _ROW_NUMBERS]
-    by_key = ", ".join(ordered) if ordered else ", ".join(str(n + 1) for n in range(len(shown)))
+        expressions.append("case type when 'file' then size end")
+    row_ids = [column for column in columns if column in _ROW_NUMBERS]
+    order_by = (
+        ", ".join(row_ids) if row_ids else ", ".join(str(n + 1) for n in range(len(expressions)))
+    )
     condition = _CONDITIONS.get(table, "1")
     return connection.execute(
-        f"select {', '.join(shown)} from {table} as t where {condition} order by {by_key}"
+        f"select {', '.join(expressions)} from {table} as t where {condition} order by {order_by}"
     )
 
 
-def _shown(table: str, column: str) -> str:
+def _column_expression(table: str, column: str) -> str:
+    """Return the SQL that exports a column. A file ID is replaced by the path."""
     if column == "file_id":
         if table == "files":
             return "path"

@@ -1,5 +1,7 @@
 """Read the bytes of a record that a database describes, or refuse if they have changed.
 
+SQL functions such as ``payload()``, the payload search and the web pages read through this module.
+
 The database contains the position of each record, and the log directory contains its bytes. Files
 are read only below the directory that the user named, and symbolic links are not followed. So a
 forged database cannot make this module read other files.
@@ -119,7 +121,7 @@ class KnownFile:
         return safe_text(self.path, 200)
 
 
-def known_file(rows: Rows, file_id: int) -> KnownFile | None:
+def find_file(rows: Rows, file_id: int) -> KnownFile | None:
     """The row of a file, or ``None`` if the database has no regular file with this ID."""
     row = rows.execute(
         "select f.path, f.kind, f.size, f.ctime_ns, f.device, f.inode, s.file_id is not null "
@@ -152,8 +154,8 @@ def known_file(rows: Rows, file_id: int) -> KnownFile | None:
 class Excerpt:
     """Bytes of a file at a position.
 
-    ``proven`` is true if their digests match the database. ``grown`` is true if the file has grown
-    since the build.
+    ``proven`` is true if the bytes were verified: their digests match the database. ``grown`` is
+    true if the file has grown since the build.
     """
 
     file: KnownFile
@@ -171,11 +173,11 @@ def read(
     Bytes that were appended after the build are not read. Returns ``None`` if the file had no bytes
     at this position when the database was built.
     """
-    file = known_file(rows, file_id)
+    file = find_file(rows, file_id)
     if file is None or not 0 <= position < file.size:
         return None
     with reader.open(file.path) as source:
-        return _read(rows, file, source, position, length)
+        return _read_excerpt(rows, file, source, position, length)
 
 
 def read_frame(rows: Rows, reader: EvidenceReader, file_id: int, position: int) -> Excerpt | None:
@@ -184,23 +186,26 @@ def read_frame(rows: Rows, reader: EvidenceReader, file_id: int, position: int) 
     Returns ``None`` if there is no complete frame at this position. Bytes that were appended after
     the build are not read. Raises :class:`ReadRefused`.
     """
-    file = known_file(rows, file_id)
+    file = find_file(rows, file_id)
     if file is None or not file.segment or not 0 <= position <= file.size - 4:
         return None
     with reader.open(file.path) as source:
-        head = _read(rows, file, source, position, 4)
-        length = int.from_bytes(head.data, "big")
+        length_prefix = _read_excerpt(rows, file, source, position, 4)
+        length = int.from_bytes(length_prefix.data, "big")
         if not 0 < length <= min(file.size - position - 4, codec.MAX_RECORD_BYTES):
             return None
-        found = _read(rows, file, source, position, 4 + length)
-    if found.grown and not found.proven:
-        _compare(rows, found)
-    return found
+        excerpt = _read_excerpt(rows, file, source, position, 4 + length)
+    if excerpt.grown and not excerpt.proven:
+        _check_against_row(rows, excerpt)
+    return excerpt
 
 
-def _read(rows: Rows, file: KnownFile, source: EvidenceFile, position: int, length: int) -> Excerpt:
+def _read_excerpt(
+    rows: Rows, file: KnownFile, source: EvidenceFile, position: int, length: int
+) -> Excerpt:
+    """Read a range of an open file, and check that it has not changed since the build."""
     length = min(length, file.size - position)
-    grown, proven = _look(file, source), False
+    grown, proven = _check_size(file, source), False
     try:
         blocks = rows.execute(
             "select position, length, sha256 from _file_blocks where file_id = ? "
@@ -208,12 +213,12 @@ def _read(rows: Rows, file: KnownFile, source: EvidenceFile, position: int, leng
             (file.file_id, position, position + length),
         ).fetchall()
         if blocks:
-            data = _proven(file, source, blocks, position, length)
+            data = _read_verified(file, source, blocks, position, length)
             proven = True
         else:
-            _same_file(file, source, grown)
+            _check_same_file(file, source, grown)
             data = read_fully(source, length, position)
-        grown = _look(file, source)
+        grown = _check_size(file, source)
     except OSError as error:
         raise ReadRefused(f"{file.shown}: {error.strerror or error}") from None
     if len(data) != length:
@@ -221,51 +226,54 @@ def _read(rows: Rows, file: KnownFile, source: EvidenceFile, position: int, leng
     return Excerpt(file, position, data, proven, grown)
 
 
-def _look(file: KnownFile, source: EvidenceFile) -> bool:
-    """Has the file grown? Raises :class:`ReadRefused` if it is shorter."""
+def _check_size(file: KnownFile, source: EvidenceFile) -> bool:
+    """Return whether the file has grown. Raises :class:`ReadRefused` if it is shorter."""
     size = source.stat().st_size
     if size < file.size:
         raise ReadRefused(
             f"{file.shown} is shorter than it was when the database was built "
-            f"({size:,} of {file.size:,} bytes are left); {_AGAIN}"
+            f"({size:,} of {file.size:,} bytes are left); {_REBUILD_ADVICE}"
         )
     return size > file.size
 
 
-_AGAIN: Final = "build the database again to see the current content"
+_REBUILD_ADVICE: Final = "build the database again to see the current content"
 
 
-def _same_file(file: KnownFile, source: EvidenceFile, grown: bool) -> None:
-    found = source.stat()
-    if (found.st_dev, found.st_ino) != (file.device, file.inode):
+def _check_same_file(file: KnownFile, source: EvidenceFile, grown: bool) -> None:
+    """Check by inode and change time that a file without digests is unchanged."""
+    stat = source.stat()
+    if (stat.st_dev, stat.st_ino) != (file.device, file.inode):
         raise ReadRefused(
-            f"{file.shown} was replaced by another file since the database was built; {_AGAIN} "
+            f"{file.shown} was replaced by another file since the database was built; "
+            f"{_REBUILD_ADVICE} "
             "(a database built with --hash can tell whether the bytes are the same)"
         )
-    if found.st_ctime_ns != file.ctime_ns and not grown:
+    if stat.st_ctime_ns != file.ctime_ns and not grown:
         raise ReadRefused(
-            f"{file.shown} was touched since the database was built and has not grown; {_AGAIN} "
+            f"{file.shown} was touched since the database was built and has not grown; "
+            f"{_REBUILD_ADVICE} "
             "(a database built with --hash can tell whether these bytes changed)"
         )
 
 
-def _proven(
+def _read_verified(
     file: KnownFile, source: EvidenceFile, blocks: Sequence[Any], position: int, length: int
 ) -> bytes:
     """Read whole blocks, check their digests, and return the requested bytes."""
-    at, parts = position, []
+    next_position, parts = position, []
     for start, size, digest in blocks:
-        if start > at or not 0 < size <= MAX_LIMIT:
+        if start > next_position or not 0 < size <= MAX_LIMIT:
             break
         block = read_fully(source, size, start)
         if hashlib.sha256(block).digest() != digest:
             raise ReadRefused(
                 f"{file.shown} was changed since the database was built, between byte {start:,} "
-                f"and byte {start + size:,}; {_AGAIN}"
+                f"and byte {start + size:,}; {_REBUILD_ADVICE}"
             )
-        parts.append(block[at - start : position + length - start])
-        at = start + size
-    if at < position + length:
+        parts.append(block[next_position - start : position + length - start])
+        next_position = start + size
+    if next_position < position + length:
         raise ReadRefused(f"{file.shown}: the database has no digest for all of these bytes")
     return b"".join(parts)
 
@@ -283,27 +291,27 @@ def read_fully(source: EvidenceFile, length: int, position: int) -> bytes:
     return b"".join(parts)
 
 
-def _compare(rows: Rows, found: Excerpt) -> None:
-    """The file has grown, so check that the record still matches the database."""
+def _check_against_row(rows: Rows, excerpt: Excerpt) -> None:
+    """Check that a record in a file that has grown still matches its row in the database."""
     row = rows.execute(
         "select length, record_offset, coalesce(key, shared_key), payload_bytes "
         "from _record_rows left join _record_headers using (header_id) "
         "where file_id = ? and position = ?",
-        (found.file.file_id, found.position),
+        (excerpt.file.file_id, excerpt.position),
     ).fetchone()
     if row is None:
         return
     try:
-        record = codec.decode(found.data[4:])
+        record = codec.decode(excerpt.data[4:])
     except FormatError:
-        older = older_records.decode_alone(found.data[4:])
+        older = older_records.decode_alone(excerpt.data[4:])
         record = older[1] if older else codec.Record(offset=-1)
         if older and older[0] == older_records.A:  # this layout does not store the offset
             row = (row[0], 0, *row[2:])
-    now = (len(found.data), record.offset, name_or_none(record.key), len(record.payload))
+    actual = (len(excerpt.data), record.offset, name_or_none(record.key), len(record.payload))
     length, offset, key, size = row
-    if now != (length, from_number(offset), key, size):
+    if actual != (length, from_number(offset), key, size):
         raise ReadRefused(
-            f"{found.file.shown} was changed since the database was built: another record is "
-            f"at byte {found.position:,}; {_AGAIN}"
+            f"{excerpt.file.shown} was changed since the database was built: another record is "
+            f"at byte {excerpt.position:,}; {_REBUILD_ADVICE}"
         )

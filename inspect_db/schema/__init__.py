@@ -1,4 +1,6 @@
-"""What a database contains: the scripts that create it, and their comments.
+"""Load the SQL scripts that create a database, and parse the descriptions in their comments.
+
+Builds run the scripts. Queries, pages and the reference use the descriptions.
 
 A database must work in any SQLite 3.37 without functions of our own, so expressions that many
 views need are macros. Their arguments are column names or literals.
@@ -10,8 +12,8 @@ views need are macros. Their arguments are column names or literals.
 ``@json_number(object, key)``
     The stored form of an unsigned number in a JSON object.
 ``@is_start(registered, committed)``
-    Can a first commit at this time be the place at which a new group began? The consumer that
-    creates a group commits that place at once, and nothing else marks the commit.
+    Can a first commit at this time be the initial offset of a new group? The consumer that creates
+    a group commits that offset at once, and nothing else marks the commit.
 """
 
 from __future__ import annotations
@@ -122,13 +124,13 @@ PACKED_TABLES: Final = {
 def column_types(connection: apsw.Connection, table: str) -> dict[str, str]:
     """The declared type of each column that an insert can set."""
     sql = "select name, type from pragma_table_info(?)"
-    found = {str(name): str(declared) for name, declared in connection.execute(sql, (table,))}
+    types = {str(name): str(declared) for name, declared in connection.execute(sql, (table,))}
     if table not in PACKED_TABLES:
-        return found
+        return types
     stored: dict[str, str] = {}
     for source in ("_histories", "_consumer_records", "_base_offsets"):
         stored |= column_types(connection, source)
-    return {name: stored[name] for name in found if name in stored}
+    return {name: stored[name] for name in types if name in stored}
 
 
 # -- comments in the schema ------------------------------------------------------------
@@ -160,11 +162,11 @@ _OBJECT: Final = re.compile(r"create (table|view) (\w+) \( -- (.+)", re.IGNORECA
 _COLUMN: Final = re.compile(r"    (\w+)(?: .*?)??,? -- (.+)")
 
 
-def described(statement: str) -> SchemaObject:
+def parse_description(statement: str) -> SchemaObject:
     """Read the comments in the statement that creates a table or view."""
     head, *lines = statement.splitlines()
-    found = _OBJECT.fullmatch(head)
-    if found is None:
+    head_match = _OBJECT.fullmatch(head)
+    if head_match is None:
         raise ValueError(f"no comment after the name: {head}")
     columns: dict[str, str] = {}
     deprecated: dict[str, str] = {}
@@ -173,7 +175,7 @@ def described(statement: str) -> SchemaObject:
             break
         if match := _COLUMN.fullmatch(line):
             (deprecated if match[2].startswith("Deprecated") else columns)[match[1]] = match[2]
-    return SchemaObject(found[1].lower(), found[2], found[3], columns, deprecated)
+    return SchemaObject(head_match[1].lower(), head_match[2], head_match[3], columns, deprecated)
 
 
 def _schema_text() -> str:
@@ -185,7 +187,7 @@ def _all_objects() -> tuple[SchemaObject, ...]:
     statements = re.findall(
         r"^create (?:table|view) \w+ \( -- .+?;$", _schema_text(), re.MULTILINE | re.DOTALL
     )
-    return tuple(described(statement) for statement in statements)
+    return tuple(parse_description(statement) for statement in statements)
 
 
 def schema_objects() -> dict[str, SchemaObject]:

@@ -1,4 +1,6 @@
-"""What each column contains. :mod:`inspect_db.values` describes the stored forms.
+"""Look up what kind of value a column contains, so that parameters and output get the right type.
+
+:mod:`inspect_db.values` describes the stored forms.
 
 SQLite does not know the type of an ``any`` column or of a computed column of a view, and it has no
 type for times. Such columns are listed here. A name has the same kind in all tables.

@@ -1,4 +1,8 @@
-"""What a database knows if its evidence was less than a log directory.
+"""Describe which tables, columns and queries are available in a database of partial evidence.
+
+*Partial evidence* is less than a log directory: one topic directory, an incremental archive, or
+JSON reports. The build applies the resulting :class:`Coverage`, and queries check it before they
+run.
 
 An empty table would read as "there are none". So each table that the evidence cannot fill is
 replaced by a view that fails with a message, in every SQLite client. Columns that the evidence does
@@ -23,21 +27,23 @@ from cursus.layout import INTERNAL_TOPIC
 from cursus.replay.partial import INCREMENTAL, ONE_TOPIC, REPORTS
 from inspect_db.schema import Rows
 
-_BUILT: Final = "This database was built from"
-_WHOLE: Final = "Build one from the whole log directory."
+_BUILT_FROM: Final = "This database was built from"
+_REBUILD_ADVICE: Final = "Build one from the whole log directory."
 _BEFORE_7: Final = (
     "An earlier release built this database, so it lacks the records of the transaction journal. "
     "Build it again from the log directory."
 )
 #: SQLite quotes the message of a view in an error of its own, which depends on the version.
-_QUOTED: Final = re.compile(rf"({_BUILT} .+ {re.escape(_WHOLE)}|{re.escape(_BEFORE_7)})")
+_VIEW_MESSAGE: Final = re.compile(
+    rf"({_BUILT_FROM} .+ {re.escape(_REBUILD_ADVICE)}|{re.escape(_BEFORE_7)})"
+)
 
 
 @dataclass(frozen=True, slots=True)
-class _Part:
-    """The ``tables`` and ``queries`` that a part of the evidence provides.
+class _Provided:
+    """The ``tables`` and ``queries`` that one kind of input provides, as space-separated names.
 
-    ``unknown`` has the columns of tables and views that stay null even so.
+    ``unknown`` lists, for tables and views, the columns that stay null even so.
     """
 
     tables: str = ""
@@ -45,11 +51,11 @@ class _Part:
     unknown: tuple[tuple[str, str], ...] = ()
 
 
-_ALWAYS: Final = _Part(
+_ALWAYS: Final = _Provided(
     "build files findings finding_codes recovery_steps _file_blocks _scans _batches _assessed",
     "findings_by_code recovery_steps",
 )
-_TOPIC_FILES: Final = _Part(
+_TOPIC_FILES: Final = _Provided(
     "topics partitions segments damage largest_records _record_headers _record_rows producers "
     "producer_gaps checkpoints aggregates aggregate_gaps aggregate_snapshots unreachable_runs "
     "producer_runs _topic_totals _later_records",
@@ -57,7 +63,7 @@ _TOPIC_FILES: Final = _Part(
     "keys_with_most_versions largest_records other_files payload_search producer_gaps "
     "producers_only_in_checkpoint records_of_key segment_seams",
 )
-_GROUPS: Final = _Part(
+_GROUPS: Final = _Provided(
     "consumer_recovery _histories _consumer_records _base_offsets lifecycle_records "
     "initial_offsets consumer_groups group_lives committed_offsets offset_losses _group_totals",
     "backup_offsets disputed_offsets group_lives ignored_commits offset_history offset_losses",
@@ -68,17 +74,17 @@ _GROUPS: Final = _Part(
         ("group_partitions", "unread unreachable"),
     ),
 )
-_GROUP_FILES: Final = _Part(
+_GROUP_FILES: Final = _Provided(
     "historical_offsets later_consumer_records later_consumer_items",
     "historical_offsets late_commits offsets_at rejected_records",
 )
-_WITHOUT_LOGS: Final = _Part(
+_WITHOUT_LOGS: Final = _Provided(
     unknown=(
         ("committed_offsets", "place log_start log_end"),
         ("group_partitions", "place lag log_start log_end"),
     )
 )
-_REPORTED: Final = _Part(
+_REPORTED: Final = _Provided(
     unknown=(
         ("build", "in_use"),
         ("files", "changed_at ctime_ns mode device inode content sha256"),
@@ -92,7 +98,7 @@ _REPORTED: Final = _Part(
         ("offset_losses", "committed_before committed_after repeated_at_most explanation"),
     )
 )
-_REPORTED_LOGS: Final = _Part(
+_REPORTED_LOGS: Final = _Provided(
     "topics partitions segments _topic_totals",
     unknown=(
         (
@@ -116,7 +122,7 @@ _REPORTED_LOGS: Final = _Part(
         ("orphan_directories", "files bytes"),
     ),
 )
-_WITHOUT_SIZES: Final = _Part(unknown=(("files", "size modified_at mtime_ns"),))
+_WITHOUT_SIZES: Final = _Provided(unknown=(("files", "size modified_at mtime_ns"),))
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,9 +151,9 @@ class Coverage:
             if not detail["inventory"]:
                 parts += [_WITHOUT_LOGS] + [_WITHOUT_SIZES] * detail["records"]
             if detail["declared"] or (detail["topics"] and not detail["inventory"]):
-                parts.append(_Part(queries="orphan_directories"))
+                parts.append(_Provided(queries="orphan_directories"))
             if detail["declared"] and detail["records"]:
-                parts.append(_Part(queries="groups_of_missing_topics"))
+                parts.append(_Provided(queries="groups_of_missing_topics"))
         unknown: dict[str, frozenset[str]] = {}
         for table, columns in (item for part in parts for item in part.unknown):
             unknown[table] = unknown.get(table, frozenset()).union(columns.split())
@@ -160,28 +166,28 @@ class Coverage:
 
     @property
     def note(self) -> str:
-        """What a reader of any answer must know."""
+        """The note that accompanies every query result."""
         return (
-            f"{_BUILT} {self.evidence}. Answers cover only that part of the log directory, and "
-            "an empty value can mean unknown."
+            f"{_BUILT_FROM} {self.evidence}. Answers cover only that part of the log directory, "
+            "and an empty value can mean unknown."
         )
 
     def lacks(self, what: str = "this data") -> str:
         """The message for something that needs more evidence. It contains no quotes."""
-        return f"{_BUILT} {self.evidence}, so it lacks {what}. {_WHOLE}"
+        return f"{_BUILT_FROM} {self.evidence}, so it lacks {what}. {_REBUILD_ADVICE}"
 
     def refusal(self, query: str) -> str | None:
-        """Why a named query cannot be answered, or ``None`` if it can."""
+        """Why a named query cannot run, or ``None`` if it can."""
         return None if query in self.queries else self.lacks(f"data for the query {query}")
 
 
 def coverage_of(rows: Rows, schema: str = "main") -> Coverage | None:
     """The coverage of a database, or ``None`` if it was built from a whole log directory."""
-    found = rows.execute(
+    row = rows.execute(
         f'select code, detail from "{schema}".findings where finding_id = 1 and code in (?, ?, ?)',
         (ONE_TOPIC, REPORTS, INCREMENTAL),
     ).fetchone()
-    return None if found is None else Coverage.of(found[0], json.loads(found[1]))
+    return None if row is None else Coverage.of(row[0], json.loads(row[1]))
 
 
 def journal_lack(rows: Rows, schema: str = "main") -> str | None:
@@ -196,37 +202,37 @@ def journal_lack(rows: Rows, schema: str = "main") -> str | None:
 
 
 def statement_refusal(connection: apsw.Connection, sql: str) -> str | None:
-    """Why a statement cannot be answered, if it names an unknown column. It is not run.
+    """Return an error message if a statement reads an unavailable column. It is not run.
 
     A comparison with such a column would silently match nothing. ``select *`` shows null instead.
     """
     schemas = (name for name in connection.db_names() if name != "temp")
-    partial = {name: found for name in schemas if (found := coverage_of(connection, name))}
+    partial = {name: coverage for name in schemas if (coverage := coverage_of(connection, name))}
     if not partial:
         return None
     words = set(re.findall(r"\w+", sql.lower()))
     refusals = []
-    allowed = connection.authorizer
+    previous_authorizer = connection.authorizer
 
-    def look(operation: int, *what: str | None) -> int:
-        table, column, schema, _ = map(str, what)
-        found = partial.get(schema) if operation == apsw.SQLITE_READ else None
-        if found and column in words and column in found.unknown.get(table, ()):
-            refusals.append(found.lacks(f"values for the column {column}"))
-        return allowed(operation, *what) if allowed else apsw.SQLITE_OK
+    def authorize(operation: int, *arguments: str | None) -> int:
+        table, column, schema, _ = map(str, arguments)
+        coverage = partial.get(schema) if operation == apsw.SQLITE_READ else None
+        if coverage and column in words and column in coverage.unknown.get(table, ()):
+            refusals.append(coverage.lacks(f"values for the column {column}"))
+        return previous_authorizer(operation, *arguments) if previous_authorizer else apsw.SQLITE_OK
 
     cursor = connection.cursor()
     cursor.exec_trace = lambda *_: False
-    connection.authorizer = look
+    connection.authorizer = authorize
     try:
         with suppress(apsw.Error, ValueError):  # the real run reports a wrong statement
             cursor.execute(sql, can_cache=False)
     finally:
-        connection.authorizer = allowed
+        connection.authorizer = previous_authorizer
     return next(iter(refusals), None)
 
 
 def lacking(error: Exception) -> str | None:
-    """The message of the view that has caused an error of SQLite, or ``None``."""
-    found = _QUOTED.search(str(error))
-    return found[1] if found else None
+    """Return the message of the failing view that caused an SQLite error, or ``None``."""
+    match = _VIEW_MESSAGE.search(str(error))
+    return match[1] if match else None

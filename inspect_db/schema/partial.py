@@ -1,6 +1,7 @@
-"""Remove from a new or converted database everything that its evidence cannot prove.
+"""Remove the tables and values that partial evidence, such as one topic directory, cannot provide.
 
-See :mod:`inspect_db.schema.coverage`.
+A build or a conversion calls :func:`restrict` last, so that no empty table or placeholder is
+mistaken for a fact. :mod:`inspect_db.schema.coverage` says what is available.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ from inspect_db.schema.coverage import Coverage
 
 def restrict(connection: apsw.Connection, coverage: Coverage) -> None:
     """Replace unknown tables by views that fail, and set unknown columns to null."""
-    ours = {*schema_objects(), *hidden_tables()}  # a user may have added others
+    our_names = {*schema_objects(), *hidden_tables()}  # a user may have added others
     listed = connection.execute("select type, name, sql from sqlite_schema")
-    found = [row for row in listed if row[1] in ours]
+    objects = [row for row in listed if row[1] in our_names]
     connection.execute("begin")
-    for kind, name, sql in ((str(kind), str(name), str(sql)) for kind, name, sql in found):
+    for kind, name, sql in ((str(kind), str(name), str(sql)) for kind, name, sql in objects):
         unknown = coverage.unknown.get(name, ())
         if kind == "table" and name not in coverage.tables:
-            fail(connection, name, coverage.lacks())
+            replace_with_failing_view(connection, name, coverage.lacks())
         elif unknown and kind == "table":
             _clear_table(connection, name, sql, unknown)
         elif unknown:
@@ -31,15 +32,15 @@ def restrict(connection: apsw.Connection, coverage: Coverage) -> None:
     connection.execute("commit")
 
 
-def _columns(connection: apsw.Connection, table: str, *, generated: bool = True) -> list[str]:
+def _column_names(connection: apsw.Connection, table: str, *, generated: bool = True) -> list[str]:
     sql = "select name from pragma_table_xinfo(?) where ? or not hidden"
     return [str(name) for (name,) in connection.execute(sql, (table, generated))]
 
 
-def fail(connection: apsw.Connection, table: str, message: str) -> None:
+def replace_with_failing_view(connection: apsw.Connection, table: str, message: str) -> None:
     """Replace a table by a view that fails with ``message``, which must contain no quotes."""
     # Only a trigger can call raise(). An invalid JSON path is an error that quotes any text.
-    columns = ", ".join(f'null as "{name}"' for name in _columns(connection, table))
+    columns = ", ".join(f'null as "{name}"' for name in _column_names(connection, table))
     connection.execute(
         f"drop table {table}; "
         f"create view {table} as select {columns} where json_extract('{{}}', '{message}')"
@@ -49,29 +50,31 @@ def fail(connection: apsw.Connection, table: str, message: str) -> None:
 def _clear_table(
     connection: apsw.Connection, table: str, sql: str, unknown: Collection[str]
 ) -> None:
+    """Set the ``unknown`` columns to null. Recreate the table if they are ``not null``."""
     nullable = re.sub(rf"(?m)^(    (?:{'|'.join(unknown)}) \w+) not null", r"\1", sql)
     if nullable == sql:
-        connection.execute(f"update {table} set {', '.join(f'{it} = null' for it in unknown)}")
+        connection.execute(f"update {table} set {', '.join(f'{name} = null' for name in unknown)}")
         return
     indexes = connection.execute(
         "select sql from sqlite_schema where type = 'index' and tbl_name = ? and sql is not null",
         (table,),
     ).fetchall()
-    stored = _columns(connection, table, generated=False)
-    known = ", ".join(name for name in stored if name not in unknown)
+    stored = _column_names(connection, table, generated=False)
+    kept = ", ".join(name for name in stored if name not in unknown)
     # The unary plus keeps a copy from converting text that looks like a number.
-    held = ", ".join(f"+{name}" for name in stored if name not in unknown)
+    copied = ", ".join(f"+{name}" for name in stored if name not in unknown)
     connection.execute(
-        f"create temp table held as select {held} from {table}; drop table {table}; {nullable}; "
-        f"insert into {table} ({known}) select * from held; drop table held"
+        f"create temp table held as select {copied} from {table}; drop table {table}; {nullable}; "
+        f"insert into {table} ({kept}) select * from held; drop table held"
     )
     for (index,) in indexes:
         connection.execute(str(index))
 
 
 def _clear_view(connection: apsw.Connection, view: str, sql: str, unknown: Collection[str]) -> None:
+    """Recreate a view with null in its ``unknown`` columns."""
     head, _, body = sql.partition("\n) as\n")
-    names = _columns(connection, view)
+    names = _column_names(connection, view)
     shown = ", ".join("null" if name in unknown else name for name in names)
     connection.execute(
         f"drop view {view}; {head}\n) as\n"

@@ -6,9 +6,9 @@ The tables are generated from the scripts that create a database. Example::
     from inspect_db import models
 
     offsets = models.tables["committed_offsets"]
-    question = select(offsets).where(offsets.c.group_name == "billing")
+    query = select(offsets).where(offsets.c.group_name == "billing")
     with models.engine("evidence.db").connect() as connection:
-        for row in connection.execute(question):
+        for row in connection.execute(query):
             ...
 
 Columns that refer to other tables are foreign keys, so ``findings.join(files)`` needs no condition.
@@ -42,7 +42,7 @@ from inspect_db.schema import (
 )
 from inspect_db.sql import parameters
 from inspect_db.sql.lexer import tokens_of
-from inspect_db.sql.python_values import for_statement, plain
+from inspect_db.sql.python_values import for_statement, to_builtin
 
 _NO_ZONE: Final = (
     "a time without a zone was compared as text with a space after the date, but stored times have "
@@ -74,10 +74,10 @@ class AnyValue(TypeDecorator[Any]):
     def process_literal_param(self, value: Any, dialect: sa.Dialect) -> str:
         """Write a value as an SQL literal."""
         value = self.process_bind_param(value, dialect)
-        own = sa.literal(value).type.dialect_impl(dialect).literal_processor(dialect)
-        if own is None:
+        processor = sa.literal(value).type.dialect_impl(dialect).literal_processor(dialect)
+        if processor is None:
             raise TypeError(f"{type(value).__name__} cannot be written into a statement")
-        return own(value)
+        return processor(value)
 
 
 class _Text(sa.Text):
@@ -96,43 +96,46 @@ _TYPES: Final[dict[str, type[TypeEngine[Any]]]] = {
 }
 
 
-def _tables(connection: apsw.Connection) -> tuple[sa.MetaData, dict[str, sa.Table]]:
+def _reflect_tables(connection: apsw.Connection) -> tuple[sa.MetaData, dict[str, sa.Table]]:
     metadata = sa.MetaData()
-    found = {}
+    by_name = {}
     deprecated = (SchemaObject("view", name, "Deprecated.", {}) for name in hidden_tables())
-    for item in (*schema_objects().values(), *(it for it in deprecated if not it.hidden)):
+    for item in (*schema_objects().values(), *(entry for entry in deprecated if not entry.hidden)):
         rows = connection.execute(
             "select name, type, pk from pragma_table_xinfo(?)", (item.name,)
         ).fetchall()
-        keys = {
+        foreign_keys = {
             str(column): f"{table}.{other}"
             for column, table, other in connection.execute(
                 'select "from", "table", "to" from pragma_foreign_key_list(?)', (item.name,)
             )
         }
         if item.name in PACKED_TABLES:
-            keys["file_id"] = "files.file_id"
+            foreign_keys["file_id"] = "files.file_id"
             types = column_types(connection, item.name)
-            rows = [(it, types.get(str(it)), it in PACKED_TABLES[item.name]) for it, _, _ in rows]
-        typed = item.type == "table" or item.name in PACKED_TABLES
+            rows = [
+                (entry, types.get(str(entry)), entry in PACKED_TABLES[item.name])
+                for entry, _, _ in rows
+            ]
+        has_declared_types = item.type == "table" or item.name in PACKED_TABLES
         columns: list[sa.Column[Any]] = [
             sa.Column(
                 str(name),
                 # SQLite guesses the types of a view's columns.
-                (_TYPES.get(str(declared), AnyValue) if typed else AnyValue)(),
-                *([sa.ForeignKey(keys[str(name)])] if name in keys else []),
+                (_TYPES.get(str(declared), AnyValue) if has_declared_types else AnyValue)(),
+                *([sa.ForeignKey(foreign_keys[str(name)])] if name in foreign_keys else []),
                 primary_key=bool(pk),
                 comment=(item.columns | item.deprecated).get(str(name), item.comment),
             )
             for name, declared, pk in rows
         ]
-        found[item.name] = sa.Table(item.name, metadata, *columns, comment=item.comment)
-    return metadata, found
+        by_name[item.name] = sa.Table(item.name, metadata, *columns, comment=item.comment)
+    return metadata, by_name
 
 
 with empty_database() as _empty:
     #: Tables and views by name.
-    metadata, tables = _tables(_empty)
+    metadata, tables = _reflect_tables(_empty)
 
 
 def engine(path: str) -> sa.Engine:
@@ -143,15 +146,19 @@ def engine(path: str) -> sa.Engine:
     # SQLAlchemy decodes a URL given as text, so "#" or "?" in a path would cut off the mode.
     file = read_only_uri(readable_path(path)).partition("?")[0]
     options = {"mode": "ro", "uri": "true"}
-    found = sa.create_engine(sa.URL.create("sqlite", database=file, query=options))
+    database_engine = sa.create_engine(sa.URL.create("sqlite", database=file, query=options))
     # SQLAlchemy would write these values in forms of its own, before we see them.
-    own = {sa.DateTime: _unconverted(sqlite.DATETIME), sa.Uuid: _unconverted(sa.Uuid)}
-    found.dialect.colspecs = {**found.dialect.colspecs, **own}
-    sa.event.listen(found, "before_cursor_execute", _prepared, retval=True)
-    return found
+    overrides = {
+        sa.DateTime: _without_bind_conversion(sqlite.DATETIME),
+        sa.Uuid: _without_bind_conversion(sa.Uuid),
+    }
+    database_engine.dialect.colspecs = {**database_engine.dialect.colspecs, **overrides}
+    sa.event.listen(database_engine, "before_cursor_execute", _prepare_statement, retval=True)
+    return database_engine
 
 
-def _unconverted(base: type[TypeEngine[Any]]) -> type[TypeEngine[Any]]:
+def _without_bind_conversion(base: type[TypeEngine[Any]]) -> type[TypeEngine[Any]]:
+    """Return a subclass of a SQLAlchemy type that passes bound values on unchanged."""
     methods = {
         "bind_processor": lambda *_: None,
         "literal_processor": lambda _, dialect: base().literal_processor(dialect),
@@ -159,34 +166,42 @@ def _unconverted(base: type[TypeEngine[Any]]) -> type[TypeEngine[Any]]:
     return type(base.__name__, (base,), methods)
 
 
-def _prepared(
-    _connection: object, cursor: Any, sql: str, given: Any, _context: object, many: bool
+def _prepare_statement(
+    _connection: object, cursor: Any, sql: str, bound: Any, _context: object, many: bool
 ) -> tuple[str, Any]:
-    """Read the values of a statement as ``Database.sql()`` does."""
-    if many or not given:
-        return sql, given
-    if isinstance(given, Mapping):
-        named, values = sql, dict(given)
+    """Convert the values of a statement as ``Database.sql()`` does, just before it runs."""
+    if many or not bound:
+        return sql, bound
+    if isinstance(bound, Mapping):
+        named_sql, values = sql, dict(bound)
     else:
-        named, values = _with_names(sql), {str(at): it for at, it in enumerate(given, 1)}
-    if times := {key: it for key, it in values.items() if _is_time(it)}:
-        compared = parameters.compared_with(named, values)
-        values |= {key: _time_beside(it, compared.get(key, set())) for key, it in times.items()}
+        named_sql, values = (
+            _name_placeholders(sql),
+            {str(number): item for number, item in enumerate(bound, 1)},
+        )
+    if times := {key: item for key, item in values.items() if _is_time(item)}:
+        compared = parameters.compared_with(named_sql, values)
+        values |= {
+            key: _time_for_comparison(item, compared.get(key, set())) for key, item in times.items()
+        }
     values = {key: for_statement(key, value) for key, value in values.items()}
-    statement, values = parameters.prepared(cursor.connection, named, values, typed=False)
+    statement, values = parameters.prepared(cursor.connection, named_sql, values, typed=False)
     for note in statement.notes:
         warnings.warn(note, stacklevel=2)
-    if statement.sql != named or isinstance(given, Mapping):
+    if statement.sql != named_sql or isinstance(bound, Mapping):
         return statement.sql, values
     return sql, tuple(values.values())
 
 
 def _is_time(value: object) -> bool:
-    return isinstance(value, datetime) and plain("", value) is not None  # pandas has NaT
+    return isinstance(value, datetime) and to_builtin("", value) is not None  # pandas has NaT
 
 
-def _time_beside(value: datetime, others: set[parameters.Beside]) -> datetime | str:
-    """The text that compares correctly with ``others``, or a time that gets the stored form."""
+def _time_for_comparison(value: datetime, others: set[parameters.OperandKind]) -> datetime | str:
+    """Return a time in the form that compares correctly with operands of the kinds ``others``.
+
+    The result is text, or a ``datetime`` that later gets the stored form.
+    """
     naive = value.utcoffset() is None
     if others == {"datetime"}:
         return (value if naive else value.astimezone(UTC)).replace(tzinfo=None).isoformat(" ")
@@ -199,12 +214,12 @@ def _time_beside(value: datetime, others: set[parameters.Beside]) -> datetime | 
     return value.isoformat(" ", "microseconds")  # as SQLAlchemy writes it
 
 
-def _with_names(sql: str) -> str:
+def _name_placeholders(sql: str) -> str:
     """Give the parameters ``?`` of a statement the names ``:1``, ``:2`` and so on."""
-    parts, done = [], 0
-    marks = (token for token in tokens_of(sql) if token[0] == "?")
-    for number, mark in enumerate(marks, 1):
-        numbered = sql[mark.end() : mark.end() + 1].isdigit()  # as in ?2
-        parts += [sql[done : mark.start()], ":" if numbered else f":{number}"]
-        done = mark.end()
-    return "".join(parts) + sql[done:]
+    parts, copied = [], 0
+    placeholders = (token for token in tokens_of(sql) if token[0] == "?")
+    for number, placeholder in enumerate(placeholders, 1):
+        numbered = sql[placeholder.end() : placeholder.end() + 1].isdigit()  # as in ?2
+        parts += [sql[copied : placeholder.start()], ":" if numbered else f":{number}"]
+        copied = placeholder.end()
+    return "".join(parts) + sql[copied:]

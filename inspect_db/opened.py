@@ -19,7 +19,7 @@ from inspect_db.sql.python_values import for_query, for_statement
 from inspect_db.sql.session import Reply, ask, questioned
 from inspect_db.values import SqlValue
 
-#: How many rows the ``repr`` of an answer shows, how many a notebook, and how much of a value.
+#: Display limits: rows in the ``repr`` of a result, rows in a notebook, and characters of a value.
 _ROWS_IN_REPR: Final = 3
 _ROWS_IN_NOTEBOOK: Final = 20
 _CHARACTERS: Final = 80
@@ -29,7 +29,7 @@ _CHARACTERS: Final = 80
 class Answer:
     """The result of a query. ``docs/schema.md`` describes the form of the values.
 
-    ``notes`` say why the answer may be incomplete. The command prints them on stderr.
+    ``notes`` say why the result may be incomplete. The command prints them on stderr.
     """
 
     columns: tuple[str, ...]
@@ -55,23 +55,29 @@ class Answer:
         count = counted(len(self.rows), "row")
         if len(shown) < len(self.rows):
             count = f"The first {len(shown)} of {count}"
-        notes = "".join(f"<p><b>Note:</b> {_html(safe_text(note))}</p>" for note in self.notes)
+        notes = "".join(
+            f"<p><b>Note:</b> {_escape_html(safe_text(note))}</p>" for note in self.notes
+        )
         body = "".join(_html_row("td", row) for row in shown)
         head = _html_row("th", self.columns)
         return f"{notes}<table><thead>{head}</thead><tbody>{body}</tbody></table><p>{count}</p>"
 
 
 def _html_row(tag: str, values: Iterable[SqlValue]) -> str:
-    return "<tr>" + "".join(f"<{tag}>{_html(_cell(it))}</{tag}>" for it in values) + "</tr>"
+    return (
+        "<tr>"
+        + "".join(f"<{tag}>{_escape_html(_format_cell(value))}</{tag}>" for value in values)
+        + "</tr>"
+    )
 
 
-def _cell(value: SqlValue) -> str:
+def _format_cell(value: SqlValue) -> str:
     if isinstance(value, bytes):
         return safe_bytes(value[: 4 * _CHARACTERS + 4], _CHARACTERS)
     return "" if value is None else safe_text(str(value), _CHARACTERS)
 
 
-def _html(text: str) -> str:
+def _escape_html(text: str) -> str:
     # Jupyter would show the text between two dollar signs in one element as a formula.
     return escape(text).replace("$", "<span>$</span>")
 
@@ -87,14 +93,14 @@ class Database:
     def __init__(
         self, path: str, evidence: str | None = None, attached: Mapping[str, str] | None = None
     ) -> None:
-        self._open = ExitStack()
-        self._connection = self._open.enter_context(questioned(path, evidence, attached))
+        self._resources = ExitStack()
+        self._connection = self._resources.enter_context(questioned(path, evidence, attached))
 
     def query(self, name: str, /, **given: object) -> Answer:
         """Run a named query with parameters, or read a table with values of its columns."""
-        found = {key: for_query(key, value) for key, value in given.items()}
-        values = {key: value for key, value in found.items() if value is not None}
-        return _read(ask(self._connection, query_or_table(name), values))
+        converted = {key: for_query(key, value) for key, value in given.items()}
+        values = {key: value for key, value in converted.items() if value is not None}
+        return _fetch_result(ask(self._connection, query_or_table(name), values))
 
     def sql(self, statement: str, /, **values: Any) -> Answer:
         """Run one SQL statement. ``values`` contains the values of its ``:parameters``.
@@ -102,7 +108,7 @@ class Database:
         Integers above 2**63-1, times, and values of NumPy and pandas get their stored form.
         """
         stored = {key: for_statement(key, value) for key, value in values.items()}
-        return _read(ask(self._connection, statement, stored, typed=False))
+        return _fetch_result(ask(self._connection, statement, stored, typed=False))
 
     @property
     def judgement(self) -> Judgement:
@@ -111,7 +117,7 @@ class Database:
 
     def close(self) -> None:
         """Close the database."""
-        self._open.close()
+        self._resources.close()
 
     def __enter__(self) -> Self:
         return self
@@ -125,5 +131,5 @@ class Database:
         self.close()
 
 
-def _read(reply: Reply) -> Answer:
+def _fetch_result(reply: Reply) -> Answer:
     return Answer(reply.columns, list(reply.rows), reply.notes)

@@ -1,4 +1,4 @@
-"""Ask a database: named queries, SQL, their parameters and the notes on their answers.
+"""Query a database: named queries, SQL, their parameters and the notes on their results.
 
 Start with ``session``, through which every front end runs a query. ``catalogue`` loads the named
 queries.

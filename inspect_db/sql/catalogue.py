@@ -1,4 +1,4 @@
-"""The named queries. Each file of ``queries/`` answers one question.
+"""Load the named queries from ``queries/``, and bind their parameters, for every front end.
 
 A file has a header and one statement::
 
@@ -19,8 +19,8 @@ A file has a header and one statement::
 missing optional parameter is null. The value of a ``[database]`` parameter is the path of another
 database. In SQL, the name of the parameter is the schema name of this database. ``needs`` names
 data that a build can omit: ``records`` or ``payloads``. An older schema can need more: the
-``records``, if it did not store the answer, or their ``metadata``, which it never has. ``if commits
-are missing`` ends the note that the answer gets after compaction (:mod:`inspect_db.sql.notes`).
+``records``, if it did not store the result, or their ``metadata``, which it never has. ``if commits
+are missing`` ends the note that the result gets after compaction (:mod:`inspect_db.sql.notes`).
 ``answer`` names the columns that a narrow terminal must not omit. The statement can use the macros
 of :mod:`inspect_db.schema`.
 """
@@ -58,7 +58,7 @@ _PARAMETER: Final = re.compile(
     r"-- parameter (\w+): (.+?)(?: \((?:(required)|default (.+))\))?"
     r"(?: \[(integer|time|database)\])?"
 )
-_MORE: Final = re.compile(r"--   (.+)")
+_CONTINUATION: Final = re.compile(r"--   (.+)")
 
 
 class QueryError(Failure):
@@ -78,7 +78,7 @@ class Parameter:
 
 @dataclass(frozen=True, slots=True)
 class NamedQuery:
-    """A question and its SQL."""
+    """A named query: the fields of its header, and its SQL."""
 
     name: str
     title: str
@@ -126,35 +126,39 @@ class NamedQuery:
             )
         return None
 
-    def bind(self, given: Mapping[str, SqlName]) -> dict[str, SqlValue]:
+    def bind(self, arguments: Mapping[str, SqlName]) -> dict[str, SqlValue]:
         """Convert the given parameters to values for the statement. Raises :class:`QueryError`."""
         known = {item.name for item in self.parameters}
-        for key in given:
+        for key in arguments:
             if key not in known:
-                current = (it for it in self.parameters if not it.help.startswith("Deprecated"))
-                names = ", ".join(sorted(it.name for it in current)) or "none"
+                current = (
+                    parameter
+                    for parameter in self.parameters
+                    if not parameter.help.startswith("Deprecated")
+                )
+                names = ", ".join(sorted(parameter.name for parameter in current)) or "none"
                 raise QueryError(f"query {self.name} has no parameter {key!r} (it has: {names})")
-        found: dict[str, SqlValue] = {}
+        values: dict[str, SqlValue] = {}
         for item in self.parameters:
-            text = given.get(item.name, item.default)
+            text = arguments.get(item.name, item.default)
             if text is None and item.required:
                 raise QueryError(f"query {self.name} needs -p {item.name}=…: {item.help}")
-            found[item.name] = _value(item, text)
-        return found
+            values[item.name] = _convert_parameter(item, text)
+        return values
 
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """A table or view that is asked like a query. Its parameters are values of its columns."""
+    """A table or view that is read like a named query. Its parameters are values of its columns."""
 
     name: str
     deprecated_columns: bool = False
 
-    def sql(self, given: Iterable[str]) -> str:
+    def sql(self, parameter_names: Iterable[str]) -> str:
         """The statement for the parameters with these names. Raises :class:`QueryError`."""
         item = schema_objects()[self.name]
         conditions = []
-        for key in given:
+        for key in parameter_names:
             column = {"group": "group_name", "transaction": "transactional_id"}.get(key, key)
             if column not in item.columns | item.deprecated:
                 names = ", ".join(item.columns)
@@ -165,7 +169,7 @@ class Table:
         )
 
 
-def _value(parameter: Parameter, text: SqlName | None) -> SqlValue:
+def _convert_parameter(parameter: Parameter, text: SqlName | None) -> SqlValue:
     if text is None:
         return None
     what = f"parameter {parameter.name}"
@@ -199,51 +203,51 @@ def named_queries() -> dict[str, NamedQuery]:
     """All queries by name, in the order in which an investigator needs them."""
     folder = resources.files("inspect_db") / "queries"
     files = sorted(item.name for item in folder.iterdir() if item.name.endswith(".sql"))
-    found = (_parse(file[:-4], script("queries", file)) for file in files)
-    ordered = sorted(found, key=lambda query: (OCCASIONS.index(query.occasion), query.name))
+    queries = (_parse_query(file[:-4], script("queries", file)) for file in files)
+    ordered = sorted(queries, key=lambda query: (OCCASIONS.index(query.occasion), query.name))
     return {query.name: query for query in ordered}
 
 
 @cache
 def deprecated_queries() -> dict[str, NamedQuery]:
     """The queries of schema 2 that no longer exist, or that had more columns or parameters."""
-    found = {}
+    queries = {}
     for entry in script("compat", "queries.sql").split("\n-- name: ")[1:]:
         query, text = entry.split("\n", 1)
-        old = _parse(
+        old = _parse_query(
             query, text, {"title": query, "question": "", "occasion": "", "how to read": ""}
         )
         if current := named_queries().get(query):
             sql = f"with answer as (\n{current.sql}\n)\n{old.sql}"
             old = replace(current, sql=sql, parameters=current.parameters + old.parameters)
-        found[query] = old
-    return found
+        queries[query] = old
+    return queries
 
 
-def _parse(query: str, text: str, defaults: Mapping[str, str] | None = None) -> NamedQuery:
+def _parse_query(query: str, text: str, defaults: Mapping[str, str] | None = None) -> NamedQuery:
     fields = dict(defaults or {})
     needs: list[Any] = []
     older_needs: list[tuple[int, str]] = []
     parameters: list[Parameter] = []
     lines = text.splitlines()
-    body = 0
-    last = ""
+    header_lines = 0
+    last_field = ""
     for line in lines:
         if match := _FIELD.fullmatch(line):
-            last = match[1]
-            fields[last] = match[2]
-            if last == "needs":
+            last_field = match[1]
+            fields[last_field] = match[2]
+            if last_field == "needs":
                 needs.append(match[2])
         elif match := _OLDER_NEED.fullmatch(line):
             older_needs.append((int(match[1]), match[2]))
         elif match := _PARAMETER.fullmatch(line):
             kind: Any = match[5] or "name"
             parameters.append(Parameter(match[1], match[2], bool(match[3]), match[4], kind))
-        elif (match := _MORE.fullmatch(line)) and last:
-            fields[last] += f" {match[1]}"
+        elif (match := _CONTINUATION.fullmatch(line)) and last_field:
+            fields[last_field] += f" {match[1]}"
         else:
             break
-        body += 1
+        header_lines += 1
     return NamedQuery(
         name=query,
         title=fields["title"],
@@ -252,7 +256,7 @@ def _parse(query: str, text: str, defaults: Mapping[str, str] | None = None) -> 
         how_to_read=fields["how to read"],
         needs=tuple(needs),
         parameters=tuple(parameters),
-        sql="\n".join(lines[body:]).strip(),
+        sql="\n".join(lines[header_lines:]).strip(),
         older_needs=tuple(older_needs),
         if_commits_are_missing=fields.get("if commits are missing"),
         answer=tuple(fields.get("answer", "").split()),
@@ -261,17 +265,17 @@ def _parse(query: str, text: str, defaults: Mapping[str, str] | None = None) -> 
 
 def by_occasion() -> dict[str, list[NamedQuery]]:
     """The queries under the heading of their occasion, as every listing shows them."""
-    found: dict[str, list[NamedQuery]] = {}
+    queries: dict[str, list[NamedQuery]] = {}
     for query in named_queries().values():
-        found.setdefault(query.occasion.capitalize(), []).append(query)
-    return found
+        queries.setdefault(query.occasion.capitalize(), []).append(query)
+    return queries
 
 
-def query_or_table(wanted: str, *, deprecated_columns: bool = False) -> NamedQuery | Table:
+def query_or_table(query_name: str, *, deprecated_columns: bool = False) -> NamedQuery | Table:
     """Like :func:`get`, but a name that no query has can be that of a table or view."""
-    if wanted in schema_objects().keys() - named_queries().keys() - deprecated_queries().keys():
-        return Table(wanted, deprecated_columns)
-    return get(wanted, deprecated_columns=deprecated_columns)
+    if query_name in schema_objects().keys() - named_queries().keys() - deprecated_queries().keys():
+        return Table(query_name, deprecated_columns)
+    return get(query_name, deprecated_columns=deprecated_columns)
 
 
 def get(query: str, *, deprecated_columns: bool = False) -> NamedQuery:
@@ -280,13 +284,13 @@ def get(query: str, *, deprecated_columns: bool = False) -> NamedQuery:
     ``deprecated_columns`` appends the columns that the query had in schema 2, for output that
     programs read.
     """
-    found = named_queries().get(query)
-    if found is None or deprecated_columns:
-        found = deprecated_queries().get(query, found)
-    if found is None:
-        near = difflib.get_close_matches(query, [*named_queries(), *schema_objects()], n=1)
+    named_query = named_queries().get(query)
+    if named_query is None or deprecated_columns:
+        named_query = deprecated_queries().get(query, named_query)
+    if named_query is None:
+        similar = difflib.get_close_matches(query, [*named_queries(), *schema_objects()], n=1)
         hint = "use --sql for a statement" if " " in query else "`inspect-db queries` lists them"
-        if near:
-            hint = f"did you mean {near[0]!r}? {hint}"
+        if similar:
+            hint = f"did you mean {similar[0]!r}? {hint}"
         raise QueryError(f"no query {query!r}; {hint}")
-    return found
+    return named_query

@@ -1,4 +1,8 @@
-"""Check a named query before it runs, so that no front end gives a misleading answer."""
+"""Validate a named query and its parameters before it runs.
+
+Every front end calls this module. A misspelt name, or data that the build omitted, would otherwise
+give an empty result that looks like "there are none".
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from inspect_db.values import SqlName, SqlValue
 _NO_COLUMN: Final = re.compile(r'no such column: "?([\w.]{1,100})')
 #: Parameters whose value must exist in the database. Each has a noun for messages, and SQL that
 #: returns all valid values.
-_NAMED: Final[dict[str, tuple[str, str]]] = {
+_NAME_PARAMETERS: Final[dict[str, tuple[str, str]]] = {
     "group": (
         "group",
         "select group_name from group_lives union select group_name from _histories "
@@ -36,9 +40,9 @@ _NAMED: Final[dict[str, tuple[str, str]]] = {
         "union select transactional_id from journal_frames",
     ),
 }
-_NAMED["who"] = (
+_NAME_PARAMETERS["who"] = (
     "group or transactional id",
-    f"{_NAMED['group'][1]} union {_NAMED['transaction'][1]}",
+    f"{_NAME_PARAMETERS['group'][1]} union {_NAME_PARAMETERS['transaction'][1]}",
 )
 #: Parameters that take one of a few words. Any other word would silently select nothing.
 CHOICES: Final = {
@@ -48,70 +52,75 @@ CHOICES: Final = {
 
 
 def checked(
-    rows: Rows, query: NamedQuery, given: Mapping[str, SqlName], *, escaped: bool = False
+    rows: Rows, query: NamedQuery, arguments: Mapping[str, SqlName], *, escaped: bool = False
 ) -> tuple[NamedQuery, dict[str, SqlValue], list[str]]:
-    """The query to run, the values of its parameters, and notes. Raises :class:`QueryError`.
+    """Return the query to run, the values of its parameters, and notes. Raises :class:`QueryError`.
 
-    A deprecated parameter selects the deprecated form of the query. Bytes are taken as they are,
-    and :func:`readings.meant` decides what a text means.
+    A deprecated parameter selects the deprecated form of the query. Bytes are used as they are, and
+    :mod:`inspect_db.sql.name_lookup` decides which stored value a text means.
     """
-    old = deprecated_queries().get(query.name)
-    if old and any(item.name in given for item in {*old.parameters} - {*query.parameters}):
-        query = old
+    deprecated = deprecated_queries().get(query.name)
+    if deprecated and any(
+        item.name in arguments for item in {*deprecated.parameters} - {*query.parameters}
+    ):
+        query = deprecated
     if message := lack(rows, query):
         raise QueryError(message)
-    values = query.bind(given)
+    values = query.bind(arguments)
     notes = []
     for item in query.parameters:
         if choices := CHOICES.get((query.name, item.name)):
             if values[item.name] not in {None, *choices}:
-                wrong = str(values[item.name])[:40]
+                invalid = str(values[item.name])[:40]
                 raise QueryError(
-                    f"parameter {item.name} needs one of {', '.join(choices)}, not {wrong!r}"
+                    f"parameter {item.name} needs one of {', '.join(choices)}, not {invalid!r}"
                 )
-        elif item.kind == "name" and isinstance(text := given.get(item.name), str):
-            lookups = _lookups(rows, query, item.name)
-            values[item.name], said = name_lookup.meant(
+        elif item.kind == "name" and isinstance(text := arguments.get(item.name), str):
+            lookups = _lookup_statements(rows, query, item.name)
+            values[item.name], lookup_notes = name_lookup.resolve_pasted_name(
                 rows, lookups, f"parameter {item.name}", text, escaped=escaped
             )
-            notes += said
+            notes += lookup_notes
     # If the query also reads another database, a name might be only in that database.
-    # A deprecated query answers with no rows, as it did when it was released.
+    # A deprecated query returns no rows, as it did when it was released.
     if not query.databases and query.name in named_queries():
-        names = {key: values[key] for key in given if key in _NAMED}
+        names = {key: values[key] for key in arguments if key in _NAME_PARAMETERS}
         if "topic" in names and _is_in_journal(rows, query, names["topic"]):
             del names["topic"]
         _check_names(rows, names)
     return query, values, notes
 
 
-def _lookups(rows: Rows, query: NamedQuery, parameter: str) -> list[str]:
-    if parameter in _NAMED:
-        return [f"{_known(rows, parameter)} where name = ?"]
+def _lookup_statements(rows: Rows, query: NamedQuery, parameter: str) -> list[str]:
+    """Return the statements that test whether a value of ``parameter`` exists in the database."""
+    if parameter in _NAME_PARAMETERS:
+        return [f"{_valid_values_sql(rows, parameter)} where name = ?"]
     column = {"key": ["key"], "text": ["payload"]}.get(parameter)
     table = "staged_records" if query.name == "journal_records" else "records"
     return name_lookup.lookups_in(["from", table, *column] if column else words_of(query.sql))
 
 
 def _is_in_journal(rows: Rows, query: NamedQuery, topic: SqlValue) -> bool:
-    """Does the query ask the journal about a topic that may have no other trace?"""
+    """Does the query search the journal for a topic that may have no other trace?"""
     if query.name not in {"timeline", "journal_records"}:
         return False
     sql = "select 1 from journal_frames where instr(',' || topics || ',', ',' || ? || ',') limit 1"
     return coverage_of(rows) is None and bool(rows.execute(sql, (topic,)).fetchall())
 
 
-def _known(rows: Rows, parameter: str) -> str:
+def _valid_values_sql(rows: Rows, parameter: str) -> str:
     """SQL that returns all valid values of a parameter."""
-    names = _NAMED[parameter][1]
+    names = _NAME_PARAMETERS[parameter][1]
     if coverage := coverage_of(rows):
         selects = names.split(" union ")
-        names = " union ".join(it for it in selects if it.split()[-1] in coverage.tables)
+        names = " union ".join(
+            select for select in selects if select.split()[-1] in coverage.tables
+        )
     return f"with known(name) as ({names}) select name from known"
 
 
 def lack(rows: Rows, query: NamedQuery, schema: str = "main") -> str | None:
-    """Why a database cannot answer a query with any parameters, or ``None`` if it can."""
+    """Return why a database cannot run a query with any parameters, or ``None`` if it can."""
     coverage = coverage_of(rows, schema)
     if coverage and (refusal := coverage.refusal(query.name)):
         return refusal
@@ -121,30 +130,36 @@ def lack(rows: Rows, query: NamedQuery, schema: str = "main") -> str | None:
     return query.missing(str(records), int(payload_bytes), int(version))
 
 
-def _check_names(rows: Rows, given: Mapping[str, SqlValue]) -> None:
+def _check_names(rows: Rows, names: Mapping[str, SqlValue]) -> None:
     """Raise :class:`QueryError` if a name does not exist in the database."""
-    for parameter, value in given.items():
-        what, known_names = _NAMED[parameter][0], _known(rows, parameter)
-        found = rows.execute(f"{known_names} where name = ?", (value,))
-        if found.fetchone() is None:
+    for parameter, value in names.items():
+        noun, known_names = _NAME_PARAMETERS[parameter][0], _valid_values_sql(rows, parameter)
+        cursor = rows.execute(f"{known_names} where name = ?", (value,))
+        if cursor.fetchone() is None:
             known = rows.execute(f"{known_names} limit 1000")
             texts = [str(name) for (name,) in known if isinstance(name, str)]
-            near = difflib.get_close_matches(str(value), texts, n=1)
-            hint = f"; did you mean {near[0]!r}?" if near else ""
-            raise QueryError(f"the database has no {what} {str(value)!r}{hint}")
+            similar = difflib.get_close_matches(str(value), texts, n=1)
+            hint = f"; did you mean {similar[0]!r}?" if similar else ""
+            raise QueryError(f"the database has no {noun} {str(value)!r}{hint}")
 
 
 def with_nearest_columns(message: str, sql: str) -> str:
     """Add to SQLite's "no such column" the most similar columns of the statement's tables."""
     if not (missing := _NO_COLUMN.match(message)):
         return message
-    wanted = missing[1].lower().rpartition(".")[2]
+    missing_column = missing[1].lower().rpartition(".")[2]
     tables = dict.fromkeys(table for _, table in tables_of(words_of(sql)))
-    columns = list(dict.fromkeys(it for table in tables for it in schema_objects()[table].columns))
-    containing = [it for it in columns if wanted in it.split("_") or it in wanted.split("_")]
-    similar = dict.fromkeys([*containing, *difflib.get_close_matches(wanted, columns)])
-    if near := [it for it in similar if it != wanted][:3]:
-        return f"{message}; did you mean {' or '.join(near)}?"
+    columns = list(
+        dict.fromkeys(column for table in tables for column in schema_objects()[table].columns)
+    )
+    containing = [
+        column
+        for column in columns
+        if missing_column in column.split("_") or column in missing_column.split("_")
+    ]
+    similar = dict.fromkeys([*containing, *difflib.get_close_matches(missing_column, columns)])
+    if suggestions := [column for column in similar if column != missing_column][:3]:
+        return f"{message}; did you mean {' or '.join(suggestions)}?"
     if len(tables) == 1:
         return f"{message}; {next(iter(tables))} has {', '.join(columns)}"
     return message

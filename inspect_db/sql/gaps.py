@@ -1,6 +1,7 @@
 """Find out which tables lack data because the source is unreadable, damaged or incomplete.
 
-Exports list these gaps, and the answers of named queries get a note about them.
+Each such problem is a :class:`Gap`. Exports list the gaps, and the results of named queries get a
+note about them.
 
 In doubt, a table counts as incomplete. So the lists name the exceptions, and a new table or a new
 cause of a refusal is reported until somebody has checked it.
@@ -27,18 +28,18 @@ from inspect_db.values import from_name
 Tables = frozenset[str]
 
 
-def _set(names: str) -> frozenset[str]:
+def _names(names: str) -> frozenset[str]:
     return frozenset(names.split())
 
 
-_ALL: Final = frozenset(schema_objects()) - _set(
+_ALL: Final = frozenset(schema_objects()) - _names(
     "build findings finding_codes recovery_steps recovery_actions"
 )
-_MANIFEST: Final = _set("topics inventory orphan_directories orphan_contents")
-_JOURNAL: Final = _set(
+_MANIFEST: Final = _names("topics inventory orphan_directories orphan_contents")
+_JOURNAL: Final = _names(
     "journal_frames transactions transaction_partitions staged_records staged_offsets events"
 )
-_GROUPS: Final = _set(
+_GROUPS: Final = _names(
     "consumer_recovery consumer_records lifecycle_records snapshots snapshot_offsets snapshot_runs "
     "initial_offsets historical_offsets historical_partitions "
     "consumer_groups group_lives committed_offsets "
@@ -47,18 +48,18 @@ _GROUPS: Final = _set(
 )
 _LOGS: Final = _ALL - _JOURNAL - _GROUPS - {"files", "damage"} | {"events"}
 #: These tables also need the files of a topic, if only to list them or to compute a lag.
-_ABOUT_LOGS: Final = _set("files damage committed_offsets group_partitions consumer_lag")
+_ABOUT_LOGS: Final = _names("files damage committed_offsets group_partitions consumer_lag")
 #: These tables describe the files of a topic as they are, or list what the files have lost.
-_AS_FOUND: Final = _set(
+_DESCRIBING_FILES: Final = _names(
     "files damage topics partitions segments checkpoints inventory orphan_directories "
     "orphan_contents aggregate_gaps producer_gaps"
 )
 #: These tables keep their rows if a log loses records, but their columns count or find them.
-_COUNTING_RECORDS: Final = _set(
+_COUNTING_RECORDS: Final = _names(
     "group_partitions historical_partitions transaction_partitions staged_records"
 )
 
-#: The tables of losses that the effect and the path of a finding do not show.
+#: The incomplete tables by finding code, where the effect and path of a finding do not imply them.
 _LOSSES: Final = {
     "torn_record_length": _LOGS,
     "torn_record_body": _LOGS,
@@ -66,16 +67,17 @@ _LOSSES: Final = {
     "committed_transaction_missing_in_log": _LOGS,
     "committed_offset_behind_journal": _GROUPS,
     "journal_frame_truncated": _JOURNAL,
-    "snapshot_file_damaged": _set("aggregate_snapshots"),
-    "snapshot_zeroed": _set("aggregate_snapshots"),
+    "snapshot_file_damaged": _names("aggregate_snapshots"),
+    "snapshot_zeroed": _names("aggregate_snapshots"),
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """``unread`` is set if the data may well exist, but could not be read.
+    """A problem that leaves ``tables`` incomplete.
 
-    ``topic`` is set if the gap is in the folder of one topic.
+    ``unread`` is set if the data may well exist, but could not be read. ``topic`` is set if the
+    problem is in the directory of one topic.
     """
 
     tables: Tables
@@ -91,27 +93,33 @@ class Gap:
         return "records" if self.topic else "transactions" if self.tables == _JOURNAL else "data"
 
     def cuts(self, tables: Tables, topic: str | None) -> bool:
-        """Does one of these tables lack data about this topic, or about any?"""
-        lacking = tables & self.tables
+        """Return whether this gap affects one of ``tables``, for ``topic`` or for any topic."""
+        affected = tables & self.tables
         if self.topic is None:
-            return bool(lacking)
+            return bool(affected)
         if not self.unread:
-            lacking -= _AS_FOUND
+            affected -= _DESCRIBING_FILES
         if self.topic != layout.INTERNAL_TOPIC:
-            lacking = (lacking - _GROUPS) | (tables & _COUNTING_RECORDS)
-        return bool(lacking if topic in {None, self.topic} else lacking & _groups_of(self.topic))
+            affected = (affected - _GROUPS) | (tables & _COUNTING_RECORDS)
+        return bool(
+            affected if topic in {None, self.topic} else affected & _group_tables_of(self.topic)
+        )
 
 
 def gaps_of(rows: Rows, schema: str = "main") -> list[Gap]:
     """The gaps of a database. The unread ones come first."""
-    findings = _findings(rows, schema)
-    return [*_unread(rows, schema, findings), *_losses(findings), *_damage(rows, schema)]
+    findings = _read_findings(rows, schema)
+    return [
+        *_unreadable_gaps(rows, schema, findings),
+        *_finding_gaps(findings),
+        *_damage_gaps(rows, schema),
+    ]
 
 
-def _findings(rows: Rows, schema: str) -> list[Finding]:
+def _read_findings(rows: Rows, schema: str) -> list[Finding]:
     """The findings that can show a gap. An old store can have many thousands of others."""
     codes = sorted({*SIGN_CODES, *_LOSSES, "file_unreadable", "reported_problem"})
-    found = rows.execute(
+    cursor = rows.execute(
         f'select code, path, severity, effect, step, message, detail from "{schema}".findings '
         "where effect in ('refuses', 'data_missing') or severity = 'error' "
         f"or code in ({', '.join('?' * len(codes))}) order by finding_id",
@@ -128,7 +136,7 @@ def _findings(rows: Rows, schema: str) -> list[Finding]:
             action="",
             detail=json.loads(detail),
         )
-        for code, path, severity, effect, step, message, detail in found
+        for code, path, severity, effect, step, message, detail in cursor
     ]
 
 
@@ -139,7 +147,8 @@ def summary(gaps: Sequence[Gap]) -> str:
     return "".join(reasons[:1]) + more
 
 
-def _unread(rows: Rows, schema: str, findings: Sequence[Finding]) -> Iterator[Gap]:
+def _unreadable_gaps(rows: Rows, schema: str, findings: Sequence[Finding]) -> Iterator[Gap]:
+    """Yield the gaps from unreadable files and symbolic links."""
     reasons = {
         item.path: item.message
         for item in findings
@@ -152,18 +161,24 @@ def _unread(rows: Rows, schema: str, findings: Sequence[Finding]) -> Iterator[Ga
         if class_ in {"authoritative", "derived"} or path in refused | {layout.INTERNAL_TOPIC}:
             reasons[path] = "is a symbolic link, which is not followed"
     for path, reason in reasons.items():
-        tables = _filled_from(path)
+        tables = _tables_filled_from(path)
         if tables == _MANIFEST:
             tables = _ALL  # the manifest says what else must exist
         elif tables != _JOURNAL:
             tables |= _ABOUT_LOGS
-        yield Gap(tables, f"{_place(path)} {safe_text(reason)}", unread=True, topic=_topic_of(path))
+        yield Gap(
+            tables,
+            f"{_describe_path(path)} {safe_text(reason)}",
+            unread=True,
+            topic=_topic_of(path),
+        )
 
 
-def _losses(findings: Sequence[Finding]) -> Iterator[Gap]:
-    signs = {id(item) for item in signs_of_loss(findings)}
+def _finding_gaps(findings: Sequence[Finding]) -> Iterator[Gap]:
+    """Yield the gaps from findings that show damage or possible data loss."""
+    loss_ids = {id(item) for item in signs_of_loss(findings)}
     if changed := changed_backup(findings):
-        yield Gap(_ALL, f"{changed.code} in {_place(changed.path)}")
+        yield Gap(_ALL, f"{changed.code} in {_describe_path(changed.path)}")
     for item in findings:
         older = "older_format" in item.detail  # the inspector reads all of these
         if older or item.code in codes_with(Trait.ALL_DATA_READ) or item.code == "file_unreadable":
@@ -171,21 +186,24 @@ def _losses(findings: Sequence[Finding]) -> Iterator[Gap]:
         if item is changed:
             continue
         if item.code in _LOSSES:
-            tables = _LOSSES[item.code] | _groups_of(item.path)
+            tables = _LOSSES[item.code] | _group_tables_of(item.path)
         elif item.effect in {"refuses", "data_missing"} or item.severity == "error":
-            tables = _JOURNAL if item.step == 4 else _filled_from(item.path)
-        elif id(item) in signs or item.code == "reported_problem":
-            tables = _filled_from(item.path)
+            tables = _JOURNAL if item.step == 4 else _tables_filled_from(item.path)
+        elif id(item) in loss_ids or item.code == "reported_problem":
+            tables = _tables_filled_from(item.path)
         else:
             continue
         topic = _topic_of(item.path)
         if item.code == "committed_offset_out_of_range":  # the commit shows what a log has lost
             topic = str(item.detail.get("topic", topic))
-        yield Gap(tables, f"{item.code} in {_place(item.path)}", topic=topic)
+        yield Gap(tables, f"{item.code} in {_describe_path(item.path)}", topic=topic)
 
 
-def _damage(rows: Rows, schema: str) -> Iterator[Gap]:
-    """Reports have no table ``damage``, but a view that fails."""
+def _damage_gaps(rows: Rows, schema: str) -> Iterator[Gap]:
+    """Yield a gap for each topic with missing or damaged offsets.
+
+    In a database that was built from reports, ``damage`` is a view that fails, so it is not read.
+    """
     if rows.execute(
         f"select 1 from \"{schema}\".sqlite_schema where name = 'damage' and type = 'table'"
     ).fetchone():
@@ -193,8 +211,8 @@ def _damage(rows: Rows, schema: str) -> Iterator[Gap]:
             f"select distinct topic from \"{schema}\".damage where kind != 'unreachable'"
         ):
             topic = from_name(stored)
-            reason = f"missing or damaged records in {_place(topic)}"
-            yield Gap(_LOGS | _groups_of(topic), reason, topic=topic)
+            reason = f"missing or damaged records in {_describe_path(topic)}"
+            yield Gap(_LOGS | _group_tables_of(topic), reason, topic=topic)
 
 
 def _topic_of(path: str) -> str | None:
@@ -203,17 +221,18 @@ def _topic_of(path: str) -> str | None:
     return path.partition("/")[0]
 
 
-def _filled_from(path: str) -> Tables:
+def _tables_filled_from(path: str) -> Tables:
+    """Return the tables whose rows come from the file at ``path``."""
     if not path:
         return _ALL
     if path == layout.MANIFEST:
         return _MANIFEST
-    return _JOURNAL if path.startswith(layout.JOURNAL) else _LOGS | _groups_of(path)
+    return _JOURNAL if path.startswith(layout.JOURNAL) else _LOGS | _group_tables_of(path)
 
 
-def _groups_of(path: str) -> Tables:
+def _group_tables_of(path: str) -> Tables:
     return _GROUPS if path.partition("/")[0] == layout.INTERNAL_TOPIC else frozenset()
 
 
-def _place(path: str) -> str:
+def _describe_path(path: str) -> str:
     return safe_text(path) or "the log directory"

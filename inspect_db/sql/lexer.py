@@ -1,4 +1,7 @@
-"""Split SQL into statements and words, and find the tables that it names."""
+"""Split SQL into statements and tokens, and find the tables that it reads.
+
+The modules that adapt parameters and write notes use this instead of a full parser.
+"""
 
 from __future__ import annotations
 
@@ -18,20 +21,20 @@ _TOKEN: Final = re.compile(
 _AFTER_FROM: Final = frozenset(("select", "where", "group", "order", "limit", "window", "values"))
 
 
-def statements(sql: str) -> list[str]:
+def split_statements(sql: str) -> list[str]:
     """Split SQL into statements. There is always at least one, which can be empty."""
-    found: list[str] = []
+    complete: list[str] = []
     start, empty = 0, True
     for token in tokens_of(sql):
         if token[0] != ";":
             empty = False
-        elif empty or _complete(sql[start : token.end()]):
-            found += [] if empty else [sql[start : token.start()]]
+        elif empty or _is_complete(sql[start : token.end()]):
+            complete += [] if empty else [sql[start : token.start()]]
             start, empty = token.end(), True
-    return (found if empty else [*found, sql[start:]]) or [sql]
+    return (complete if empty else [*complete, sql[start:]]) or [sql]
 
 
-def _complete(sql: str) -> bool:
+def _is_complete(sql: str) -> bool:
     try:
         return apsw.complete(sql)
     except ValueError:  # the error is reported when the statement runs
@@ -56,36 +59,38 @@ def literals_of(sql: str) -> list[str]:
 
 def tables_of(words: Sequence[str]) -> list[tuple[str, str]]:
     """The schema and name of each documented table or view in a ``from`` clause."""
-    found = []
+    tables = []
     known = schema_objects()
     in_from = [False]  # for each open bracket
-    expected = False
-    for at, word in enumerate(words):
-        if expected and words[at + 1 : at + 2] == ["."]:
-            found += [
-                (word, it) for it in words[at + 2 : at + 3] if it in known and word.isidentifier()
+    expects_table = False
+    for index, word in enumerate(words):
+        if expects_table and words[index + 1 : index + 2] == ["."]:
+            tables += [
+                (word, table)
+                for table in words[index + 2 : index + 3]
+                if table in known and word.isidentifier()
             ]
-        elif expected and word in known:
-            found.append(("main", word))
+        elif expects_table and word in known:
+            tables.append(("main", word))
         if word == "(":
-            in_from.append(expected)
+            in_from.append(expects_table)
         elif word == ")" and len(in_from) > 1:
             in_from.pop()
         elif word == "from" or word in _AFTER_FROM:
             in_from[-1] = word == "from"
-        expected = in_from[-1] and word in {"from", "join", ",", "("}
-    return list(dict.fromkeys(found))
+        expects_table = in_from[-1] and word in {"from", "join", ",", "("}
+    return list(dict.fromkeys(tables))
 
 
 def column_keys(columns: Sequence[str]) -> list[str]:
     """A different key for each column. Of two with one name, the first becomes ``name:1``."""
     keys = list(columns)
-    last = {column: at for at, column in enumerate(columns)}
+    last = {column: index for index, column in enumerate(columns)}
     taken = set(columns)
-    for at, column in enumerate(columns):
+    for index, column in enumerate(columns):
         number = 0
-        while at != last[column] and keys[at] in taken:
+        while index != last[column] and keys[index] in taken:
             number += 1
-            keys[at] = f"{column}:{number}"
-        taken.add(keys[at])
+            keys[index] = f"{column}:{number}"
+        taken.add(keys[index])
     return keys

@@ -1,7 +1,11 @@
-"""The law of all named queries: if a limit or a known loss cuts an answer, a note says so.
+"""Write the notes that say when the result of a named query is incomplete.
 
-A new query falls under it through its parameter ``limit``, and through the tables that it reads.
-Only compaction needs a line in its header (``if commits are missing``).
+The invariant is that a result has a note whenever a limit or a known loss removes rows from it.
+Every front end runs all of :data:`CHECKS`, and each ``on_…`` function returns the notes on one
+cause.
+
+A new query is covered through its parameter ``limit``, and through the tables that it reads. Only
+compaction needs a line in its header (``if commits are missing``).
 """
 
 from __future__ import annotations
@@ -27,10 +31,10 @@ Values = Mapping[str, SqlValue]
 Check = Callable[[Rows, NamedQuery, Values], tuple[str, ...]]
 
 #: The rows after a limit are counted only this far, so that the count is cheaper than the query.
-_ENOUGH: Final = 10_000
+_MAX_COUNTED: Final = 10_000
 _ORDER_AND_LIMIT: Final = re.compile(r"(\norder by [^\n]+)?\nlimit :limit\Z")
-#: One row for each row of a whole answer, where the query without its limit does not give this.
-_WHOLE: Final = {
+#: SQL with one row for each row of the full result, where removing the limit does not give this.
+_UNLIMITED_SQL: Final = {
     "keys_with_most_versions": (
         "select distinct topic, partition, key from records "
         "where state = 'live' and key is not null and (:topic is null or topic = :topic)"
@@ -38,13 +42,16 @@ _WHOLE: Final = {
 }
 #: The searches count the lost offsets in a note of their own.
 _COUNTING_LOSSES: Final = frozenset(("records_of_key", "payload_search"))
-_OF_FOLDERS: Final = frozenset(("orphan_contents", "orphan_directories", "copies"))
+#: The queries that list topic directories.
+_DIRECTORY_QUERIES: Final = frozenset(("orphan_contents", "orphan_directories", "copies"))
+#: The notes on events that leave no trace in a log directory, by query.
 _UNRECORDED: Final = {
     "forward_steps": "the files cannot tell a reset, which skips records, from fast work.",
     "never_received": "a reset can have skipped more records. See the query forward_steps.",
     "topic_history": "only tombstones of groups show a deletion, so events can be missing.",
 }
-_FRAMES: Final = """
+#: The transactional IDs whose first revisions are no longer in the journal.
+_COMPACTED_IDS: Final = """
 select transactional_id from journal_frames
 where kind <> 'watermark' and (:id is null or transactional_id = :id)
 group by transactional_id
@@ -52,7 +59,7 @@ having min(revision) > 1 and coalesce(:since < min(updated_at), true)
 order by transactional_id
 """
 #: This continues the common table expressions of ``offsets_at``. All snapshots of a run have the
-#: same partitions, so the last one stands for the one at that moment.
+#: same partitions, so the last one stands for the one at that time.
 _UNCOMMITTED: Final = """,
 subscriptions as materialized (
     select group_name, epoch, topic, max(partition_count) as partition_count
@@ -95,50 +102,52 @@ def on_limit(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
     limit = values.get("limit")
     if not isinstance(limit, int):
         return ()
-    most = min(limit + _ENOUGH, SIGNED_MAX)
+    count_limit = min(limit + _MAX_COUNTED, SIGNED_MAX)
     # A deprecated form has the rows of the current query.
     current = named_queries().get(query.name, query)
-    whole = _WHOLE.get(query.name) or _ORDER_AND_LIMIT.sub("", current.sql)
-    sql = f"select count(*) from (select 1 from ({whole}\n) limit :most)"
-    ((total,),) = rows.execute(sql, {**values, "most": most}).fetchall()
-    said = []
+    unlimited_sql = _UNLIMITED_SQL.get(query.name) or _ORDER_AND_LIMIT.sub("", current.sql)
+    sql = f"select count(*) from (select 1 from ({unlimited_sql}\n) limit :most)"
+    ((total,),) = rows.execute(sql, {**values, "most": count_limit}).fetchall()
+    messages = []
     if total > limit:
-        of = "at least " * (total == most) + counted(total, "row")
-        said.append(
-            f"the answer has only the first {limit:,} of {of}. To get more, raise the parameter "
-            "limit."
+        total_text = "at least " * (total == count_limit) + counted(total, "row")
+        messages.append(
+            f"the answer has only the first {limit:,} of {total_text}. To get more, raise the "
+            "parameter limit."
         )
     elif query.name == "largest_records":
         ((records,),) = rows.execute("select coalesce(sum(records), 0) from segments").fetchall()
         if records > total:
-            said.append(f"the database lists only the {total:,} largest of {records:,} records.")
-    return tuple(map(Cut, said))
+            messages.append(
+                f"the database lists only the {total:,} largest of {records:,} records."
+            )
+    return tuple(map(Cut, messages))
 
 
 def on_gaps(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
     """The notes on data that the query would have read, but that is lost or unreadable."""
     topic = values.get("topic")
-    read = tables_of(words_of(named_queries().get(query.name, query).sql))
-    counted_apart = query.name in _COUNTING_LOSSES and notes.on_losses(rows, topic)
-    said = []
-    for schema in dict.fromkeys(schema for schema, _ in read):
-        tables = frozenset(table for own, table in read if own == schema)
-        cutting = [
+    tables_read = tables_of(words_of(named_queries().get(query.name, query).sql))
+    has_own_note = query.name in _COUNTING_LOSSES and notes.on_losses(rows, topic)
+    messages = []
+    for schema in dict.fromkeys(schema for schema, _ in tables_read):
+        tables = frozenset(table for table_schema, table in tables_read if table_schema == schema)
+        relevant_gaps = [
             gap
             for gap in gaps.gaps_of(rows, schema)
             if gap.cuts(tables, topic if isinstance(topic, str) else None)
-            if gap.unread or not counted_apart
+            if gap.unread or not has_own_note
         ]
-        if cutting:
-            contents, *others = {gap.contents for gap in cutting}
-            said.append(
+        if relevant_gaps:
+            contents, *others = {gap.contents for gap in relevant_gaps}
+            messages.append(
                 f"{schema}: "
                 * (schema != "main")
                 + f"this list may be incomplete. It can lack {'data' if others else contents}, "
-                f"because of a problem in the log directory: {gaps.summary(cutting)}. See the "
-                "query findings_by_code."
+                f"because of a problem in the log directory: {gaps.summary(relevant_gaps)}. "
+                "See the query findings_by_code."
             )
-    return tuple(map(Cut, said))
+    return tuple(map(Cut, messages))
 
 
 def on_compaction(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
@@ -155,8 +164,8 @@ def on_rewritten_journal(rows: Rows, query: NamedQuery, values: Values) -> tuple
         return ()
     if values.get("kind") not in {None, "transaction", "abort"} or coverage_of(rows):
         return ()
-    asked = {"id": values.get("transaction", values.get("who")), "since": values.get("since")}
-    names = [from_name(name) for (name,) in rows.execute(_FRAMES, asked)]
+    filters = {"id": values.get("transaction", values.get("who")), "since": values.get("since")}
+    names = [from_name(name) for (name,) in rows.execute(_COMPACTED_IDS, filters)]
     note = (
         f"the journal no longer has the earlier states of {listed(names)}, usually because "
         "compaction has removed them."
@@ -185,10 +194,10 @@ def on_unassigned(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, .
         f"from ({named_queries()['never_received'].sql}\n) "
         "where reason = 'not_assigned' group by group_name order by 3 desc, 1"
     )
-    if not (found := rows.execute(sql, {"group": values.get("group")}).fetchall()):
+    if not (groups := rows.execute(sql, {"group": values.get("group")}).fetchall()):
         return ()
-    name, partitions, records = found[0]
-    others = [from_name(other) for other, *_ in found[1:]]
+    name, partitions, records = groups[0]
+    others = [from_name(other) for other, *_ in groups[1:]]
     left_out = counted(records, "record") if records else "all records"
     note = (
         f"group {listed([from_name(name)])} does not read {counted(partitions, 'partition')} of "
@@ -204,38 +213,42 @@ def on_uncommitted(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, 
     if query.name != "offsets_at":
         return ()
     sql = named_queries()[query.name].sql.partition("\nselect ")[0] + _UNCOMMITTED
-    found = rows.execute(sql, {"group": values.get("group"), "moment": values["moment"]})
-    places: dict[str, list[str]] = {}
+    cursor = rows.execute(sql, {"group": values.get("group"), "moment": values["moment"]})
+    by_group: dict[str, list[str]] = {}
     absent = []
-    for group, topic, count, committed in found:
+    for group, topic, count, committed in cursor:
         if topic is None:
             absent.append(from_name(group))
         else:
-            places.setdefault(from_name(group), []).append(
+            by_group.setdefault(from_name(group), []).append(
                 _describe_uncommitted(from_name(topic), count, committed)
             )
-    said = []
-    if places:
-        where = {group: f" ({_join_first(each)})" for group, each in places.items()}
-        said.append(
+    messages = []
+    if by_group:
+        details = {group: f" ({_join_first(partitions)})" for group, partitions in by_group.items()}
+        messages.append(
             "the answer leaves out the partitions that had no commit on disk at that time, for "
-            f"group{'s' * (len(places) > 1)} {listed(list(places), where)}."
+            f"group{'s' * (len(by_group) > 1)} {listed(list(by_group), details)}."
         )
     if absent:
-        said.append(
+        messages.append(
             f"the answer leaves out group{'s' * (len(absent) > 1)} {listed(absent)}, which had no "
             "registration or commit in force at that time. See the query group_lives."
         )
-    return tuple(said)
+    return tuple(messages)
 
 
 def _describe_uncommitted(topic: str, count: int, committed: str | None) -> str:
     """Name the partitions below ``count`` that the comma-separated list ``committed`` lacks."""
     if committed is None:
         return f"all of {shorten(topic)}"
-    held = {int(it) for it in committed.split(",") if int(it) < count}
-    first = islice((it for it in range(count) if it not in held), MAX_NAMES)
-    return _join_first([f"{shorten(topic)}/{it}" for it in first], count - len(held))
+    with_commit = {int(partition) for partition in committed.split(",") if int(partition) < count}
+    first = islice(
+        (partition for partition in range(count) if partition not in with_commit), MAX_NAMES
+    )
+    return _join_first(
+        [f"{shorten(topic)}/{partition}" for partition in first], count - len(with_commit)
+    )
 
 
 def _join_first(items: list[str], total: int = 0) -> str:
@@ -259,13 +272,13 @@ def on_lost_partitions(rows: Rows, query: NamedQuery, values: Values) -> tuple[s
 
 
 def on_older_losses(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
-    """The note on lost offsets that the database of an earlier release lacks."""
+    """The note on lost offsets that an earlier release did not store."""
     return notes.on_older_losses(rows, values.get("group")) if query.name == "offset_losses" else ()
 
 
 def on_unread_folders(rows: Rows, query: NamedQuery, _: Values) -> tuple[str, ...]:
-    """The note on a list of orphans or copies, if other folders have segments too."""
-    return notes.on_unread_folders(rows) if query.name in _OF_FOLDERS else ()
+    """The note on a list of orphans or copies, if other directories have segments too."""
+    return notes.on_unread_folders(rows) if query.name in _DIRECTORY_QUERIES else ()
 
 
 def on_unrecorded(_rows: Rows, query: NamedQuery, _values: Values) -> tuple[str, ...]:
@@ -273,7 +286,7 @@ def on_unrecorded(_rows: Rows, query: NamedQuery, _values: Values) -> tuple[str,
     return (_UNRECORDED[query.name],) if query.name in _UNRECORDED else ()
 
 
-#: Each check reads other tables than the answer, and so needs other permissions.
+#: Each check reads other tables than the query, and so needs other permissions.
 CHECKS: Final[tuple[Check, ...]] = (
     on_limit,
     on_gaps,

@@ -1,4 +1,9 @@
-"""What the reader of an answer must know. Every front end shows these notes."""
+"""Write the notes that accompany a query result, such as "payloads are truncated".
+
+Every front end calls the ``on_…`` functions, each of which returns the notes on one subject. They
+warn about data that the build omitted, that is lost, or that no consumer receives.
+:mod:`inspect_db.sql.limit_notes` adds the checks that apply to all named queries.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +24,11 @@ from inspect_db.sql.functions import FUNCTIONS
 from inspect_db.sql.lexer import tables_of, tokens_of, words_of
 from inspect_db.values import SqlValue, from_name
 
-#: The groups that lack commits. The revisions of a group, topic and epoch are consecutive, and so
-#: are the epochs of a group. So a gap shows that commits are gone, and the records around the gap
-#: show when they were made. Without a span of time, every gap counts. An unknown time never rules
-#: out a gap.
-_GROUPS: Final = """
+#: The groups with missing commits. The revisions of a group, topic and epoch are consecutive, and
+#: so are the epochs of a group. So a gap shows that commits are gone, and the records around the
+#: gap show when they were made. Without a span of time, every gap counts. An unknown time never
+#: rules out a gap.
+_GROUPS_WITH_GAPS: Final = """
 with runs as (
     select *, max(last_revision) over (
         partition by group_name, topic, epoch order by first_revision
@@ -57,7 +62,8 @@ order by group_name
 #: The largest value of ``--payload-bytes``.
 MOST_PAYLOAD_BYTES: Final = 1 << 20
 #: A statement can be much cheaper than a count of all records, so its note counts only this many.
-_ENOUGH: Final = 10_000
+_MAX_COUNTED: Final = 10_000
+#: One row for each payload of more than ``:size`` bytes, outside the topic ``:omitted``.
 _LONGER: Final = """
 select 1 from "{0}".segments as s cross join "{0}"._record_rows as r using (file_id)
 where s.largest_record > :size and s.topic is not :omitted and r.payload_bytes > :size
@@ -66,9 +72,11 @@ _STAGED: Final = "staged_records"
 _LONGER_STAGED: Final = 'select 1 from "{0}".staged_records where payload_bytes > :size'
 _WITH_PAYLOADS: Final = frozenset((*RECORD_VIEWS, _STAGED))
 #: Words that end a comparison.
-_ENDS: Final = frozenset(("and", "or", "from", "where", "then", "group", "order", "limit"))
+_COMPARISON_ENDS: Final = frozenset(
+    ("and", "or", "from", "where", "then", "group", "order", "limit")
+)
 #: Unreachable records are on the disk, so a search finds them.
-_LOST: Final = """
+_LOST_OFFSETS: Final = """
 select topic, partition, records from damage
 where kind <> 'unreachable' and (:topic is null or topic = :topic)
 """
@@ -82,7 +90,7 @@ where declared = 0 and topic <> :internal and (:topic is null or topic = :topic)
   )
 order by topic
 """
-_OF_FRAMES: Final = frozenset(("timeline", "transaction_history"))
+_JOURNAL_QUERIES: Final = frozenset(("timeline", "transaction_history"))
 _OLDER_FRAMES: Final = (
     "an earlier release built this database. It cannot always tell an initialisation from an "
     "abort, and lacks the topics of aborted transactions. Build it again from the log directory."
@@ -124,15 +132,15 @@ where class = 'foreign' and type <> 'directory' and size > 0
 
 
 class Cut(str):
-    """A note which says that a limit or a known loss has cut the answer."""
+    """A note which says that a limit or a known loss has made the result incomplete."""
 
     __slots__ = ()
 
 
 def on_query(rows: Rows, query: NamedQuery, values: Mapping[str, SqlValue]) -> tuple[str, ...]:
-    """The notes on the answer of a named query. Its other databases must be attached."""
+    """The notes on the result of a named query. Its other databases must be attached."""
     others = [item.name for item in query.databases]
-    older = _OLDER_FRAMES if query.name in _OF_FRAMES and _has_older_frames(rows) else None
+    older = _OLDER_FRAMES if query.name in _JOURNAL_QUERIES and _has_older_frames(rows) else None
     return (*filter(None, [older]), *_on_evidence(rows, others))
 
 
@@ -140,9 +148,9 @@ def _has_older_frames(rows: Rows) -> bool:
     return coverage_of(rows) is None and journal_lack(rows) is not None
 
 
-def on_search(rows: Rows, table: str, only: str) -> str | None:
-    """The note on a search without evidence, in the rows that meet the condition ``only``."""
-    return _on_payloads(rows, "main", table, "searched", -1, only)
+def on_search(rows: Rows, table: str, condition: str) -> str | None:
+    """The note on a search without evidence, in the rows that meet the SQL ``condition``."""
+    return _on_payloads(rows, "main", table, "searched", -1, condition)
 
 
 def on_losses(rows: Rows, topic: SqlValue = None) -> tuple[str, ...]:
@@ -151,7 +159,7 @@ def on_losses(rows: Rows, topic: SqlValue = None) -> tuple[str, ...]:
     if coverage and "damage" not in coverage.tables:
         return ()
     lost: Counter[str] = Counter()
-    for name, partition, count in rows.execute(_LOST, {"topic": topic}):
+    for name, partition, count in rows.execute(_LOST_OFFSETS, {"topic": topic}):
         lost[f"{from_name(name)}/{int(partition)}"] += int(count)
     if not lost:
         return ()
@@ -162,11 +170,11 @@ def on_losses(rows: Rows, topic: SqlValue = None) -> tuple[str, ...]:
 
 
 def on_orphans(rows: Rows, topic: SqlValue = None, schema: str = "main") -> tuple[str, ...]:
-    """The note on an answer about one topic or all, if it can have records of orphans."""
+    """The note on a result about one topic or all, if it can have records of orphans."""
     if coverage_of(rows, schema):
         return ()
-    found = rows.execute(_ORPHANS.format(schema), {"topic": topic, "internal": INTERNAL_TOPIC})
-    if not (names := [from_name(name) for (name,) in found]):
+    cursor = rows.execute(_ORPHANS.format(schema), {"topic": topic, "internal": INTERNAL_TOPIC})
+    if not (names := [from_name(name) for (name,) in cursor]):
         return ()
     note = (
         f"the answer can include records of the orphaned director{'ies' if names[1:] else 'y'} "
@@ -176,9 +184,9 @@ def on_orphans(rows: Rows, topic: SqlValue = None, schema: str = "main") -> tupl
 
 
 def find_unread_folders(rows: Rows) -> list[str]:
-    """Find the folders with segments that the build did not read, such as ``orders copy``.
+    """Find the directories with segments that the build did not read, such as ``orders copy``.
 
-    A broker ignores a folder whose name is no topic name, and folders inside other folders.
+    A broker ignores a directory whose name is not a topic name, and nested directories.
     """
     paths = (from_name(path).rpartition("/") for (path,) in rows.execute(_UNREAD_SEGMENTS))
     return sorted(
@@ -191,7 +199,7 @@ def find_unread_folders(rows: Rows) -> list[str]:
 
 
 def on_unread_folders(rows: Rows, topic: SqlValue = None) -> tuple[str, ...]:
-    """The note on folders that were not read. They can have records of any ``topic``."""
+    """The note on directories that were not read. They can have records of any ``topic``."""
     if not (folders := find_unread_folders(rows)):
         return ()
     several = len(folders) > 1
@@ -211,7 +219,8 @@ def on_older_losses(rows: Rows, group: SqlValue = None) -> tuple[str, ...]:
     coverage = coverage_of(rows)
     if _read_schema_version(rows) >= 9 or (coverage and "offset_losses" not in coverage.tables):
         return ()
-    if not (names := [from_name(it) for (it,) in rows.execute(_OMITTED_LOSSES, {"group": group})]):
+    names = [from_name(name) for (name,) in rows.execute(_OMITTED_LOSSES, {"group": group})]
+    if not names:
         return ()
     note = (
         f"an earlier release built this database, and left out offsets that group"
@@ -228,9 +237,11 @@ def _read_schema_version(rows: Rows) -> int:
 
 def on_committed(rows: Rows, sql: str) -> tuple[str, ...]:
     """The notes on a statement that takes ``committed_records`` for what consumers receive."""
-    schemas = [it for it, table in tables_of(words_of(sql)) if table == "committed_records"]
-    known = {"main", *map(str.lower, _attached(rows))} if schemas else ()
-    return tuple(note for it in schemas if it in known for note in on_orphans(rows, schema=it))
+    schemas = [schema for schema, table in tables_of(words_of(sql)) if table == "committed_records"]
+    known = {"main", *map(str.lower, _attached_schemas(rows))} if schemas else ()
+    return tuple(
+        note for name in schemas if name in known for note in on_orphans(rows, schema=name)
+    )
 
 
 def on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
@@ -238,11 +249,13 @@ def on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
     words, tokens = words_of(sql), [token[0] for token in tokens_of(sql)]
     if not any(table in _WITH_PAYLOADS for _, table in tables_of(words)):
         return ()
-    for at in (at for at, word in enumerate(words) if word == "payload"):
+    for index in (index for index, word in enumerate(words) if word == "payload"):
         # The column can be inside a function, and the pattern can consist of several parts.
-        after = list(takewhile(lambda it: it.lower() not in _ENDS, tokens[at + 1 : at + 16]))
-        if "instr" in words[max(at - 6, 0) : at] or {"like", "glob"} & {*map(str.lower, after)}:
-            texts = (values.get(it[1:]) if it[0] in ":@$" else it for it in after)
+        following = tokens[index + 1 : index + 16]
+        after = list(takewhile(lambda token: token.lower() not in _COMPARISON_ENDS, following))
+        in_instr = "instr" in words[max(index - 6, 0) : index]
+        if in_instr or {"like", "glob"} & {*map(str.lower, after)}:
+            texts = (values.get(token[1:]) if token[0] in ":@$" else token for token in after)
             if any(isinstance(text, str) and not text.isascii() for text in texts):
                 return (
                     "JSON can store such letters as escapes. The query payload_search finds both.",
@@ -251,9 +264,9 @@ def on_escapes(sql: str, values: Mapping[str, object]) -> tuple[str, ...]:
 
 
 def on_statement(rows: Rows, sql: str) -> tuple[str, ...]:
-    """The notes on the answer of any statement."""
+    """The notes on the result of any statement."""
     words = words_of(sql)
-    attached = _attached(rows)
+    attached = _attached_schemas(rows)
     others = sorted(name for name in attached if name.lower() in words)
     return (
         *_on_records(rows, words, {name.lower() for name in attached}),
@@ -263,7 +276,7 @@ def on_statement(rows: Rows, sql: str) -> tuple[str, ...]:
 
 
 def _on_omissions(rows: Rows, words: list[str]) -> Iterator[str]:
-    """Say so if the build left rows or values out of the tables that a statement reads."""
+    """Yield a note if the build left rows or values out of the tables that a statement reads."""
     tables = {table for schema, table in tables_of(words) if schema == "main"}
     if tables & {"records", "orphan_contents", "orphan_directories"}:
         yield from on_unread_folders(rows)
@@ -274,7 +287,7 @@ def _on_omissions(rows: Rows, words: list[str]) -> Iterator[str]:
         yield OLDER_SETTINGS
 
 
-def _attached(rows: Rows) -> set[str]:
+def _attached_schemas(rows: Rows) -> set[str]:
     try:
         names = {name for _, name, _ in rows.execute("pragma database_list")}
     except UnicodeDecodeError:  # a path is not UTF-8; only Datasette forbids this other form
@@ -283,13 +296,13 @@ def _attached(rows: Rows) -> set[str]:
 
 
 def missing_commits(rows: Rows, query: NamedQuery, values: Mapping[str, SqlValue]) -> str | None:
-    """The note on commits that the answer lacks, or ``None`` if the database shows no gap."""
+    """The note on commits that are missing from the result, or ``None`` if there is no gap."""
     if query.if_commits_are_missing is None:
         return None
-    asked = {key: values.get(key, values.get("moment")) for key in ("since", "until")}
-    asked |= {"group": values.get("group", values.get("who")), "topic": values.get("topic")}
-    found = rows.execute(_GROUPS, asked)
-    if not (groups := [from_name(name) for (name,) in found]):
+    filters = {key: values.get(key, values.get("moment")) for key in ("since", "until")}
+    filters |= {"group": values.get("group", values.get("who")), "topic": values.get("topic")}
+    cursor = rows.execute(_GROUPS_WITH_GAPS, filters)
+    if not (groups := [from_name(name) for (name,) in cursor]):
         return None
     return (
         f"earlier revisions of group{'s' * (len(groups) > 1)} {listed(groups)} are no longer on "
@@ -303,32 +316,35 @@ def _on_evidence(rows: Rows, others: list[str]) -> Iterator[str]:
             yield coverage.note if schema == "main" else f"{schema}: {coverage.note}"
 
 
-def reads_payloads(question: NamedQuery | Table | str) -> bool:
-    """Does the answer depend on the payloads in the database, even with evidence?"""
-    if isinstance(question, NamedQuery):
+def reads_payloads(query: NamedQuery | Table | str) -> bool:
+    """Does the result depend on the payloads in the database, even with evidence?"""
+    if isinstance(query, NamedQuery):
         return False
-    words = words_of(question.sql(()) if isinstance(question, Table) else question)
+    words = words_of(query.sql(()) if isinstance(query, Table) else query)
     views = any(table in _WITH_PAYLOADS for _, table in tables_of(words))
-    return views and (_names_payload(words) or _has_star(words))
+    return views and (_mentions_payload(words) or _has_star(words))
 
 
-def _names_payload(words: Sequence[str]) -> bool:
-    return any(it == "payload" and to != "(" for it, to in pairwise([*words, ""]))
+def _mentions_payload(words: Sequence[str]) -> bool:
+    return any(word == "payload" and following != "(" for word, following in pairwise([*words, ""]))
 
 
 def _has_star(words: Sequence[str]) -> bool:
-    return any(to == "*" and it in {"select", "distinct", ",", "."} for it, to in pairwise(words))
+    return any(
+        following == "*" and word in {"select", "distinct", ",", "."}
+        for word, following in pairwise(words)
+    )
 
 
 def _on_records(rows: Rows, words: list[str], attached: set[str]) -> Iterator[str]:
-    """Say so if a statement reads records or payloads that are missing or cut."""
+    """Yield a note if a statement reads records or payloads that are missing or truncated."""
     for schema, table in tables_of(words):
         if schema != "main" and schema not in attached:
             continue
         note = None
         if table in _WITH_PAYLOADS:
             note = _on_view(rows, schema, table, words)
-        elif table == "consumer_records" and _names_payload(words):
+        elif table == "consumer_records" and _mentions_payload(words):
             note = (
                 "consumer_records has only the beginning of a payload, and only if the record is "
                 "faulty. To search payloads, use the view records."
@@ -336,7 +352,7 @@ def _on_records(rows: Rows, words: list[str], attached: set[str]) -> Iterator[st
         if note:
             yield note if schema == "main" else f"{schema}: {note}"
     if _reads_with_default_limit(words) and (
-        longer := _longer(rows, _LONGER.format("main"), DEFAULT_LIMIT, None, _ENOUGH)
+        longer := _count_longer(rows, _LONGER.format("main"), DEFAULT_LIMIT, None, _MAX_COUNTED)
     ):
         yield (
             f"the log directory has {longer} of more than {DEFAULT_LIMIT:,} bytes. payload() and "
@@ -353,39 +369,47 @@ def _reads_with_default_limit(words: Sequence[str]) -> bool:
 
 def _on_view(rows: Rows, schema: str, view: str, words: Sequence[str]) -> str | None:
     built = rows.execute(f'select records, payload_bytes from "{schema}".build')
-    ((records, stored),) = built.fetchall()
+    ((records, stored_bytes),) = built.fetchall()
     if records != "all":
         return (
             f"the database was built with --records {records}, so records are missing. Build it "
             "again with --records all."
         )
-    # Nobody takes a column that is empty in every row of `select *` for the payload.
-    if _names_payload(words) or (stored and _has_star(words)):
-        return _on_payloads(rows, schema, view, "read", _ENOUGH)
+    # If no payloads are stored, `select *` needs no note: the column is obviously empty.
+    if _mentions_payload(words) or (stored_bytes and _has_star(words)):
+        return _on_payloads(rows, schema, view, "read", _MAX_COUNTED)
     return None
 
 
 def _on_payloads(
-    rows: Rows, schema: str, view: str, verb: str, most: int, only: str = "true"
+    rows: Rows, schema: str, view: str, verb: str, count_limit: int, condition: str = "true"
 ) -> str | None:
-    ((stored,),) = rows.execute(f'select payload_bytes from "{schema}".build').fetchall()
+    """Return the note on payloads that the database has only in part, or ``None``.
+
+    ``verb`` is ``read`` or ``searched``. ``count_limit`` is -1 for an exact count.
+    """
+    ((stored_bytes,),) = rows.execute(f'select payload_bytes from "{schema}".build').fetchall()
     whole_or_null = view == "committed_records"
-    sql = f"{_LONGER_STAGED if view == _STAGED else _LONGER} and {only}"
-    longer = _longer(
-        rows, sql.format(schema), stored, INTERNAL_TOPIC if whole_or_null else None, most
+    sql = f"{_LONGER_STAGED if view == _STAGED else _LONGER} and {condition}"
+    longer = _count_longer(
+        rows,
+        sql.format(schema),
+        stored_bytes,
+        INTERNAL_TOPIC if whole_or_null else None,
+        count_limit,
     )
     if not longer:
         return None
     if verb == "searched":
         advice = "To search the files instead, add --evidence LOG_DIR."
-    elif stored < MOST_PAYLOAD_BYTES:
+    elif stored_bytes < MOST_PAYLOAD_BYTES:
         advice = f"Build it again with --payload-bytes {MOST_PAYLOAD_BYTES}."
     elif view == _STAGED:
         advice = "`inspect-db dump` prints the whole journal."
     else:
         advice = f"With --evidence, use payload(file_id, position, {MAX_RECORD_BYTES})."
-    size = counted(stored, "byte")
-    if not stored:
+    size = counted(stored_bytes, "byte")
+    if not stored_bytes:
         return f"payloads are null, because the database does not contain them. {advice}"
     if whole_or_null:
         return (
@@ -398,8 +422,8 @@ def _on_payloads(
     )
 
 
-def _longer(rows: Rows, sql: str, size: int, omitted: str | None, most: int) -> str:
+def _count_longer(rows: Rows, sql: str, size: int, omitted: str | None, count_limit: int) -> str:
     """The number of payloads above ``size`` in words, or an empty text if there are none."""
-    values = {"size": size, "omitted": omitted, "most": most}
+    values = {"size": size, "omitted": omitted, "most": count_limit}
     ((count,),) = rows.execute(f"select count(*) from ({sql} limit :most)", values).fetchall()
-    return "at least " * (count == most) + counted(count, "payload") if count else ""
+    return "at least " * (count == count_limit) + counted(count, "payload") if count else ""

@@ -1,4 +1,6 @@
-"""Find the payloads that may contain a text, in one part of a file at a time.
+"""Find the payloads that may contain a text, for :mod:`inspect_db.sql.search`.
+
+Files are read in *chunks* of a few MiB, so that memory stays bounded and a search can stop early.
 
 The database says where the records are. Their bytes come from the log directory, and only if they
 are unchanged (:mod:`inspect_db.db.record_reader`). Where the files cannot be read, the beginnings
@@ -18,20 +20,20 @@ from cursus.findings import FormatError
 from cursus.formats.metadata import journal as journal
 from cursus.replay.checks.journal_scan import VERSIONS
 from inspect_db.db.record_reader import EvidenceReader, Excerpt, ReadRefused, Rows, read, read_frame
-from inspect_db.sql.functions import decoded
+from inspect_db.sql.functions import decode_any_format
 from inspect_db.values import from_name
 
-#: A digest covers one block. The last record of a part reaches into the next block, which is then
-#: checked twice. So a part has several blocks.
-_BLOCK: Final = 1 << 20
-_PART: Final = 8 * _BLOCK
+#: A digest covers one block. The last record of a chunk reaches into the next block, which is then
+#: checked twice. So a chunk has several blocks.
+_BLOCK_BYTES: Final = 1 << 20
+_CHUNK_BYTES: Final = 8 * _BLOCK_BYTES
 #: The pattern for escapes covers only this many characters. The query checks the whole text.
 _CHARACTERS: Final = 200
 #: The position of a frame, and the number of a record in it.
 Address = tuple[int, int]
 
 
-class Sought:
+class TextFilter:
     """A quick test that accepts every payload which the SQL of a search can accept."""
 
     def __init__(self, needles: Sequence[bytes], unescaped: str = "") -> None:
@@ -69,7 +71,7 @@ def _spellings(character: str) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
+class SearchedTable:
     """Where the records of a table are, as SQL.
 
     ``rows`` has one row for each record, and ``item`` is its number in its frame. ``frames`` has
@@ -84,7 +86,7 @@ class Table:
     files: str
 
 
-LOGS: Final = Table(
+LOGS: Final = SearchedTable(
     "records",
     "_record_rows",
     "0",
@@ -92,7 +94,7 @@ LOGS: Final = Table(
     "select file_id, path, largest_record from segments join files using (file_id) "
     "order by segments.topic, segments.partition, segments.base_offset",
 )
-JOURNAL: Final = Table(
+JOURNAL: Final = SearchedTable(
     "staged_records",
     "staged_records",
     "item",
@@ -103,11 +105,11 @@ JOURNAL: Final = Table(
 
 
 @dataclass(slots=True)
-class Part:
+class Chunk:
     """The payloads that may contain the text, in the frames that begin in a range of a file.
 
-    No payload is longer than ``largest``. If the file was ``refused``, ``missed`` payloads could
-    not be searched whole.
+    No payload is longer than ``largest``. ``refused`` says why the file could not be read, and
+    ``missed`` counts the payloads that were therefore not searched in full.
     """
 
     file_id: int
@@ -121,28 +123,30 @@ class Part:
     missed: int = 0
 
 
-class Parts:
-    """The parts of all files of a table. Only the rows that meet the condition ``only`` count."""
+class ChunkReader:
+    """Reads the files of a table chunk by chunk, for the rows that meet the SQL ``only``."""
 
     def __init__(
-        self, rows: Rows, reader: EvidenceReader | None, table: Table, only: str = "true"
+        self, rows: Rows, reader: EvidenceReader | None, table: SearchedTable, only: str = "true"
     ) -> None:
         self.rows, self.reader, self.table, self.only = rows, reader, table, only
-        ((self._stored,),) = rows.execute("select payload_bytes from build").fetchall()
-        self._range = (
+        ((self._stored_bytes,),) = rows.execute("select payload_bytes from build").fetchall()
+        self._range_sql = (
             f"from {table.rows} where file_id = ? and position >= ? and position < ? and {only}"
         )
 
-    def ranges(self) -> Iterator[Part]:
-        """Yield the parts without payloads, in the order of topics, partitions and offsets."""
+    def ranges(self) -> Iterator[Chunk]:
+        """Yield the chunks without payloads, in the order of topics, partitions and offsets."""
         for file_id, path, largest in self.rows.execute(self.table.files).fetchall():
-            yield from self._divided(Part(file_id, from_name(path), largest, 0, 1 << 62), _PART)
+            yield from self._split(
+                Chunk(file_id, from_name(path), largest, 0, 1 << 62), _CHUNK_BYTES
+            )
 
-    def each(self, sought: Sought) -> Iterator[Part]:
-        """Yield the parts with their payloads."""
-        for part in self.ranges():
-            reader = self.reader if part.largest > self._stored else None
-            yield from self._filled(part, reader, sought)
+    def each(self, text_filter: TextFilter) -> Iterator[Chunk]:
+        """Yield the chunks with their payloads."""
+        for chunk in self.ranges():
+            reader = self.reader if chunk.largest > self._stored_bytes else None
+            yield from self._read_candidates(chunk, reader, text_filter)
 
     def total(self) -> int:
         """The number of all records."""
@@ -151,125 +155,139 @@ class Parts:
             sql = f"select count(*) from staged_records where {self.only}"
         return int(self.rows.execute(sql).fetchone()[0])
 
-    def count(self, part: Part, condition: str = "true") -> int:
-        """The number of records in a part."""
-        sql = f"select count(*) {self._range} and {condition}"
-        return int(self.rows.execute(sql, (part.file_id, part.start, part.end)).fetchone()[0])
+    def count(self, chunk: Chunk, condition: str = "true") -> int:
+        """The number of records in a chunk."""
+        sql = f"select count(*) {self._range_sql} and {condition}"
+        return int(self.rows.execute(sql, (chunk.file_id, chunk.start, chunk.end)).fetchone()[0])
 
-    def _divided(self, whole: Part, size: int) -> Iterator[Part]:
-        sql, at = f"select position {self._range} order by position limit 1", whole.start
-        while first := self.rows.execute(sql, (whole.file_id, at, whole.end)).fetchone():
-            at = first[0] - first[0] % size + size
-            yield Part(whole.file_id, whole.path, whole.largest, first[0], at)
+    def _split(self, chunk: Chunk, size: int) -> Iterator[Chunk]:
+        """Split a chunk at multiples of ``size`` bytes, and skip the ranges without records."""
+        sql, start = f"select position {self._range_sql} order by position limit 1", chunk.start
+        while first := self.rows.execute(sql, (chunk.file_id, start, chunk.end)).fetchone():
+            start = first[0] - first[0] % size + size
+            yield Chunk(chunk.file_id, chunk.path, chunk.largest, first[0], start)
 
-    def _filled(self, part: Part, reader: EvidenceReader | None, sought: Sought) -> Iterator[Part]:
+    def _read_candidates(
+        self, chunk: Chunk, reader: EvidenceReader | None, text_filter: TextFilter
+    ) -> Iterator[Chunk]:
+        """Read the candidate payloads of a chunk from its file, or else from the database."""
         if reader is not None:
             try:
-                self._from_file(part, reader, sought)
+                self._from_file(chunk, reader, text_filter)
             except ReadRefused as error:
-                if part.end - part.start > _BLOCK:  # the other blocks may be unchanged
-                    for block in self._divided(part, _BLOCK):
-                        yield from self._filled(block, reader, sought)
+                if chunk.end - chunk.start > _BLOCK_BYTES:  # the other blocks may be unchanged
+                    for block in self._split(chunk, _BLOCK_BYTES):
+                        yield from self._read_candidates(block, reader, text_filter)
                     return
-                part.refused = str(error)
-                part.missed = self.count(part, f"payload_bytes > {int(self._stored)}")
-        if reader is None or part.refused:
-            self._from_database(part, sought)
-        yield part
+                chunk.refused = str(error)
+                chunk.missed = self.count(chunk, f"payload_bytes > {int(self._stored_bytes)}")
+        if reader is None or chunk.refused:
+            self._from_database(chunk, text_filter)
+        yield chunk
 
-    def _from_database(self, part: Part, sought: Sought) -> None:
-        needles = [*sought.needles, *[b"\\"] * sought.escaped]
+    def _from_database(self, chunk: Chunk, text_filter: TextFilter) -> None:
+        needles = [*text_filter.needles, *[b"\\"] * text_filter.escaped]
         tests = " or ".join("instr(cast(payload as blob), ?)" for _ in needles)
-        found = self.rows.execute(
-            f"select position, {self.table.item}, cast(payload as blob) {self._range} "
+        cursor = self.rows.execute(
+            f"select position, {self.table.item}, cast(payload as blob) {self._range_sql} "
             f"and {f'({tests})' if all(needles) else 'payload is not null'}",
-            (part.file_id, part.start, part.end, *(needles if all(needles) else ())),
+            (chunk.file_id, chunk.start, chunk.end, *(needles if all(needles) else ())),
         )
-        part.payloads = {(at, item): data for at, item, data in found if sought.may_be_in(data)}
+        chunk.payloads = {
+            (position, item): data for position, item, data in cursor if text_filter.may_be_in(data)
+        }
 
-    def _from_file(self, part: Part, reader: EvidenceReader, sought: Sought) -> None:
-        where = (part.file_id, part.start, part.end)
+    def _from_file(self, chunk: Chunk, reader: EvidenceReader, text_filter: TextFilter) -> None:
+        bounds = (chunk.file_id, chunk.start, chunk.end)
         last = self.rows.execute(
             f"select position + length from {self.table.frames} where file_id = ? and position = "
-            f"(select position {self._range} order by position desc limit 1)",
-            (part.file_id, *where),
+            f"(select position {self._range_sql} order by position desc limit 1)",
+            (chunk.file_id, *bounds),
         ).fetchone()
-        found = last and read(self.rows, reader, part.file_id, part.start, last[0] - part.start)
-        if not found:
+        excerpt = last and read(
+            self.rows, reader, chunk.file_id, chunk.start, last[0] - chunk.start
+        )
+        if not excerpt:
             raise ReadRefused("the database has records outside their file; build it again")
-        part.grown = found.grown
+        chunk.grown = excerpt.grown
         if self.table is JOURNAL:
-            sql = f"select position, item, payload_bytes {self._range} order by position"
-            payloads = _staged(found, self.rows.execute(sql, where).fetchall())
-        elif sought.may_be_in(found.data):
-            sql = f"select position {self._range} order by position"
-            payloads = _logged(found, [at for (at,) in self.rows.execute(sql, where)])
+            sql = f"select position, item, payload_bytes {self._range_sql} order by position"
+            payloads = _journal_payloads(excerpt, self.rows.execute(sql, bounds).fetchall())
+        elif text_filter.may_be_in(excerpt.data):
+            sql = f"select position {self._range_sql} order by position"
+            payloads = _log_payloads(
+                excerpt, [record_position for (record_position,) in self.rows.execute(sql, bounds)]
+            )
         else:
             return
-        part.payloads = {address: data for address, data in payloads if sought.may_be_in(data)}
-        if found.grown and not found.proven:
-            for position, _ in part.payloads:
-                read_frame(self.rows, reader, part.file_id, position)  # compares it with its row
+        chunk.payloads = {
+            address: data for address, data in payloads if text_filter.may_be_in(data)
+        }
+        if excerpt.grown and not excerpt.proven:
+            for position, _ in chunk.payloads:
+                read_frame(self.rows, reader, chunk.file_id, position)  # compares it with its row
 
 
-def _frame(found: Excerpt, position: int) -> bytes:
+def _frame_body(excerpt: Excerpt, position: int) -> bytes:
     """The bytes that the length field at ``position`` covers."""
-    at = position - found.position + 4
-    return found.data[at : at + int.from_bytes(found.data[at - 4 : at], "big")]
+    start = position - excerpt.position + 4
+    return excerpt.data[start : start + int.from_bytes(excerpt.data[start - 4 : start], "big")]
 
 
-def _changed(found: Excerpt, position: int) -> ReadRefused:
+def _changed_error(excerpt: Excerpt, position: int) -> ReadRefused:
     return ReadRefused(
-        f"{found.file.shown} was changed at byte {position:,} since the database was built"
+        f"{excerpt.file.shown} was changed at byte {position:,} since the database was built"
     )
 
 
-def _logged(found: Excerpt, positions: list[int]) -> Iterator[tuple[Address, bytes]]:
-    """The payloads of a log. A text can be in every record, so they are decoded by columns."""
-    bounds = _bounds(found, positions)
+def _log_payloads(excerpt: Excerpt, positions: list[int]) -> Iterator[tuple[Address, bytes]]:
+    """Yield the payloads of a log. They are decoded in bulk, because every record may match."""
+    bounds = _payload_bounds(excerpt, positions)
     for position, (start, end) in zip(positions, bounds, strict=False):
-        yield (position, 0), found.data[start:end]
+        yield (position, 0), excerpt.data[start:end]
     for position in positions[len(bounds) :]:
-        record = decoded(_frame(found, position))
+        record = decode_any_format(_frame_body(excerpt, position))
         if record is None:
-            raise _changed(found, position)
+            raise _changed_error(excerpt, position)
         yield (position, 0), record.payload
 
 
-def _bounds(found: Excerpt, positions: list[int]) -> list[tuple[int, int]]:
+def _payload_bounds(excerpt: Excerpt, positions: list[int]) -> list[tuple[int, int]]:
     """Where the payloads begin and end, up to the first record of another format."""
     import numpy as np
 
     from cursus.formats.segment.columns import MAGICS, SLACK, decode_frames
 
-    first = _frame(found, positions[0])
+    first = _frame_body(excerpt, positions[0])
     if first[:4] not in MAGICS:
         return []
-    data = np.frombuffer(found.data + bytes(SLACK), np.uint8)
+    data = np.frombuffer(excerpt.data + bytes(SLACK), np.uint8)
     position = np.array(positions, np.int64)
-    start = position - found.position
+    start = position - excerpt.position
     # The length of a record that damaged bytes follow is wrong here, so the columns end before it.
-    length = np.diff(start, append=len(found.data))
-    begins = first[: 10 + int.from_bytes(first[4:6], "big")]
-    payload = decode_frames(data, start, length, position, begins)[0].payload
+    length = np.diff(start, append=len(excerpt.data))
+    record_prefix = first[: 10 + int.from_bytes(first[4:6], "big")]
+    payload = decode_frames(data, start, length, position, record_prefix)[0].payload
     return list(zip(payload.start.tolist(), (payload.start + payload.length).tolist(), strict=True))
 
 
-def _staged(found: Excerpt, rows: list[tuple[int, int, int]]) -> Iterator[tuple[Address, bytes]]:
+def _journal_payloads(
+    excerpt: Excerpt, rows: list[tuple[int, int, int]]
+) -> Iterator[tuple[Address, bytes]]:
     """The payloads of the journal. It stores them in JSON, so each frame must be decoded."""
     records: Sequence[journal.StagedRecord] = ()
     current = None
     for position, item, size in rows:
         if position != current:
-            current, frame = position, _frame(found, position)
-            end = position - found.position + 4 + len(frame)
-            if journal.checksum(frame) != int.from_bytes(found.data[end : end + 4], "big"):
-                raise _changed(found, position)
+            current, frame = position, _frame_body(excerpt, position)
+            end = position - excerpt.position + 4 + len(frame)
+            if journal.checksum(frame) != int.from_bytes(excerpt.data[end : end + 4], "big"):
+                raise _changed_error(excerpt, position)
             try:
                 records = journal.records_in(journal.decode(frame, versions=VERSIONS["B"]))
             except FormatError:
-                raise _changed(found, position) from None
+                raise _changed_error(excerpt, position) from None
         text = records[item].message.payload if item < len(records) else None
         if text is None or len(payload := text.encode("utf-8", "surrogatepass")) != size:
-            raise _changed(found, position)
+            raise _changed_error(excerpt, position)
         yield (position, item), payload

@@ -1,4 +1,9 @@
-"""Convert what a Python program passes, such as a cell of a DataFrame, to a plain value."""
+"""Convert the parameters that a Python program passes to values that SQLite can bind.
+
+The Python API and the SQLAlchemy engine call this module, for example with a cell of a DataFrame.
+Three subclasses of ``str`` record what a text was made from, so that the name lookup can treat it
+accordingly.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ from inspect_db.values import SIGNED_MAX, SqlName, number
 _BYTES_IN_JSON: Final = ({"hex"}, {"base64"}, {"$base64", "encoded"})
 
 
-def plain(key: str, value: Any) -> Any:
+def to_builtin(key: str, value: Any) -> Any:
     """``value`` as a built-in type or a ``Decimal``. A missing value becomes ``None``.
 
     SQLite would compare a NumPy value as a blob of its memory. Raises :class:`QueryError`.
@@ -37,7 +42,7 @@ def plain(key: str, value: Any) -> Any:
         if numpy.isnat(value):
             return None
         unit = "ns" if numpy.datetime_data(value.dtype)[0] == "ns" else "us"
-        return Time(numpy.datetime_as_string(value, unit, timezone="UTC"))
+        return TimeText(numpy.datetime_as_string(value, unit, timezone="UTC"))
     if numpy and isinstance(value, numpy.generic):
         value = value.item()
     match value:
@@ -46,7 +51,7 @@ def plain(key: str, value: Any) -> Any:
         case float():
             return None if math.isnan(value) else value
         case datetime():
-            return Time(value.isoformat())
+            return TimeText(value.isoformat())
         case date() | UUID():
             return str(value)
         case bytearray() | memoryview():
@@ -58,8 +63,8 @@ def plain(key: str, value: Any) -> Any:
 
 def for_statement(key: str, value: Any) -> Any:
     """The stored form of a value for free SQL. A ``Decimal`` stays, as it can also be a key."""
-    value = plain(key, value)
-    if isinstance(value, Time):
+    value = to_builtin(key, value)
+    if isinstance(value, TimeText):
         return moment(f"parameter {key}", value)
     return number(value) if isinstance(value, int) and value > SIGNED_MAX else value
 
@@ -73,17 +78,17 @@ def as_number(value: float | Decimal) -> int | float | str:
 
 def for_query(key: str, value: Any) -> SqlName | None:
     """The text of a value for a named query, or its bytes."""
-    value = plain(key, value)
+    value = to_builtin(key, value)
     if value is None or isinstance(value, bytes):
         return value
     if isinstance(value, float | Decimal):
-        return Figure(value)
+        return NumberText(value)
     if isinstance(value, Iterable) and not isinstance(value, str | int):
-        return Printed(value)
+        return CollectionText(value)
     return str(value)
 
 
-class Figure(str):
+class NumberText(str):
     """The shortest text of a number, because a DataFrame turns integers into floats.
 
     ``spelled`` is what ``str()`` gives, such as ``1.50``.
@@ -92,19 +97,19 @@ class Figure(str):
     spelled: str
 
     def __new__(cls, value: float | Decimal) -> Self:
-        whole = math.isfinite(value) and value == int(value)
-        figure = super().__new__(cls, int(value) if whole else float(value))
-        figure.spelled = str(value)
-        return figure
+        is_integer = math.isfinite(value) and value == int(value)
+        text = super().__new__(cls, int(value) if is_integer else float(value))
+        text.spelled = str(value)
+        return text
 
 
-class Printed(str):
+class CollectionText(str):
     """The printed form of a collection, which is usually a mistake."""
 
     __slots__ = ()
 
 
-class Time(str):
+class TimeText(str):
     """The text of a value that is known to be a time."""
 
     __slots__ = ()

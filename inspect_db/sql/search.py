@@ -1,4 +1,7 @@
-"""Answer the queries that look for records: by text, by key, or by transaction.
+"""Run the named queries that search for records: by text, by key, or by transaction.
+
+:mod:`inspect_db.sql.session` and the web pages call this module. Only the pages set limits on rows
+and time.
 
 A search copies the rows whose payloads may contain the text into a temporary database, together
 with their payloads (:mod:`inspect_db.sql.payload_scan`). The SQL of the query then runs there. So
@@ -32,14 +35,14 @@ from inspect_db.schema.coverage import coverage_of, journal_lack
 from inspect_db.sql import checks, name_lookup, notes
 from inspect_db.sql.catalogue import NamedQuery, QueryError, named_queries
 from inspect_db.sql.lexer import words_of
-from inspect_db.sql.payload_scan import JOURNAL, LOGS, Part, Parts, Sought
-from inspect_db.sql.python_values import Figure, Printed
+from inspect_db.sql.payload_scan import JOURNAL, LOGS, Chunk, ChunkReader, TextFilter
+from inspect_db.sql.python_values import CollectionText, NumberText
 from inspect_db.values import SqlName, SqlValue, from_name, name, name_bytes
 
 #: The queries with a parameter ``text``, and the table that each one searches.
 SEARCHES: Final = {"payload_search": LOGS, "journal_records": JOURNAL}
-#: The queries that answer from the logs, and what the note on the journal says about a record.
-_OF_LOGS: Final = {
+#: The queries that read the logs, and what the note on the journal says about a record.
+_LOG_QUERIES: Final = {
     "records_of_key": " with this key",
     "payload_search": " with this text",
     "transaction_outcomes": "",
@@ -47,14 +50,14 @@ _OF_LOGS: Final = {
 #: The notes on the logs that a search has read. Each needs other tables, and so other permissions.
 ON_LOGS: Final = (notes.on_losses, notes.on_orphans, notes.on_unread_folders)
 #: A note names at most this many files.
-_NAMED: Final = 3
+_MAX_LISTED_FILES: Final = 3
 #: One statement copies the rows at this many positions.
-_AT_A_TIME: Final = 100
+_POSITIONS_PER_STATEMENT: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """An answer. ``stopped`` is true if a limit has ended the search.
+    """The result of a search. ``stopped`` is true if a limit has ended the search.
 
     ``gaps`` are those of the ``notes`` that say what was not searched.
     """
@@ -66,9 +69,9 @@ class Found:
     gaps: tuple[str, ...] = ()
 
 
-def is_search(query: NamedQuery, given: Mapping[str, object]) -> bool:
-    """Does the question look for a text in payloads? Then it needs :func:`answer`."""
-    return query.name in SEARCHES and "text" in given
+def is_search(query: NamedQuery, arguments: Mapping[str, object]) -> bool:
+    """Return whether the query searches payloads for a text, and so cannot run as plain SQL."""
+    return query.name in SEARCHES and "text" in arguments
 
 
 def with_evidence(query: NamedQuery, reader: EvidenceReader | None) -> NamedQuery:
@@ -80,7 +83,7 @@ def answer(
     rows: Rows,
     reader: EvidenceReader | None,
     query: NamedQuery,
-    given: Mapping[str, SqlName],
+    arguments: Mapping[str, SqlName],
     *,
     most: int | None = None,
     seconds: float = math.inf,
@@ -92,71 +95,83 @@ def answer(
     The search ends after ``most`` rows or about ``seconds``. It skips the records that do not meet
     the SQL condition ``only``. Raises :class:`QueryError`.
     """
-    began, room = time.monotonic(), math.inf if most is None else most
-    if not is_search(query, given):
-        query, values, said = checks.checked(rows, query, given, escaped=escaped)
-        said += notes.on_query(rows, query, values)
-        parts = Parts(rows, None, LOGS if query.name in _OF_LOGS else JOURNAL, only)
-        found, stop = _by_parts(parts, query, values, room, began + seconds)
-        return Found(_columns(query), iter(found), (*stop, *said), bool(stop), stop)
-    text = given["text"]
+    started, row_limit = time.monotonic(), math.inf if most is None else most
+    if not is_search(query, arguments):
+        query, values, messages = checks.checked(rows, query, arguments, escaped=escaped)
+        messages += notes.on_query(rows, query, values)
+        chunks = ChunkReader(rows, None, LOGS if query.name in _LOG_QUERIES else JOURNAL, only)
+        result_rows, stop = _run_by_chunks(chunks, query, values, row_limit, started + seconds)
+        return Found(
+            _result_columns(query), iter(result_rows), (*stop, *messages), bool(stop), stop
+        )
+    text = arguments["text"]
     # Bytes are taken as they are. What the text means depends on the payloads in the files.
-    _, values, said = checks.checked(
-        rows, with_evidence(query, reader), {**given, "text": b""}, escaped=escaped
+    _, values, messages = checks.checked(
+        rows, with_evidence(query, reader), {**arguments, "text": b""}, escaped=escaped
     )
-    parts = Parts(rows, reader, SEARCHES[query.name], only)
+    chunks = ChunkReader(rows, reader, SEARCHES[query.name], only)
     with _temporary_space():
         if isinstance(text, str):
-            text, remarks = _meant(parts, text, escaped, began + seconds / 2)
-            said += remarks
+            text, lookup_notes = _resolve_text(chunks, text, escaped, started + seconds / 2)
+            messages += lookup_notes
         values["text"] = text = name(text)
-        search = _Search(parts, query, text)
-        search.run(room, began + seconds)
+        search = _Search(chunks, query, text)
+        search.run(row_limit, started + seconds)
         result = search.result(values)
     gaps = tuple(search.notes())
-    said += [*gaps, *notes.on_query(rows, query, values)]
-    return Found(_columns(query), result, tuple(said), bool(search.stop), gaps)
+    messages += [*gaps, *notes.on_query(rows, query, values)]
+    return Found(_result_columns(query), result, tuple(messages), bool(search.stop_note), gaps)
 
 
-def _by_parts(
-    parts: Parts, query: NamedQuery, values: Mapping[str, SqlValue], most: float, end: float
+def _run_by_chunks(
+    chunks: ChunkReader,
+    query: NamedQuery,
+    values: Mapping[str, SqlValue],
+    max_rows: float,
+    deadline: float,
 ) -> tuple[list[tuple[SqlValue, ...]], tuple[str, ...]]:
-    """The rows of a query that needs no payloads, and the note if a limit has ended it."""
-    table, position = parts.table.name, _columns(query).index("position")
+    """Run a query that needs no payloads, chunk by chunk. Return its rows, and a note if it
+    stopped.
+    """
+    table, position = chunks.table.name, _result_columns(query).index("position")
     sql = (
         f"with {table} as (select * from main.{table} where file_id = :file_id "
-        f"and position >= :start and position < :end and {parts.only}) "
+        f"and position >= :start and position < :end and {chunks.only}) "
         f"select * from ({query.sql}\n) order by position"
     )
-    found: list[tuple[SqlValue, ...]] = []
-    before: list[Part] = []
-    for part in parts.ranges():
-        if before and time.monotonic() > end:
-            return found, (_stopped(parts, before, part, part.start),)
-        bounds = {"file_id": part.file_id, "start": part.start, "end": part.end}
-        for row in parts.rows.execute(sql, {**values, **bounds}).fetchall():
-            if len(found) >= most:
-                return found, (_stopped(parts, before, part, row[position], most),)
-            found.append(tuple(row))
-        before.append(part)
-    return found, ()
+    result_rows: list[tuple[SqlValue, ...]] = []
+    searched: list[Chunk] = []
+    for chunk in chunks.ranges():
+        if searched and time.monotonic() > deadline:
+            return result_rows, (_stop_note(chunks, searched, chunk, chunk.start),)
+        bounds = {"file_id": chunk.file_id, "start": chunk.start, "end": chunk.end}
+        for row in chunks.rows.execute(sql, {**values, **bounds}).fetchall():
+            if len(result_rows) >= max_rows:
+                return result_rows, (_stop_note(chunks, searched, chunk, row[position], max_rows),)
+            result_rows.append(tuple(row))
+        searched.append(chunk)
+    return result_rows, ()
 
 
-def _stopped(
-    parts: Parts, before: Iterable[Part], part: Part, position: int, most: float | None = None
+def _stop_note(
+    chunks: ChunkReader,
+    searched: Iterable[Chunk],
+    chunk: Chunk,
+    position: int,
+    max_rows: float | None = None,
 ) -> str:
-    """The note on a search that has ended at its time limit, or else after ``most`` rows."""
-    done = sum(map(parts.count, (*before, replace(part, end=position))))
-    why = "time limit" if most is None else f"limit of {counted(int(most), 'row')}"
+    """The note on a search that has ended at its time limit, or else after ``max_rows`` rows."""
+    done = sum(map(chunks.count, (*searched, replace(chunk, end=position))))
+    limit_name = "time limit" if max_rows is None else f"limit of {counted(int(max_rows), 'row')}"
     return (
-        f"the search stopped at its {why}, after {done:,} of "
-        f"{counted(parts.total(), 'record')}, at byte {position:,} of {part.path}. "
+        f"the search stopped at its {limit_name}, after {done:,} of "
+        f"{counted(chunks.total(), 'record')}, at byte {position:,} of {chunk.path}. "
         "`inspect-db query` has no such limit."
     )
 
 
 @cache
-def _columns(query: NamedQuery) -> tuple[str, ...]:
+def _result_columns(query: NamedQuery) -> tuple[str, ...]:
     with closing(apsw.Connection(":memory:")) as empty:
         for table in (LOGS.name, JOURNAL.name):
             empty.execute(f"create table {table} ({', '.join(schema_objects()[table].columns)})")
@@ -172,105 +187,130 @@ def _temporary_space() -> Iterator[None]:
         raise QueryError(NO_TEMPORARY_SPACE) from None
 
 
-def _meant(parts: Parts, text: str, escaped: bool, end: float) -> tuple[SqlName, list[str]]:
-    """What a pasted text means. Some payloads that contain its readings stand in for all."""
-    number = isinstance(text, Figure)
+def _resolve_text(
+    chunks: ChunkReader, text: str, escaped: bool, deadline: float
+) -> tuple[SqlName, list[str]]:
+    """Resolve a pasted search text to the value that it means, and return that with notes.
+
+    The name lookup needs a database, so it gets a small one with an example payload for each
+    reading of the text.
+    """
+    is_number = isinstance(text, NumberText)
     forms = [
         *name_lookup.all_readings(str(text)),
-        *([text.spelled] if isinstance(text, Figure) else []),
+        *([text.spelled] if isinstance(text, NumberText) else []),
     ]
-    needles = [it for it in dict.fromkeys(map(name_bytes, forms)) if it]
-    doubtful = len(needles) > 1 or "…" in text or isinstance(text, Printed)
+    needles = [form for form in dict.fromkeys(map(name_bytes, forms)) if form]
+    is_ambiguous = len(needles) > 1 or "…" in text or isinstance(text, CollectionText)
     examples: dict[tuple[bytes, bool], bytes] = {}
-    unsure = []
-    for part in parts.each(Sought(needles)) if doubtful and needles else ():
-        for payload in part.payloads.values():
-            examples |= {(it, it == payload): payload for it in needles if it in payload}
+    timeout_notes = []
+    for chunk in chunks.each(TextFilter(needles)) if is_ambiguous and needles else ():
+        for payload in chunk.payloads.values():
+            examples |= {(form, form == payload): payload for form in needles if form in payload}
         # Once the text itself is found, it no longer matters whether a payload equals a reading.
         seen = {needle for needle, _ in examples}
-        if not number and name_bytes(name(str(text))) in seen:
-            needles[:] = [it for it in needles if it not in seen]
+        if not is_number and name_bytes(name(str(text))) in seen:
+            needles[:] = [form for form in needles if form not in seen]
         if not needles:
             break
-        if time.monotonic() > end:
-            unsure = ["the text has quotes or escapes, and not all its meanings were looked for."]
+        if time.monotonic() > deadline:
+            timeout_notes = [
+                "the text has quotes or escapes, and not all its meanings were looked for."
+            ]
             break
-    with closing(apsw.Connection(":memory:")) as few:
-        few.execute("create table records (payload)")
-        few.executemany("insert into records values (?)", [(name(it),) for it in examples.values()])
+    with closing(apsw.Connection(":memory:")) as example_db:
+        example_db.execute("create table records (payload)")
+        example_db.executemany(
+            "insert into records values (?)", [(name(form),) for form in examples.values()]
+        )
         lookups = name_lookup.lookups_in(["from", "records", "payload"])
-        value, said = name_lookup.meant(few, lookups, "parameter text", text, escaped=escaped)
-    return value, said + unsure
+        value, lookup_notes = name_lookup.resolve_pasted_name(
+            example_db, lookups, "parameter text", text, escaped=escaped
+        )
+    return value, lookup_notes + timeout_notes
 
 
 @dataclass
 class _Search:
-    """A search for one text. ``stop`` is the note that says where a limit has ended it."""
+    """A search for one text. ``stop_note`` is the note that says where a limit has ended it."""
 
-    parts: Parts
+    chunks: ChunkReader
     query: NamedQuery
     text: SqlName
-    stop: str = ""
+    stop_note: str = ""
     _grown: set[int] = field(default_factory=set)
     _missed: Counter[int] = field(default_factory=Counter)
     _reasons: dict[int, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        table, words = self.parts.table.name, {"payload", *words_of(self.query.sql)}
-        self._columns = [it for it in schema_objects()[table].columns if it in words]
-        self._shows_payload = "payload" in _columns(self.query)
+        table, words = self.chunks.table.name, {"payload", *words_of(self.query.sql)}
+        self._columns = [column for column in schema_objects()[table].columns if column in words]
+        self._shows_payload = "payload" in _result_columns(self.query)
         self._copy = apsw.Connection("")  # SQLite moves it to a temporary file as it grows
         self._copy.execute(f"create table {table} ({', '.join(self._columns)}); begin")
 
-    def run(self, most: float, end: float) -> None:
-        """Copy at ``most`` so many rows, until the clock has passed ``end``."""
-        sought = Sought([name_bytes(self.text)], self.text if isinstance(self.text, str) else "")
-        room = most
-        before: list[Part] = []
-        for part in self.parts.each(sought):
-            if before and time.monotonic() > end:
-                self.stop = _stopped(self.parts, before, part, part.start)
+    def run(self, max_rows: float, deadline: float) -> None:
+        """Copy up to ``max_rows`` candidate rows, until the clock has passed ``deadline``."""
+        text_filter = TextFilter(
+            [name_bytes(self.text)], self.text if isinstance(self.text, str) else ""
+        )
+        remaining = max_rows
+        searched: list[Chunk] = []
+        for chunk in self.chunks.each(text_filter):
+            if searched and time.monotonic() > deadline:
+                self.stop_note = _stop_note(self.chunks, searched, chunk, chunk.start)
                 return
-            if part.grown:
-                self._grown.add(part.file_id)
-            if part.missed:
-                self._missed[part.file_id] += part.missed
-                self._reasons.setdefault(part.file_id, part.refused)
-            if len(part.payloads) > room:
-                addresses = sorted(part.payloads)
-                part.payloads = {it: part.payloads[it] for it in addresses[: int(room)]}
-                self._keep(part)
-                self.stop = _stopped(self.parts, before, part, addresses[int(room)][0], most)
+            if chunk.grown:
+                self._grown.add(chunk.file_id)
+            if chunk.missed:
+                self._missed[chunk.file_id] += chunk.missed
+                self._reasons.setdefault(chunk.file_id, chunk.refused)
+            if len(chunk.payloads) > remaining:
+                addresses = sorted(chunk.payloads)
+                chunk.payloads = {
+                    address: chunk.payloads[address] for address in addresses[: int(remaining)]
+                }
+                self._copy_rows(chunk)
+                self.stop_note = _stop_note(
+                    self.chunks, searched, chunk, addresses[int(remaining)][0], max_rows
+                )
                 return
-            room -= len(part.payloads)
-            self._keep(part)
-            before.append(replace(part, payloads={}))
+            remaining -= len(chunk.payloads)
+            self._copy_rows(chunk)
+            searched.append(replace(chunk, payloads={}))
 
-    def _keep(self, part: Part) -> None:
-        if not part.payloads:
+    def _copy_rows(self, chunk: Chunk) -> None:
+        """Copy the candidate rows of a chunk, with their payloads, to the temporary database."""
+        if not chunk.payloads:
             return
-        table, needle, at = self.parts.table, name_bytes(self.text), self._columns.index("payload")
+        table, needle, payload_index = (
+            self.chunks.table,
+            name_bytes(self.text),
+            self._columns.index("payload"),
+        )
         sql = (
             f"select position, {table.item}, {', '.join(self._columns)} from {table.name} "
-            f"where file_id = ? and position in ({', '.join('?' * _AT_A_TIME)})"
+            f"where file_id = ? and position in ({', '.join('?' * _POSITIONS_PER_STATEMENT)})"
         )
-        positions = list({position for position, _ in part.payloads})
-        positions += [-1] * (-len(positions) % _AT_A_TIME)
-        found = chain.from_iterable(
-            self.parts.rows.execute(sql, (part.file_id, *positions[start : start + _AT_A_TIME]))
-            for start in range(0, len(positions), _AT_A_TIME)
+        positions = list({position for position, _ in chunk.payloads})
+        positions += [-1] * (-len(positions) % _POSITIONS_PER_STATEMENT)
+        stored_rows = chain.from_iterable(
+            self.chunks.rows.execute(
+                sql, (chunk.file_id, *positions[start : start + _POSITIONS_PER_STATEMENT])
+            )
+            for start in range(0, len(positions), _POSITIONS_PER_STATEMENT)
         )
 
-        def filled() -> Iterator[list[SqlValue]]:
-            for position, item, *row in found:
-                if (payload := part.payloads.get((position, item))) is not None:
+        def with_payloads() -> Iterator[list[SqlValue]]:
+            for position, item, *row in stored_rows:
+                if (payload := chunk.payloads.get((position, item))) is not None:
                     # The text alone matches as well, and keeps the temporary file small.
-                    enough = needle and not self._shows_payload and needle in payload
-                    row[at] = needle if enough else name(payload)
+                    needle_suffices = needle and not self._shows_payload and needle in payload
+                    row[payload_index] = needle if needle_suffices else name(payload)
                     yield row
 
-        marks = ", ".join("?" * len(self._columns))
-        self._copy.executemany(f"insert into {table.name} values ({marks})", filled())
+        placeholders = ", ".join("?" * len(self._columns))
+        self._copy.executemany(f"insert into {table.name} values ({placeholders})", with_payloads())
 
     def result(self, values: Mapping[str, SqlValue]) -> Iterator[tuple[SqlValue, ...]]:
         """Run the query on the copied rows."""
@@ -279,14 +319,14 @@ class _Search:
 
     def notes(self) -> Iterator[str]:
         """What the search has not covered."""
-        parts = self.parts
-        if self.stop:
-            yield self.stop
-        if parts.reader is None:
-            yield from filter(None, [notes.on_search(parts.rows, parts.table.name, parts.only)])
-        for file_id, count in list(self._missed.items())[:_NAMED]:
+        chunks = self.chunks
+        if self.stop_note:
+            yield self.stop_note
+        if chunks.reader is None:
+            yield from filter(None, [notes.on_search(chunks.rows, chunks.table.name, chunks.only)])
+        for file_id, count in list(self._missed.items())[:_MAX_LISTED_FILES]:
             yield f"{counted(count, 'payload')} could not be searched: {self._reasons[file_id]}."
-        if others := list(self._missed.values())[_NAMED:]:
+        if others := list(self._missed.values())[_MAX_LISTED_FILES:]:
             yield (
                 f"{counted(sum(others), 'payload')} in {counted(len(others), 'other file')} "
                 "could not be searched either."
@@ -299,7 +339,7 @@ class _Search:
         unreadable = (
             "select path from segments join files using (file_id) where ends = 'unreadable'"
         )
-        if parts.table is LOGS and (paths := parts.rows.execute(unreadable).fetchall()):
+        if chunks.table is LOGS and (paths := chunks.rows.execute(unreadable).fetchall()):
             yield (
                 f"the build could not read {counted(len(paths), 'segment')} to the end, such as "
                 f"{from_name(paths[0][0])}. The unread records were not searched."
@@ -328,43 +368,51 @@ def on_journal(
     rows: Rows,
     reader: EvidenceReader | None,
     query: NamedQuery,
-    given: Mapping[str, SqlName],
+    arguments: Mapping[str, SqlName],
     *,
     seconds: float = math.inf,
     escaped: bool = False,
 ) -> tuple[str, ...]:
-    """The notes on the records that belong to an answer, but are only in the journal."""
-    # A partial database has no journal, and every answer says so.
-    if query.name not in _OF_LOGS or coverage_of(rows):
+    """The notes on the records that belong in a result, but are only in the journal."""
+    # A partial database has no journal, and every result says so.
+    if query.name not in _LOG_QUERIES or coverage_of(rows):
         return ()
-    if lack := journal_lack(rows):
-        return (lack,)
+    if problem := journal_lack(rows):
+        return (problem,)
     staged = named_queries()["journal_records"]
     # The logs have such a value, so it is not refused, even if the journal lacks it.
-    given = {key: str(it) if isinstance(it, Printed) else it for key, it in given.items()}
-    given = {item.name: given[item.name] for item in staged.parameters if item.name in given}
-    if lack := checks.lack(rows, staged):
+    arguments = {
+        key: str(value) if isinstance(value, CollectionText) else value
+        for key, value in arguments.items()
+    }
+    arguments = {
+        item.name: arguments[item.name] for item in staged.parameters if item.name in arguments
+    }
+    if problem := checks.lack(rows, staged):
         frames = rows.execute("select 1 from journal_frames limit 1").fetchall()
-        return (f"records that are only in the journal are not counted. {lack}",) * len(frames)
+        return (f"records that are only in the journal are not counted. {problem}",) * len(frames)
     if not rows.execute("select 1 from staged_records where not in_log limit 1").fetchall():
         return ()
-    found = answer(rows, reader, staged, given, seconds=seconds, escaped=escaped, only="not in_log")
-    outcomes = Counter(map(itemgetter(found.columns.index("outcome")), found.rows))
-    limits = tuple(f"in the journal, {note}" for note in found.gaps)
+    result = answer(
+        rows, reader, staged, arguments, seconds=seconds, escaped=escaped, only="not in_log"
+    )
+    outcomes = Counter(map(itemgetter(result.columns.index("outcome")), result.rows))
+    limits = tuple(f"in the journal, {note}" for note in result.gaps)
     if not (total := outcomes.total()):
         return limits
-    each = ", ".join(f"{count:,} {word!s}" for word, count in outcomes.most_common())
+    breakdown = ", ".join(f"{count:,} {word!s}" for word, count in outcomes.most_common())
     return (
-        f"the journal has {'at least ' * found.stopped}{counted(total, 'record')}"
-        f"{_OF_LOGS[query.name]} that no log has ({each}). To see {'them' if total > 1 else 'it'}, "
-        f"run the query {staged.name}{_parameters(given)}",
+        f"the journal has {'at least ' * result.stopped}{counted(total, 'record')}"
+        f"{_LOG_QUERIES[query.name]} that no log has ({breakdown}). "
+        f"To see {'them' if total > 1 else 'it'}, "
+        f"run the query {staged.name}{_describe_parameters(arguments)}",
         *limits,
     )
 
 
-def _parameters(given: Mapping[str, SqlName]) -> str:
-    """The end of the note. Each front end quotes differently, so it repeats only plain values."""
-    pairs = [f"{key}={from_name(value)}" for key, value in given.items()]
+def _describe_parameters(arguments: Mapping[str, SqlName]) -> str:
+    """Return the parameters for the end of a note. Values that would need quoting are left out."""
+    pairs = [f"{key}={from_name(value)}" for key, value in arguments.items()]
     if any(quote(pair) != pair or len(pair) > 80 for pair in pairs):
-        return f" with the same {' and '.join(given)}."
+        return f" with the same {' and '.join(arguments)}."
     return "".join(f" -p {pair}" for pair in pairs) or "."

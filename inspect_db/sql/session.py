@@ -1,4 +1,4 @@
-"""Open a database for questions, and answer them.
+"""Open a database for queries, run them, and collect the notes on their results.
 
 The command, the shell and Python programs only call :func:`ask`. Datasette has its own connections,
 so :mod:`inspect_db.datasette.queries` calls the same checks, conversion of parameters and notes.
@@ -28,7 +28,7 @@ from inspect_db.schema import schema_objects
 from inspect_db.schema.coverage import lacking, statement_refusal
 from inspect_db.sql import checks, functions, limit_notes, notes, parameters, search
 from inspect_db.sql.catalogue import NamedQuery, QueryError, Table, named_queries
-from inspect_db.sql.lexer import statements, tables_of, words_of
+from inspect_db.sql.lexer import split_statements, tables_of, words_of
 from inspect_db.values import SqlName, SqlValue, from_name
 
 #: A named query, a table, or SQL.
@@ -44,18 +44,18 @@ def questioned(
     SQL statements cannot attach other files. ``payload()`` and similar functions read records below
     ``log_dir``. Without ``log_dir``, they raise an error. Raises :class:`Failure`.
     """
-    with reading(path) as connection, _reader(log_dir) as reader:
+    with reading(path) as connection, _open_reader(log_dir) as reader:
         functions.register(connection, reader, connection.create_scalar_function)
         for schema, other in (attached or {}).items():
             attach(connection, schema, other)
-        connection.authorizer = _allow
+        connection.authorizer = _deny_attach
         # The handler lets Python react to Ctrl-C during a long statement.
         connection.set_progress_handler(lambda: False, 100_000)
         yield connection
 
 
 @contextmanager
-def _reader(log_dir: str | sources.Source | None) -> Iterator[EvidenceReader | None]:
+def _open_reader(log_dir: str | sources.Source | None) -> Iterator[EvidenceReader | None]:
     if log_dir is None:
         yield None
         return
@@ -65,16 +65,16 @@ def _reader(log_dir: str | sources.Source | None) -> Iterator[EvidenceReader | N
             yield reader
 
 
-def _allow(operation: int, *_: object) -> int:
+def _deny_attach(operation: int, *_: object) -> int:
     denied = {apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH}
     return apsw.SQLITE_DENY if operation in denied else apsw.SQLITE_OK
 
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """An answer. Reading its ``rows`` can raise :class:`QueryError`.
+    """The result of a query. Reading its ``rows`` can raise :class:`QueryError`.
 
-    ``answer`` names the columns that answer the question, if they are known.
+    ``answer`` names the most important columns, which a narrow terminal must not omit.
     """
 
     columns: tuple[str, ...]
@@ -85,131 +85,144 @@ class Reply:
 
 def ask(
     connection: apsw.Connection,
-    question: Question,
-    given: Mapping[str, Any],
+    query: Question,
+    arguments: Mapping[str, Any],
     *,
     typed: bool = True,
 ) -> Reply:
     """Check a named query or SQL, and run it. Raises :class:`QueryError`.
 
-    The values are text that a person has ``typed``, or else values that a program has chosen.
-    Several statements have one answer only if all their rows have the same columns.
+    ``typed`` is true if a user has entered the values as text, and false if a program passed them.
+    Several statements have one result only if all their rows have the same columns.
     """
-    replies = list(ask_each(connection, question, given, typed=typed))
-    if len(replies) == 1:
-        return replies[0]
-    filled = [
-        replace(reply, rows=chain([first], reply.rows))
-        for reply in replies
-        if (first := next(reply.rows, None)) is not None
+    results = list(ask_each(connection, query, arguments, typed=typed))
+    if len(results) == 1:
+        return results[0]
+    with_rows = [
+        replace(result, rows=chain([first], result.rows))
+        for result in results
+        if (first := next(result.rows, None)) is not None
     ]
-    if len({reply.columns for reply in filled}) > 1:
+    if len({result.columns for result in with_rows}) > 1:
         raise QueryError(
-            f"{len(filled)} statements return rows with different columns, but this form of output "
-            "has room for one result; run each statement separately"
+            f"{len(with_rows)} statements return rows with different columns, but this form of "
+            "output has room for one result; run each statement separately"
         )
     return Reply(
-        (filled or replies)[-1].columns,
-        chain.from_iterable(reply.rows for reply in filled),
-        tuple(dict.fromkeys(note for reply in replies for note in reply.notes)),
+        (with_rows or results)[-1].columns,
+        chain.from_iterable(result.rows for result in with_rows),
+        tuple(dict.fromkeys(note for result in results for note in result.notes)),
     )
 
 
 def ask_each(
     connection: apsw.Connection,
-    question: Question,
-    given: Mapping[str, Any],
+    query: Question,
+    arguments: Mapping[str, Any],
     *,
     typed: bool = True,
 ) -> Iterator[Reply]:
-    """Like :func:`ask`, but yield an answer for each statement that has one, and at least one."""
+    """Like :func:`ask`, but yield a result for each statement that has one, and at least one."""
     try:
-        if isinstance(question, NamedQuery):
-            yield _named(connection, question, given)
+        if isinstance(query, NamedQuery):
+            yield _run_named_query(connection, query, arguments)
             return
-        if isinstance(question, Table):
-            yield _table(connection, question, given)
+        if isinstance(query, Table):
+            yield _read_table(connection, query, arguments)
             return
         if typed:
-            parameters.require_values(question, given)
-        answered = False
-        *earlier, last = statements(question)
+            parameters.require_values(query, arguments)
+        has_result = False
+        *earlier, last = split_statements(query)
         for sql in earlier:
-            reply = _statement(connection, sql, given, typed)
+            result = _run_statement(connection, sql, arguments, typed)
             words = words_of(sql)
             # Some pragmas repeat the value that they set.
-            if reply.columns and not (words[0] == "pragma" and "=" in words):
-                answered = True
-                yield reply
+            if result.columns and not (words[0] == "pragma" and "=" in words):
+                has_result = True
+                yield result
             else:
-                deque(reply.rows, 0)
-        reply = _statement(connection, last, given, typed)
-        if reply.columns or not answered:
-            yield reply
+                deque(result.rows, 0)
+        result = _run_statement(connection, last, arguments, typed)
+        if result.columns or not has_result:
+            yield result
     except apsw.Error as error:
-        raise _failed(error) from None
+        raise _to_query_error(error) from None
 
 
-def _named(connection: apsw.Connection, query: NamedQuery, given: Mapping[str, Any]) -> Reply:
+def _run_named_query(
+    connection: apsw.Connection, query: NamedQuery, arguments: Mapping[str, Any]
+) -> Reply:
     reader = functions.reader_of(connection)
     values: dict[str, SqlValue] = {}
-    if search.is_search(query, given):
-        found = search.answer(connection, reader, query, given)
-        reply = Reply(found.columns, _rows(found.rows), found.notes, query.answer)
+    if search.is_search(query, arguments):
+        search_result = search.answer(connection, reader, query, arguments)
+        result = Reply(
+            search_result.columns,
+            _translate_errors(search_result.rows),
+            search_result.notes,
+            query.answer,
+        )
     else:
-        query, values, said = _prepared(connection, search.with_evidence(query, reader), given)
-        said += notes.on_query(connection, query, values)
-        reply = Reply(*execute(connection, query.sql, values), tuple(said), query.answer)
-    besides = search.on_journal(connection, reader, query, given)
+        query, values, messages = _prepare_query(
+            connection, search.with_evidence(query, reader), arguments
+        )
+        messages += notes.on_query(connection, query, values)
+        result = Reply(*execute(connection, query.sql, values), tuple(messages), query.answer)
+    extra_notes = search.on_journal(connection, reader, query, arguments)
     for note in search.ON_LOGS:
-        besides += search.on_logs(connection, note, query, given)
+        extra_notes += search.on_logs(connection, note, query, arguments)
     for check in limit_notes.CHECKS:
-        besides += check(connection, query, values)
-    return replace(reply, notes=(*reply.notes, *besides))
+        extra_notes += check(connection, query, values)
+    return replace(result, notes=(*result.notes, *extra_notes))
 
 
-def _statement(
-    connection: apsw.Connection, sql: str, given: Mapping[str, Any], typed: bool
+def _run_statement(
+    connection: apsw.Connection, sql: str, arguments: Mapping[str, Any], typed: bool
 ) -> Reply:
     if refusal := statement_refusal(connection, sql):
         raise QueryError(refusal)
-    adapted, values = parameters.prepared(connection, sql, given, typed=typed)
+    adapted, values = parameters.prepared(connection, sql, arguments, typed=typed)
     columns, rows = execute(connection, adapted.sql, values)
-    said = (*adapted.notes, *notes.on_escapes(sql, values), *notes.on_statement(connection, sql))
-    said += notes.on_committed(connection, sql)
-    namesakes = (named_queries().get(table) for _, table in tables_of(words_of(sql)))
-    answer = tuple(column for query in namesakes if query for column in query.answer)
-    return Reply(adapted.named(columns), rows, tuple(dict.fromkeys(said)), answer)
+    messages = (
+        *adapted.notes,
+        *notes.on_escapes(sql, values),
+        *notes.on_statement(connection, sql),
+    )
+    messages += notes.on_committed(connection, sql)
+    same_named_queries = (named_queries().get(table) for _, table in tables_of(words_of(sql)))
+    key_columns = tuple(column for query in same_named_queries if query for column in query.answer)
+    return Reply(adapted.named(columns), rows, tuple(dict.fromkeys(messages)), key_columns)
 
 
-def _table(connection: apsw.Connection, table: Table, given: Mapping[str, Any]) -> Reply:
-    reply = _statement(connection, table.sql(given), given, typed=True)
+def _read_table(connection: apsw.Connection, table: Table, arguments: Mapping[str, Any]) -> Reply:
+    result = _run_statement(connection, table.sql(arguments), arguments, typed=True)
     if table.deprecated_columns:
-        return reply
+        return result
     # The statement cannot list the columns, because partial evidence refuses some by name.
-    kept = [column not in schema_objects()[table.name].deprecated for column in reply.columns]
-    rows = (tuple(compress(row, kept)) for row in reply.rows)
-    return replace(reply, columns=tuple(compress(reply.columns, kept)), rows=rows)
+    kept = [column not in schema_objects()[table.name].deprecated for column in result.columns]
+    rows = (tuple(compress(row, kept)) for row in result.rows)
+    return replace(result, columns=tuple(compress(result.columns, kept)), rows=rows)
 
 
 def run(
-    connection: apsw.Connection, query: NamedQuery, given: Mapping[str, str]
+    connection: apsw.Connection, query: NamedQuery, arguments: Mapping[str, str]
 ) -> tuple[tuple[str, ...], Iterator[tuple[SqlValue, ...]]]:
     """The columns and rows of a named query, without notes. Raises :class:`QueryError`."""
-    query, values, _ = _prepared(connection, query, given)
+    query, values, _ = _prepare_query(connection, query, arguments)
     return execute(connection, query.sql, values)
 
 
-def _prepared(
-    connection: apsw.Connection, query: NamedQuery, given: Mapping[str, SqlName]
+def _prepare_query(
+    connection: apsw.Connection, query: NamedQuery, arguments: Mapping[str, SqlName]
 ) -> tuple[NamedQuery, dict[str, SqlValue], list[str]]:
     """Check a query. Its other databases remain attached, because the rows are read later."""
-    query, values, said = checks.checked(connection, query, given)
+    query, values, messages = checks.checked(connection, query, arguments)
     for item in query.databases:
-        attach(connection, item.name, from_name(given[item.name]))
+        attach(connection, item.name, from_name(arguments[item.name]))
         if message := checks.lack(connection, query, item.name):
             raise QueryError(f"{item.name}: {message}")
-    return query, values, said
+    return query, values, messages
 
 
 def attach(connection: apsw.Connection, schema: str, path: str) -> None:
@@ -238,29 +251,29 @@ def execute(
     """Run one statement. Raises :class:`QueryError` with the error message from SQLite."""
     columns: list[str] = []
 
-    def described(at: apsw.Cursor, _: str, __: object) -> bool:
-        columns[:] = [str(item[0]) for item in at.get_description()]
+    def record_columns(traced: apsw.Cursor, _: str, __: object) -> bool:
+        columns[:] = [str(item[0]) for item in traced.get_description()]
         return True
 
     try:
         cursor = connection.cursor()
-        cursor.exec_trace = described
+        cursor.exec_trace = record_columns
         rows = iter(cursor.execute(sql, dict(values) if values else None))
     except KeyError as error:
         raise QueryError(f"the statement has no value for the parameter {error}") from None
     except (apsw.Error, ValueError, TypeError, OverflowError) as error:
-        raise QueryError(checks.with_nearest_columns(str(_failed(error)), sql)) from None
-    return tuple(columns), _rows(rows)
+        raise QueryError(checks.with_nearest_columns(str(_to_query_error(error)), sql)) from None
+    return tuple(columns), _translate_errors(rows)
 
 
-def _rows(rows: Iterator[tuple[SqlValue, ...]]) -> Iterator[tuple[SqlValue, ...]]:
+def _translate_errors(rows: Iterator[tuple[SqlValue, ...]]) -> Iterator[tuple[SqlValue, ...]]:
     try:
         yield from rows
     except (apsw.Error, ValueError) as error:
-        raise _failed(error) from None
+        raise _to_query_error(error) from None
 
 
-def _failed(error: Exception) -> QueryError:
+def _to_query_error(error: Exception) -> QueryError:
     if isinstance(error, apsw.FullError):  # temporary files have filled the disk
         return QueryError(NO_TEMPORARY_SPACE)
     return QueryError(lacking(error) or str(error))

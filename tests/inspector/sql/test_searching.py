@@ -141,7 +141,7 @@ def test_a_search_that_meets_a_limit_says_how_far_it_came(large, monkeypatch):
     assert "after 1,001 of 1,202 records" in site.page("/a/query-payload_search?text=xx")
     assert len(site.page("/a/query-payload_search.csv?text=xx").splitlines()) == 1 + 1200
     monkeypatch.setattr("inspect_db.datasette.queries._SEARCHING", 0)
-    monkeypatch.setattr("inspect_db.sql.payload_scan._PART", 1 << 20)
+    monkeypatch.setattr("inspect_db.sql.payload_scan._CHUNK_BYTES", 1 << 20)
     response = site.get("/a/query-payload_search.csv?text=word")
     assert len(response.text.splitlines()) == 1 + 1
     assert "at its time limit, after 502 of 1,202 records" in response.headers["cursus-note"]
@@ -149,7 +149,7 @@ def test_a_search_that_meets_a_limit_says_how_far_it_came(large, monkeypatch):
 
 
 def test_a_search_for_a_key_says_how_far_it_came(large, monkeypatch):
-    monkeypatch.setattr("inspect_db.sql.payload_scan._PART", 1 << 20)
+    monkeypatch.setattr("inspect_db.sql.payload_scan._CHUNK_BYTES", 1 << 20)
     asked = (None, catalogue.get("records_of_key"), {"key": "only-a-key"})
     with questioned(str(large[0]), None) as rows:
         for limits, count in [({"most": 600}, 600), ({"seconds": 0}, 502), ({}, 1202)]:

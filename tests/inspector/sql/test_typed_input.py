@@ -10,7 +10,7 @@ from support import database_help
 from inspect_db import fixtures
 from inspect_db.cli.program import cli
 from inspect_db.sql.catalogue import QueryError
-from inspect_db.sql.parameters import adapted
+from inspect_db.sql.parameters import adapt_statement
 from inspect_db.sql.session import execute
 
 SMALL = "small-healthy"
@@ -23,7 +23,7 @@ def inspect(command, *words, stdin=None):
 
 
 def execute_typed(connection, sql, given):
-    statement = adapted(sql, given)
+    statement = adapt_statement(sql, given)
     columns, rows = execute(connection, statement.sql, given)
     return statement.named(columns), rows
 

@@ -129,10 +129,12 @@ fuzz: setup
 	@$(BIN)/python -m pytest tests/evidence/test_read_only.py tests/inspector/sql/test_questions.py \
 		tests/inspector/diff tests/inspector/fleet -n $(JOBS) --full-size --accidents 500
 
-# The salvage of 2,000 directories after accidents, and the verdict's advice for 500; half an hour.
+# The salvage of 2,000 directories after accidents, and the verdict's advice for 500 of them and
+# for 500 with two backups; an hour.
 incidents: setup
 	@$(CAMPAIGN) -m campaigns.incidents.campaign
 	@$(CAMPAIGN) -m campaigns.incidents.advice
+	@$(CAMPAIGN) -m campaigns.incidents.advice --first 1000000
 	@$(CAMPAIGN) -m campaigns.incidents.pairs
 
 # Ratios inside one run on this machine; minutes. BENCH="scan --runs 3 --json" picks and shapes.

@@ -153,7 +153,7 @@ def opening(judged: Judged, *, may_lack: bool = False) -> Iterator[str]:
     yield ""
     yield f"  {safe_text(judged.log_dir)}"
     second = judged.as_of - judged.as_of % timestamps.SECOND
-    yield f"  judged as of {timestamps.canonical(second)}; {_use(judged.in_use)}"
+    yield f"  checked as of {timestamps.canonical(second)}; {_use(judged.in_use)}"
 
 
 def answer(judged: Judged, *, may_lack: bool = False) -> str:
@@ -211,7 +211,8 @@ def details(judged: Judged, *, everything: bool = False) -> Iterator[str]:
     cause = judged.first_cause or min(signs, key=_weight, default=None)
     if cause is not None:
         yield ""
-        yield from _cause(cause, "First sign" if signs else "First cause")
+        label = "First blocking problem" if judged.verdict == "refuses" else "First problem"
+        yield from _cause(cause, "Possible data loss" if signs else label)
     yield from _never_stored(release)
     rest = [item for item in judged.findings if item is not cause]
     if release.age == "older" and not everything:
@@ -233,7 +234,7 @@ def details(judged: Judged, *, everything: bool = False) -> Iterator[str]:
 
 def _use(in_use: bool | None) -> str:
     if in_use:
-        return "A BROKER IS USING IT: what is being written can look unfinished"
+        return "A BROKER IS USING IT: files that are being written can look incomplete"
     if in_use is None:
         return "its locks cannot be seen from here, so check that no broker is using it"
     return "no broker is using it"
@@ -251,7 +252,8 @@ def _cause(item: Finding, label: str) -> Iterator[str]:
     lost = lost_text(item.lost)
     if lost and not is_of_format(item):
         word = {"refuses": "At risk", "unknown": "At risk"}.get(item.effect, "Lost")
-        yield f"  {word}: {lost}"
+        markers = " (including any transaction markers)" if item.lost and item.lost.records else ""
+        yield f"  {word}: {lost}{markers}"
     yield f"  What to do: {item.action}"
 
 

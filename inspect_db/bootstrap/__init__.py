@@ -103,7 +103,7 @@ def plan(
     if not log_dir:
         raise Failure("the path of the directory is empty; is a variable not set?")
     if _UNRESOLVED.search(log_dir) and not os.path.isdir(log_dir):
-        raise Failure(f"{log_dir} has a variable or a wildcard in it; name the directory itself")
+        raise Failure(f"{log_dir} has a variable or a wildcard in it; pass the directory itself")
     if archive := sources.archive_on(log_dir):
         raise Failure(
             f"{archive} is an archive. A plan deletes data, so it needs the broker's own log "
@@ -155,7 +155,7 @@ def obstacles(
     yield from _other_directory(resolved, settings or {})
     for copy in (item.copy for item in salvage.named):
         if is_inside(copy.name, resolved):
-            yield f"the copy {copy.name} is inside the log directory, so it would be deleted"
+            yield f"the backup {copy.name} is inside the log directory, so it would be deleted"
     if (later := ownership.later_formats(salvage.plan, owners)) and not delete_later_release:
         yield ownership.later_danger(later)
 
@@ -190,7 +190,10 @@ def _plan_of(
     doubts += salvage.about_borrowed()
     groups = salvage.positions.groups
     if later := ownership.later_formats(judged, owners):
-        doubts.append("a later release wrote the directory, so groups and settings may be missing")
+        doubts.append(
+            "a later release of upstream Cursus wrote the directory, so groups and settings may "
+            "be missing"
+        )
     target = Target(
         resolved,
         backup_dir,
@@ -265,8 +268,9 @@ def _use(evidence: Evidence) -> Iterator[str]:
         yield "a broker is using the directory; stop it first"
     elif evidence.in_use is None:
         yield (
-            "it is unknown whether a broker is using the directory. In a container, follow the way "
-            "out of `inspect-db verdict`, or use `cursus replace`, which takes the lock itself"
+            "it is unknown whether a broker is using the directory. In a container, follow the "
+            "recovery steps of `inspect-db verdict`, or use `cursus replace`, which takes the "
+            "lock itself"
         )
 
 
@@ -274,10 +278,10 @@ def _dangers(evidence: Evidence, owners: Ownership) -> Iterator[str]:
     """The reasons in the directory itself not to empty it."""
     yield from ownership.dangers(evidence, owners)
     if not owners.ours and not owners.foreign:
-        yield detect.recognise(evidence.log_dir).mistake or "there is nothing of a broker in it"
+        yield detect.recognise(evidence.log_dir).mistake or "it contains no files of a broker"
 
 
 def _other_directory(log_dir: str, settings: Mapping[str, Any]) -> Iterator[str]:
     configured = settings.get("log_dir")
     if configured is not None and os.path.realpath(str(configured)) != log_dir:
-        yield f"the configuration names another log_dir: {configured}"
+        yield f"the configuration sets another log_dir: {configured}"

@@ -23,7 +23,13 @@ STOP: Final = Step("Stop the applications and the broker, for example:", "system
 START: Final = Step("Start the broker, for example:", "systemctl start cursus")
 START_APPLICATIONS: Final = Step("Start the applications.")
 BUILT: Final = Step("Already done.")
-NEW_BACKUP: Final = Step("Take a backup: older ones cannot repair this directory.")
+NEW_BACKUP: Final = Step("Take a new backup, because older ones cannot repair this directory.")
+RESTORE_OFFSETS: Final = "Restore the consumer offsets before you start any consumer."
+ASK_CONSUMER_TEAM: Final = "Check with the team that runs them first: offsets cannot be moved back."
+_REMOVE_TOPIC: Final = (
+    "remove the topic's lines from the file, which step 2 writes, before you run this command. "
+    "Its groups then reprocess the whole topic"
+)
 #: Earlier offsets would revive such a group, or make a new one of its name skip records.
 _IF_DELETED: Final = " If you have since deleted a group, first remove it from the file."
 #: Lines of JSON with binary values need a third more than the log, and so does a new log for the
@@ -164,7 +170,7 @@ def list_steps(
     ``settings`` are from the broker's configuration file ``config``.
     """
     replace = Step(
-        "Archive and replace the old directory.",
+        "Install the recovered directory, and archive the old one.",
         replace_command(log_dir, beside.new_dir, beside.archive, config),
     )
     owners = []
@@ -191,13 +197,12 @@ def owners_step(
 ) -> Step:
     """The step that applies a file of positions. ``without`` says what it prevents.
 
-    ``origin`` ends the first sentence if some offsets are not exact.
+    ``origin`` is a sentence about the source of the offsets, if some of them are not exact.
     """
-    earlier = f" {origin}.{_IF_DELETED}" if origin else "."
-    earlier += f" {positions.warn_of_new_records(outrun)}." if outrun else ""
+    notes = f" {origin}{_IF_DELETED}" if origin else ""
+    notes += f" {positions.warn_of_new_records(outrun, _REMOVE_TOPIC)}." if outrun else ""
     return Step(
-        f"Before consumers start, the application's owner restores their offsets{earlier}"
-        + about_connecting(settings),
+        f"{RESTORE_OFFSETS} {ASK_CONSUMER_TEAM}{notes}" + about_connecting(settings),
         reset_command(file, settings),
         owner=True,
         without=without,
@@ -206,7 +211,7 @@ def owners_step(
 
 def state_cost(records: int) -> str:
     """What it costs to skip the owner's step."""
-    return f"Skipping this step repeats up to {counted(records, 'more record')}."
+    return f"If you skip this step, consumers reprocess up to {counted(records, 'more record')}."
 
 
 def _name_origin(offsets: Offsets) -> str:
@@ -216,7 +221,10 @@ def _name_origin(offsets: Offsets) -> str:
     copied = any(item.group not in dated.last_readable for item in dated.groups)
     sources = [f"the {dated.date} backup"] * copied
     sources += ["the last readable commits"] * bool(dated.last_readable)
-    return f"{'partly ' * bool(offsets.exact)}from {' and '.join(sources)}"
+    return (
+        f"{'Some' if offsets.exact else 'The'} offsets come from {' and '.join(sources)}, so they "
+        "may not be the latest."
+    )
 
 
 def reset_command(file: str, settings: Mapping[str, Any]) -> str:

@@ -108,7 +108,7 @@ def route(target: Target) -> tuple[Step, ...]:
 def owner_step(target: Target) -> Step | None:
     """The step that applies the positions of all groups, or ``None`` if no group has any."""
     command = _lines(target).positions
-    text = "So that the groups repeat nothing, the application's owner restores their offsets."
+    text = "Restore the consumer offsets before you start any consumer."
     text += warn_of_address(target.settings) + about_owner_access(target.settings)
     return None if command is None else Step(text, command, owner=True)
 
@@ -130,25 +130,26 @@ def steps(target: Target, *, safe: bool) -> Steps:
     return (
         ("Stop the broker and every application that can write here.", ("systemctl stop cursus",)),
         (
-            f"This is the exact directory: {safe_text(target.log_dir)}",
+            f"Check that this is the right directory: {safe_text(target.log_dir)}",
             (f"inspect-db verdict {here}",),
         ),
         ("Confirm that it belongs to this broker only.", (f"ls -la {here}",)),
         (
-            "Save the records, and archive the directory. Read the report of salvage: "
-            "what it cannot save remains only in the archive. After an error, print a new plan.",
+            "Save the records, and archive the directory. Read the report of `salvage`, because "
+            "anything that it cannot save remains only in the archive. If a command fails, run "
+            "`bootstrap-plan` again.",
             (" &&\n       ".join(lines.save),) if safe else withheld,
         ),
         (
-            "Remove everything together. All data in the directory will be gone. The command "
+            "Empty the directory. All data in the directory will be gone. The command "
             "deletes only if the checks still pass and the archive is identical. Only the lock "
-            "file and litter remain.",
+            "file and unrelated files remain.",
             (" && ".join(lines.remove), f"ls -A {here}") if safe else withheld,
         ),
         (_about_new_broker(target), ("systemctl start cursus", *lines.fill)),
         ("Check the new broker.", (lines.check,)),
         (
-            "Restart the broker when the check asks for it; it compares a test commit.",
+            "Restart the broker when the check asks for it. The check then verifies a test commit.",
             ("systemctl restart cursus",),
         ),
     )
@@ -189,11 +190,13 @@ def warn_of_address(settings: Mapping[str, Any]) -> str:
 
 
 def _about_new_broker(target: Target) -> str:
-    text = "Start the current broker, and create topics and groups. Read the file first."
+    text = (
+        "Start the current broker, and create topics and groups. Read the expected.json file first."
+    )
     if target.has_records:
         text = (
-            "Start the current broker, and restore the topics, groups and records. Read the file "
-            "of expectations first. Without --execute, the restore prints only its plan."
+            "Start the current broker, and restore the topics, groups and records. Read the "
+            "expected.json file first. Without --execute, `cursus restore` only prints its plan."
         )
     return text + _about_access(target)
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Literal
+import re
+from typing import Final, Literal
 
 import msgspec
 
@@ -29,6 +30,7 @@ Measure = Literal[
     "missing_versions",
 ]
 Precision = Literal["exact", "at_least", "at_most", "unknown"]
+_SENTENCE_BREAK: Final = re.compile(r"(?<=\S\.) (?=\S)")
 
 
 class Incident(msgspec.Struct, frozen=True):
@@ -88,3 +90,17 @@ class Assessment(msgspec.Struct, frozen=True):
     incidents: tuple[Incident, ...] = ()
     impact: tuple[Impact, ...] = ()
     way_out: tuple[Step, ...] = ()
+
+
+def split_sentences(text: str) -> list[str]:
+    """Split the text of a step into its action and the conditions and warnings that follow.
+
+    A quoted name or a command in backticks stays on one line, even if it contains a full stop.
+    """
+    sentences: list[str] = []
+    for piece in _SENTENCE_BREAK.split(text):
+        if sentences and any(sentences[-1].count(mark) % 2 for mark in '"`'):
+            sentences[-1] += f" {piece}"
+        else:
+            sentences.append(piece)
+    return sentences

@@ -257,7 +257,7 @@ def _require_stored_log_directory(rows: Rows, log_dir: str) -> None:
         tree.setdefault(above, {})[name] = type_ == "directory"
     mistake = detect.recognise_tree(log_dir, lambda path: tree.get(path, {})).mistake
     if mistake is not None:
-        raise Failure(f"this database was built from the wrong folder. {mistake}")
+        raise Failure(f"this database was built from the wrong directory. {mistake}")
 
 
 def _outcomes(detail: str) -> tuple[FileOutcome, ...]:

@@ -56,7 +56,8 @@ class Scrub:
         if found := [item for item in self.lost_keys if item.restored]:
             item, more = found[0], len(self.restored) - 1
             text = (
-                f"{item.topic}/{item.partition} lacks {describe_loss(item)}, and compaction cannot "
+                f"{item.topic}/{item.partition} is missing {describe_loss(item)}, "
+                "and compaction cannot "
                 "be the reason"
             )
             yield text + f" (and {counted(more, 'more partition')} like it)" * bool(more)

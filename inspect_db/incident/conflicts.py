@@ -116,8 +116,8 @@ def step(conflicts: Sequence[Conflict], log_dir: str, aside: str | None) -> Step
     if differing := [item.path for item in conflicts if item.relation == "differs"]:
         more = f" and {len(differing) - 1:,} more" * (len(differing) > 1)
         text += (
-            f" Keep them, because the directory lacks some contents of {differing[0]}{more}. "
-            "`inspect-db dump` shows these."
+            f" Keep the copies, because some contents of {differing[0]}{more} are missing from the "
+            "directory. `inspect-db dump` shows the contents."
         )
     if aside is None:
         return Step(text)

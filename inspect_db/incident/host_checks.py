@@ -74,7 +74,9 @@ def announce_shortage(found: Sequence[Offer]) -> Iterator[str]:
     for item in found:
         if item.kind == "space":
             yield _HEADLINES[item.text.partition(":")[0]]
-            yield "Gain room as shown below, and delete no file of the broker. With enough room:"
+            yield (
+                "Free some space as shown below, but do not delete the broker's files. After that:"
+            )
             yield ""
 
 
@@ -96,10 +98,16 @@ def explain_denial(plan: Plan, found: Assessment, here: Sequence[Offer]) -> Asse
     if not names:
         return None
     tops = listed(dict.fromkeys(name.partition("/")[0] for name in names))
-    text = f"The account {account.name} may not read all of {tops}, as after a copy by root."
+    text = (
+        f"The account {account.name} cannot read all of {tops}. This can happen after root has "
+        "copied the files."
+    )
     as_root = " as root" * repair.command.startswith("chown")
     steps = (
-        Step(f"If {account.name} is the broker's account, run{as_root}:", repair.command),
+        Step(
+            f"Correct the permissions. If {account.name} is the broker's account, run{as_root}:",
+            repair.command,
+        ),
         Step("Run `inspect-db verdict` again, because it could not check these files."),
     )
     return Assessment((Incident("permissions", text),), found.impact, steps)
@@ -127,9 +135,9 @@ def _unarmed_guard(evidence: Evidence, plan: Plan, config: str | None) -> Iterat
         record = replace_record.decode(evidence.read(path, replace_record.MAX_BYTES))
         if record is not None and record.role == "log_dir":
             text = (
-                "A `cursus replace` was interrupted, but no file is half moved. If no broker has "
-                "run here since, repeat it, and continue with the steps that came after it "
-                "instead of any way out below:"
+                "Rerun the interrupted `cursus replace`. Do so only if no broker has run here "
+                "since. No file is half moved. Then continue with the steps that came after that "
+                "command, instead of any recovery steps below:"
             )
             yield Offer("unfinished_replace", text, record.command(evidence.log_dir, config))
 
@@ -163,7 +171,7 @@ def _offer_room(
     text = f"{fact} The broker's own data takes {mib(size)} of {mib(room.total)}."
     if fact.startswith(_NEARLY_FULL) and (topic := _find_largest_deleting(evidence, plan)):
         text += (
-            f" To give up the oldest records of {topic}, also unread ones, lower its "
+            f" To delete the oldest records of {topic}, including unread ones, lower its "
             "--retention-bytes with `cursus topic alter` while the broker runs."
         )
     text += " To lose nothing, enlarge the disk. Or stop the broker, copy its directory to a larger"

@@ -26,20 +26,28 @@ from inspect_db.salvage.from_copies import newest_first
 from inspect_db.salvage.leftovers import Leftover
 
 _SEND: Final = "`cursus produce --jsonl -f FILE`"
+_SAVE_RECORDS: Final = "Save the records that only a backup has."
+#: The first sentence of an optional step, if it is not ``_SAVE_RECORDS``.
+_ACTIONS: Final = {
+    "absent": "Save a topic that only a backup has.",
+    "other_history": "Save the records of a backup, to compare them.",
+    "settings": "Save the topic settings of a backup.",
+    "group": "Register a group that only a backup has.",
+}
 _THEN: Final = {
-    "absent": "If you need it, save it, and run `cursus restore` on the result:",
-    "truncated": "If that was a mistake, save them, and run `cursus restore` on the result. If the "
-    f"topic has new records, send them with {_SEND} instead:",
-    "other_history": "Whether the directory has them under other offsets, as after a recovery, is "
-    f"unknown. So save them, and compare before you send any with {_SEND}:",
-    "more_records": "This saves the whole topic, with the records that the directory has too. Send "
-    f"only those that you need, with {_SEND}:",
+    "absent": "If you need the topic, save it, and run `cursus restore` on the result:",
+    "truncated": "If the truncation was a mistake, save them, and run `cursus restore` on the "
+    f"result. If the topic has new records, send them with {_SEND} instead:",
+    "other_history": "The directory may contain them under other offsets, as after a recovery. "
+    f"Compare the saved records before you send any with {_SEND}:",
+    "more_records": "This command saves the whole topic, including the records that the directory "
+    f"also has. Send only those that you need, with {_SEND}:",
     "settings": "This command saves them in salvage.json:",
 }
 _PRECEDING: Final = (
-    "They end before the directory's log begins, so they can be from a deleted topic of this name, "
-    "and no recovery takes them. If you send them, they follow the newer records, and groups read "
-    f"them again. Save them, and send only those that you need, with {_SEND}:"
+    "They end before the directory's log begins, so they may be from a deleted topic of this name, "
+    "and a recovery does not use them. If you send them, they follow the newer records, and "
+    f"consumers reprocess them. Send only those that you need, with {_SEND}:"
 )
 
 
@@ -91,10 +99,10 @@ def _unproven_positions(directory: Directory, at: CommandContext) -> Iterator[Of
         return  # the way out says what is needed, and the next verdict makes this offer
     yield Offer(
         "unproven_positions",  # scripts may run the kind "positions", which skips nothing
-        f"Before consumers start, the application's owner can give "
-        f"{listed([group.group for group in groups])} the last readable commit. That saves up to "
-        f"{counted(records, 'repeated record')}, but {positions.UNPROVEN_RISK}."
-        + cutover.about_connecting(at.settings),
+        f"Move {listed([group.group for group in groups])} to the last readable commit, before you "
+        f"start any consumer. That spares consumers up to "
+        f"{counted(records, 'redelivered record')}, but {positions.UNPROVEN_RISK}. "
+        f"{cutover.ASK_CONSUMER_TEAM}" + cutover.about_connecting(at.settings),
         cutover.reset_command(os.path.join(saved, positions.UNPROVEN_NAME), at.settings),
         records=records,
     )
@@ -121,7 +129,7 @@ def _recovery(
 ) -> Offer:
     """Only records before the start of a log get here. Any other loss makes this the way out."""
     records = sum(taken.values())
-    command, then = None, "Stop the broker, run this, and follow its steps:"
+    command, then = None, "Stop the broker, run this command, and follow its steps:"
     try:
         new_dir = at.beside(directory.evidence).new_dir
         copies = [os.path.abspath(path) for path in at.fill_from]
@@ -131,6 +139,7 @@ def _recovery(
         then = f"{error} {AGAIN}"
     return Offer(
         "recovery",
+        "Recover older records from a backup. "
         f"{copy.label} has {counted(records, 'older record')} of {listed(sorted(taken))}. "
         "Retention may have removed them, or somebody has deleted segments. A recovery puts them "
         f"back in order, but changes all offsets. {then}",
@@ -150,13 +159,13 @@ def _is_of_another_history(comparison: Comparison, plan: Plan) -> bool:
 
 def _whole_salvage(copy: Copy, found: Sequence[Leftover], at: CommandContext, number: int) -> Offer:
     text = (
-        f"{copy.label} is from another history, as before a recovery, which renumbers records. So "
-        "it is unknown whether the directory has all its records. After a recovery, take a new "
-        "backup and name that."
+        f"{_ACTIONS['other_history']} {copy.label} is from another history, for example from "
+        "before a recovery, which renumbers records. It is therefore unknown whether the directory "
+        "has all its records. After a recovery, take a new backup and pass that one."
     )
     if absent := sorted(item.topic for item in found if item.kind == "absent"):
-        text += f" The directory lacks {listed(absent)}."
-    command, then = None, "To compare its records, save them:"
+        text += f" The directory does not include {listed(absent)}."
+    command, then = None, "This command saves the records:"
     try:
         need = output_folder.Need(cutover.saved_size(output_folder.size_of(copy.evidence)))
         saved = at.new_path(f"from-copy-{number}", need)
@@ -170,7 +179,7 @@ def _whole_salvage(copy: Copy, found: Sequence[Leftover], at: CommandContext, nu
 def _of(item: Leftover, plan: Plan, at: CommandContext, number: int) -> Offer:
     command = None
     if item.group is not None:
-        then = "Register it when the broker runs:"
+        then = "Run this command while the broker is running:"
         words = f"{addresses(at.settings)[0]} -- {quote(item.group)} {quote(item.topic)}"
         command = f"cursus group register{words}"
     else:
@@ -189,16 +198,17 @@ def _of(item: Leftover, plan: Plan, at: CommandContext, number: int) -> Offer:
         if item.precedes_log and command:
             then = _PRECEDING
         if item.may_have_expired:
-            known = "" if at.config else " (--config may tell, and then permits a recovery)"
+            known = (
+                "" if at.config else " (pass --config to check that, which may allow a recovery)"
+            )
             then = f"Retention may have removed them{known}. {then}"
         if _SEND in _THEN[item.kind]:
             then = warn_of_order(item.topic, plan, item.copy.plan) + then
         if has_changed(item.copy.plan.findings, item.topic):
-            doubt = "In this topic, the copy differs from its checksum list"
+            doubt = "In this topic, the backup differs from its checksum list"
             then = f"{doubt}, so records may be wrong. {then}"
-    return Offer(
-        item.kind, f"{item}. {then}", command, item.copy.name, item.topic, item.group, item.records
-    )
+    text = f"{_ACTIONS.get(item.kind, _SAVE_RECORDS)} {item}. {then}"
+    return Offer(item.kind, text, command, item.copy.name, item.topic, item.group, item.records)
 
 
 def warn_of_order(topic: str, *plans: Plan) -> str:
@@ -208,6 +218,6 @@ def warn_of_order(topic: str, *plans: Plan) -> str:
         return ""
     return (
         "The topic is compacted, so a saved record that you send replaces the newer value of its "
-        "key. Stop its applications, keep its present records with `cursus consume --jsonl`, and "
+        "key. Stop its applications, save its current records with `cursus consume --jsonl`, and "
         "send those again last. "
     )

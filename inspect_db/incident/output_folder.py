@@ -77,15 +77,15 @@ def choose(
                 size += need.reserve * room.reserve(settings)
                 if room.holds(size and max(size, LEAST)):
                     return folder
-                reason, wanted = "has too little room", max(wanted, size)
+                reason, wanted = "has too little free space", max(wanted, size)
         except OSError as error:
             reason = f"cannot be examined ({error.strerror})"
         reasons.append(f"{folder} {reason}")
-    reserve = ", including the reserve of the broker that a recovery runs there" * need.reserve
+    reserve = ", including the minimum free space of the broker that a recovery runs" * need.reserve
     raise NoPlace(
-        f"There is no place for new files: {', and '.join(reasons)}. Change to a folder on "
-        f"persistent storage that this account can write and that has {mib(max(wanted, LEAST))} "
-        f"free{reserve}. In a container, that is a second volume."
+        "Change to a directory on persistent storage that this account can write and that has "
+        f"{mib(max(wanted, LEAST))} free{reserve}. In a container, that is a second volume. "
+        f"There is no place for new files now: {', and '.join(reasons)}."
     )
 
 
@@ -94,7 +94,7 @@ def unfit(folder: str, log_dir: str, copies: Sequence[str] = ()) -> str | None:
     if is_inside(folder, log_dir):
         return "is in the log directory"
     if any(is_inside(folder, path) for path in copies):
-        return "is in a copy"
+        return "is in a backup"
     if not access.can_write_in(folder):
         return "is not writable"
     where = mounts.ends_before(folder, log_dir)

@@ -30,7 +30,7 @@ from inspect_db.salvage.from_copies import newest_first
 from inspect_db.salvage.leftovers import Leftover
 from inspect_db.sources.file_types import file_type
 
-AGAIN: Final = "Then run `inspect-db verdict` again for the command."
+AGAIN: Final = "Then run `inspect-db verdict` again to get the command."
 
 
 def can_replace(comparison: Comparison, at: CommandContext) -> bool:
@@ -66,14 +66,14 @@ def fill_empty(directory: Directory, at: CommandContext) -> tuple[Copy, Assessme
     steps = [
         cutover.STOP,
         *([Step("Unpack the backup.", unpack)] if unpack else []),
-        Step(f"Put the backup into the directory.{warning}", replace),
+        Step(f"Install the backup in the log directory.{warning}", replace),
         cutover.START,
         cutover.START_APPLICATIONS,
     ]
     text = (
-        f"Something is missing. The directory is empty, but {copy.label} has {_count(found)}. "
+        f"Data is missing. The directory is empty, but {copy.label} has {_count(found)}. "
         "Whatever was written after that backup is gone. "
-        "If a volume is only not mounted, mount it instead of taking this way out."
+        "If a volume is just not mounted, mount it instead of following the recovery steps."
     )
     rows: list[Impact] = []
     for item in found:
@@ -92,11 +92,14 @@ def offer(
     """``found`` is what only the copy has."""
     copy, command = comparison.copy, None
     then = (
-        "To give up this directory's offsets and settings for those of the copy, run this before a "
-        "broker starts here:"
+        "The drawback: you give up this directory's offsets and settings for those of the backup. "
+        "Run this command before a broker starts here:"
     )
     if risk := _risk(directory.plan, comparison, at):
-        then = f"But {risk}. Read this plan, and add --execute if you accept it:"
+        then = (
+            f"But {risk}. Read the plan that this command prints, and add --execute if "
+            "you accept it:"
+        )
     try:
         command = " && ".join(filter(None, _commands(directory, copy, at, execute=not risk)))
     except output_folder.NoPlace as error:
@@ -109,6 +112,7 @@ def offer(
         command, then = None, f"The broker can add records at any time, so stop it. {AGAIN}"
     return Offer(
         "newer_copy",
+        "Replace the directory with a newer backup. "
         f"{copy.label} has all records of this directory, and more: {_count(found)}. {then}",
         command,
         copy=copy.name,

@@ -56,7 +56,7 @@ def _read_active_logs(
             yield ActiveLog(topic, topic_settings(defaults, definition), segment)
 
 
-def offer_backup(plan: Plan, *, has_config: bool) -> Iterator[Offer]:
+def offer_backup(plan: Plan, *, has_config: bool, has_backups: bool) -> Iterator[Offer]:
     """Yield one offer for all groups whose next records are gone from the start of a log.
 
     Retention leaves the same files as a person who deletes old segments, and only a backup tells
@@ -71,12 +71,15 @@ def offer_backup(plan: Plan, *, has_config: bool) -> Iterator[Offer]:
                 log = f"{item.detail['topic']}/{item.detail['partition']}"
                 gone[log] = max(count, gone.get(log, 0))
     if groups:
-        config = "" if has_config else "with --config, and "
+        config = "" if has_config else "--config, and with "
+        backup = "another backup" if has_backups else "a backup"
+        compared = " The backups that you passed do not bring them back." if has_backups else ""
         yield Offer(
             "overtaken_groups",
+            "Check whether somebody has deleted segments. "
             f"{'Groups' if len(groups) > 1 else 'Group'} {listed(sorted(groups))} will miss up to "
             f"{counted(sum(gone.values()), 'unread record')} of {listed(sorted(gone))}. Retention "
-            "may have removed them. If somebody has deleted segments, repeat this verdict before "
-            f"consumers start, {config}with --fill-from for a backup that has them.",
+            f"may have removed them.{compared} If segments were deleted, rerun this command before "
+            f"consumers start, with {config}--fill-from for {backup} that contains them.",
             None,
         )

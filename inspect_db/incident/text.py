@@ -7,44 +7,52 @@ from typing import Final
 
 from cursus.console.display import safe_text
 from cursus.console.terminal import Command, counted, display_width, padded
-from inspect_db.check.assessment import Assessment, Impact, Offer
+from inspect_db.check.assessment import Assessment, Impact, Offer, split_sentences
 
 MEASURES: Final[Mapping[str, str]] = {
-    "destroyed": "records destroyed",
-    "left_out": "intact records that the restore leaves out",
-    "recoverable": "records recovered",
-    "possibly_missing": "records possibly missing",
-    "read_again": "records repeated",
-    "never_read": "records never read",
+    "destroyed": "records known to be lost",
+    "left_out": "intact records that are not restored",
+    "recoverable": "recoverable records",
+    "possibly_missing": "records that may be lost",
+    "read_again": "records redelivered",
+    "never_read": "records missed",
     "missing_versions": "versions missing",
 }
 NOT_STORED: Final = (
-    "This database has no incident, impact or way out. To get them, run `inspect-db verdict` of "
-    "this release on the whole log directory."
+    "This database does not include the causes, the impact or the recovery steps. To get them, "
+    "run `inspect-db verdict` of this release on the whole log directory."
 )
 #: The number of rows that are shown without ``--all``.
 ROWS: Final = 8
 OFFERS: Final = 4
 _EVERY: Final = {
-    "read_again": "any unlisted group",
+    "read_again": "other groups, if any",
     "never_read": "any group",
     "missing_versions": "any aggregate",
 }
 #: The measures whose figures add up, with the words for their total.
 _TOTALS: Final = {
-    "destroyed": "destroyed",
-    "left_out": "left out",
-    "possibly_missing": "possibly missing",
-    "recoverable": "recovered",
+    "destroyed": "known to be lost",
+    "left_out": "intact but not restored",
+    "possibly_missing": "may be lost",
+    "recoverable": "recoverable",
 }
 _FIRST: Final = {
-    "space": "gain room on the full disk",
+    "space": "free some disk space",
     "permissions": "correct the permissions",
     "unfinished_replace": "finish the interrupted `cursus replace`",
 }
 _OVERDUE: Final = "Overdue segments"
-_RENUMBERED: Final = "Offsets change: a recovery renumbers records."
-NO_IMPACT: Final = "No file shows a lost or repeated record."
+_OPTIONAL: Final = "Optional steps"
+_RENUMBERED: Final = "Offsets can change, because a recovery renumbers the records."
+_COUNTED: Final = "These figures count application records, without transaction markers."
+NO_IMPACT: Final = "No lost or redelivered records detected."
+#: Reconciles ``NO_IMPACT`` with a headline that reports missing data.
+_DAMAGE_WITHOUT_IMPACT: Final = (
+    "Either the missing data is not an application record, or the recovery steps restore it."
+)
+#: The other file can also belong to an earlier log, so the records may never have existed.
+_PER_OTHER_FILES: Final = "missing according to other files"
 _NAME: Final = 60
 
 
@@ -61,8 +69,9 @@ def subject(item: Impact) -> str:
 def what(item: Impact) -> str:
     """What a figure counts."""
     if (item.measure, item.precision) == ("possibly_missing", "at_least"):
-        # The other file can also belong to an earlier log, so the records may never have existed.
-        return "records that only other files mention"
+        return f"records {_PER_OTHER_FILES}"
+    if item.measure == "destroyed" and item.precision in {"at_most", "unknown"}:
+        return "records lost"
     return MEASURES[item.measure]
 
 
@@ -75,8 +84,12 @@ def totals(rows: Sequence[Impact]) -> str:
         bounded = all(item.precision in {"exact", "at_most"} for item in found)
         high = sum(item.records or 0 for item in found)
         low = sum(item.records or 0 for item in found if item.precision in {"exact", "at_least"})
-        if measure == "possibly_missing":
-            low = 0
+        if measure == "destroyed" and not low:
+            words = "lost"
+        elif measure == "possibly_missing" and low and not bounded:
+            words = _PER_OTHER_FILES
+        elif measure == "possibly_missing":
+            low, words = 0, "may also be lost" if parts and bounded else words
         if not bounded:
             number = f"at least {counted(low, 'record')}" if low else "an unknown number of records"
         elif low == high:
@@ -107,11 +120,17 @@ def figure(item: Impact) -> str:
 
 
 def lines(
-    found: Assessment, *, everything: bool, first: Sequence[Offer] = (), overdue: Iterable[str] = ()
+    found: Assessment,
+    *,
+    everything: bool,
+    first: Sequence[Offer] = (),
+    overdue: Iterable[str] = (),
+    damaged: bool = False,
 ) -> Iterator[str]:
     """The sections, each after an empty line. The way out needs the corrections in ``first``.
 
-    The lines in ``overdue`` must be read before the way out starts a broker.
+    The lines in ``overdue`` must be read before the way out starts a broker. ``damaged`` means
+    that the headline reports missing data.
     """
     # The notice about another release is the first line of the verdict.
     if told := [item for item in found.incidents if item.kind != "other_release"]:
@@ -120,34 +139,46 @@ def lines(
             # Beside a worse incident, the signs of a crash only distract.
             brief = item.kind == "crash" and len(told) > 1 and not everything
             yield f"  {safe_text(item.text.partition('. ')[0] + '.' if brief else item.text)}"
+    result_heading = "Expected result of the steps below" if found.way_out else "Expected result"
     if found.impact:
-        yield from ("", "Impact, after the way out")
+        yield from ("", result_heading)
         if sum(item.measure in _TOTALS for item in found.impact) > 1:
             yield f"  {totals(found.impact)}"
         yield from _table(found.impact if everything else foremost(found.impact, ROWS))
         if not everything and len(found.impact) > ROWS:
             yield f"  … and {len(found.impact) - ROWS:,} more (--all shows them)"
+        yield f"  {_COUNTED}"
     elif is_harmless(found):
-        yield from ("", "Impact, after the way out", f"  {NO_IMPACT}")
+        yield from ("", result_heading, f"  {NO_IMPACT}")
+        if damaged:
+            yield f"  {_DAMAGE_WITHOUT_IMPACT}"
     recovers = any(str(step.command).startswith("inspect-db recover ") for step in found.way_out)
     if recovers and (found.impact or is_harmless(found)):
         yield f"  {_RENUMBERED}"
     if first:
-        yield from ("", "Before a broker runs here", *_offered(first))
+        yield from ("", "Before you start a broker here", *_offered(first))
     yield from overdue
     if found.way_out:
-        yield from ("", "Way out")
+        yield from ("", "Recovery steps")
     for number, step in enumerate(found.way_out, 1):
         text = f"{step.text} {step.without}" if step.without else step.text
-        yield f"  {number}. {safe_text(text)}"
-        if step.command is not None:
-            yield Command(f"       {step.command}")
+        yield from _format_step(f"{number}.", text, step.command)
+
+
+def _format_step(label: str, text: str, command: str | None) -> Iterator[str]:
+    """Yield the action, then a line for each condition or warning, and then the command."""
+    action, *notes = split_sentences(safe_text(text))
+    indent = " " * (len(label) + 3)
+    yield f"  {label} {action}"
+    yield from (indent + note for note in notes)
+    if command is not None:
+        yield Command(f"{indent}    {command}")
 
 
 def of_offers(offers: Sequence[Offer], *, everything: bool) -> Iterator[str]:
     """The section with the commands that no script may run unasked, after an empty line."""
     if offers:
-        yield from ("", "For you to decide")
+        yield from ("", _OPTIONAL)
     yield from _first_offers(offers, len(offers) if everything else OFFERS)
 
 
@@ -167,22 +198,22 @@ def _first_offers(offers: Sequence[Offer], count: int) -> Iterator[str]:
 
 def _offered(offers: Sequence[Offer]) -> Iterator[str]:
     for item in offers:
-        yield f"  - {safe_text(item.text)}"
-        if item.command is not None:
-            yield Command(f"      {item.command}")
+        yield from _format_step("-", item.text, item.command)
 
 
 def reminder(offers: Sequence[Offer]) -> str:
     """One line about the offers, for the end of a page whose beginning has left the screen."""
     kinds = {item.kind for item in offers}
     due = [words for kind, words in _FIRST.items() if kind in kinds]
-    said = [f"Before a broker runs here, {' and '.join(due)}."] * bool(due)
+    said = [f"Before you start a broker here, {' and '.join(due)}."] * bool(due)
     if "overdue_segment" in kinds:
         said.append(f'A broker will delete old records: see "{_OVERDUE}".')
     if "unproven_positions" in kinds:
-        said.append('Groups can repeat less: see "For you to decide" before consumers start.')
+        said.append(
+            f'Consumers can reprocess fewer records: see "{_OPTIONAL}" before you start them.'
+        )
     elif any(item.copy for item in offers):
-        said.append('A copy differs: see "For you to decide".')
+        said.append(f'A backup differs from the directory: see "{_OPTIONAL}".')
     return " ".join(said)
 
 
@@ -190,15 +221,16 @@ def answer(found: Assessment) -> str:
     """The cost in one line, for the end of a page whose beginning has left the screen."""
     number = _step_for_offsets(found)
     if is_harmless(found) and not number:
-        return "As far as the files show, the way out loses and repeats no record."
+        return NO_IMPACT
     said = [totals(found.impact)]
     if is_harmless(found):
-        said = ["As far as the files show, the way out loses no record."]
+        said = ["No lost records detected."]
     again = any(item.measure == "read_again" for item in found.impact)
     if again:
-        said.append(f"Groups may repeat records{f', more without step {number}' * bool(number)}.")
+        more = f", more if you do not restore offsets (step {number})" if number else ""
+        said.append(f"Consumers may reprocess records{more}.")
     elif number:
-        said.append(f"Without step {number}, groups repeat records.")
+        said.append(f"Restore offsets (step {number}), or consumers will reprocess records.")
     return " ".join(filter(None, said))
 
 

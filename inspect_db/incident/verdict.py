@@ -61,12 +61,14 @@ EXIT_CODES: Final[Mapping[str, int]] = {
     "undetermined": 6,
 }
 #: The advice of a finding is also shown elsewhere, so it sends its reader to this command.
-_REFERRAL: Final = re.compile(r"([Ff]ollow the) way out that `inspect-db verdict` prints[^.]*")
+_REFERRAL: Final = re.compile(
+    r"([Ff]ollow the) (?:way out|recovery steps) that `inspect-db verdict` prints[^.]*"
+)
 #: The number of differences and of losses of keys that are shown without ``--all``.
 _DIFFERENCES: Final = 3
 _UNCHOSEN: Final = (
     "Only the application can tell which record is right. `inspect-db salvage` with the same "
-    "--fill-from saves both, the backup's in the folder differing."
+    "--fill-from saves both, and puts the backup's record in differing/."
 )
 UNEXPLAINED: Final = "the verdict has no explanation"
 
@@ -95,7 +97,11 @@ def assessed(
             evidence, plan, config, settings or {}, fill_from, config_file
         )
         if not (found.impact or offers):  # which would say more about the same records
-            offers = tuple(retention.offer_backup(plan, has_config=bool(config_file)))
+            offers = tuple(
+                retention.offer_backup(
+                    plan, has_config=bool(config_file), has_backups=bool(fill_from)
+                )
+            )
         if not evidence.location.is_copy:
             here = list(host_checks.offers(evidence, plan, settings or {}, config_file))
             if denial := host_checks.explain_denial(plan, found, here):
@@ -129,7 +135,7 @@ def _explained(
         at = CommandContext(
             plan.log_dir, settings, fill_from, evidence.location.is_copy, config_file
         )
-        with stage("counting the loss"):
+        with stage("computing the impact"):
             result = assess(evidence, plan, config, at)
         return result.assessment, result.offers, result.behind_copy, result.scrub or Scrub()
     except Failure:
@@ -137,7 +143,10 @@ def _explained(
     except Exception as error:  # a bug in the explanation must not cost the verdict
         # The tests turn this warning into an error.
         warnings.warn(f"{UNEXPLAINED}: {error!r:.200}", RuntimeWarning, stacklevel=1)
-        said = f"A bug has prevented the incident, the impact and the way out: {error!r:.200}"
+        said = (
+            "Because of a bug, the causes, the impact and the recovery steps are missing: "
+            f"{error!r:.200}"
+        )
         unknown = Impact(measure="possibly_missing", records=None, precision="unknown")
         incident = Incident("unknown", f"{said}. Please report it.")
         return Assessment((incident,), (unknown,)), (), False, Scrub()
@@ -292,7 +301,13 @@ def _lines(judged: Judgement, *, everything: bool) -> Iterator[str]:
     # The differences must be read before the steps that decide them.
     if judged.scrub.has_findings:
         section = chain(compared, section)
-    yield from text.lines(found, everything=everything, first=first, overdue=section)
+    yield from text.lines(
+        found,
+        everything=everything,
+        first=first,
+        overdue=section,
+        damaged=judged.verdict == "starts_with_damage",
+    )
     if not judged.scrub.has_findings and (everything or not found.incidents):
         yield from compared
     others = [
@@ -301,7 +316,7 @@ def _lines(judged: Judgement, *, everything: bool) -> Iterator[str]:
     yield from text.of_offers(others, everything=everything)
     if everything or any(item.kind == "unknown" for item in found.incidents):
         for line in verdict_text.details(judged, everything=everything):
-            yield _REFERRAL.sub(r"\1 way out above", line) if found.way_out else line
+            yield _REFERRAL.sub(r"\1 recovery steps above", line) if found.way_out else line
     else:
         told = " ".join(item.text for item in found.incidents)
         for line in verdict_text.briefly(judged):
@@ -323,11 +338,11 @@ def _describe_scrub(scrub: Scrub, *, everything: bool) -> Iterator[str]:
         for it in sorted(scrub.differences, key=lambda item: item.replaced)
     ]
     losses = [
-        f"{it.topic}/{it.partition} lacks {describe_loss(it)}. "
+        f"{it.topic}/{it.partition} is missing {describe_loss(it)}. "
         + (
-            "A recovery restores what is lost."
+            "A recovery restores them."
             if it.restored
-            else f"A recovery restores nothing of that, because {it.reason}."
+            else f"A recovery does not restore them, because {it.reason}."
         )
         for it in scrub.lost_keys
     ]
@@ -341,6 +356,9 @@ def _describe_scrub(scrub: Scrub, *, everything: bool) -> Iterator[str]:
     for item in scrub.comparisons:
         equal = ", and none differs" * bool(item.compared and not scrub.differences)
         yield (
-            f"  Compared {counted(item.compared, 'record')} with {safe_text(item.copy)}{equal}. "
-            f"Unchecked, because they are newer or not in this backup: {item.unchecked:,}."
+            f"  Compared {counted(item.compared, 'application record')} with "
+            f"{safe_text(item.copy)}{equal}."
         )
+        if item.unchecked:
+            unchecked = counted(item.unchecked, "application record")
+            yield f"  Not compared: {unchecked}, newer than this backup or not in it."

@@ -66,14 +66,13 @@ class CommandContext:
         )
 
 
-REPEAT: Final = Step("Then run `inspect-db verdict` again.")
+REPEAT: Final = Step("Run `inspect-db verdict` again.")
 _DATED: Final = re.compile(r"positions-([0-9-]+|undated)\.json")
-_FROM_START: Final = "Without this step, groups read from the beginning."
+_FROM_START: Final = "If you skip this step, consumers read their topics from the beginning."
 #: For a guard whose record cannot be read. Nothing else names the new directory.
 _UNSEEN_POSITIONS: Final = Step(
-    "If the new directory is from `inspect-db recover`, it has no committed offsets. The "
-    "application's owner restores them before the consumers start, with the command in "
-    "NEW_DIR-report.txt.",
+    f"{cutover.RESTORE_OFFSETS} This is necessary only if `inspect-db recover` built the new "
+    "directory, because it then has no committed offsets. The command is in NEW_DIR-report.txt.",
     owner=True,
     without=_FROM_START,
 )
@@ -82,8 +81,8 @@ _UNSEEN_POSITIONS: Final = Step(
 def look_for_copies(at: CommandContext) -> Step:
     """The first step if records are lost and the user has named no copy."""
     return Step(
-        "If you have a backup, first run `inspect-db verdict` again with `--fill-from COPY`: it "
-        "may have what is lost."
+        "Look for a backup, which may contain the missing data. If you have one, run "
+        "`inspect-db verdict` again with `--fill-from BACKUP` before you continue."
     )
 
 
@@ -91,8 +90,13 @@ def with_hints(hints: Sequence[Step], steps: Sequence[Step]) -> tuple[Step, ...]
     """In a recovery, the hints join the first step, so that ``recover`` has the same numbers."""
     if cutover.NEW_BACKUP not in steps:
         return (*hints, *steps)
-    text = " ".join(step.text for step in (*hints, steps[0]))
-    return (structs.replace(steps[0], text=text), *steps[1:])
+    if not hints:
+        return tuple(steps)
+    first, notes = steps[0], " ".join(hint.text for hint in hints)
+    text = f"{first.text} {notes}"
+    if first == STOP:
+        text = f"Stop the applications and the broker. {notes} To stop the broker, for example:"
+    return (structs.replace(first, text=text), *steps[1:])
 
 
 def add_after_stop(step: Step, steps: Sequence[Step]) -> list[Step]:
@@ -105,7 +109,8 @@ def add_after_stop(step: Step, steps: Sequence[Step]) -> list[Step]:
     rest = [it for it in steps if it != stop]
     if cutover.NEW_BACKUP not in rest:
         return with_starts([stop, step, *rest])
-    text = f"{stop.text.removesuffix(':')} with `{stop.command}`. {step.text}"
+    stop_text = stop.text.removesuffix(":")
+    text = f"{stop_text} with `{stop.command}`. {step.text}"
     return [structs.replace(step, text=text), *rest]
 
 
@@ -113,26 +118,26 @@ def elsewhere(*, restored: bool) -> Step:
     """The route for an archive, whose commands depend on the paths of the broker's machine."""
     if restored:
         return Step(
-            "Build a new directory from this archive with `inspect-db recover ARCHIVE -o NEW_DIR`. "
-            "It prints the steps that put the directory into service, and that restore the "
-            "offsets before the consumers start.",
-            without="Without the offsets, groups read from the beginning.",
+            "Build a recovered directory from this archive with "
+            "`inspect-db recover ARCHIVE -o NEW_DIR`. That command prints the steps that install "
+            "the directory and restore the consumer offsets.",
+            without="Without the offsets, consumers read their topics from the beginning.",
         )
     return Step(
-        "The way out is to keep the directory. For the commands, run the verdict on the broker's "
-        "own log directory, or unpack the archive and run it there."
+        "Keep the directory; it does not need to be rebuilt. To get the commands, run "
+        "`inspect-db verdict` on the broker's own log directory, or on the unpacked archive."
     )
 
 
 def own_advice(item: Finding) -> Step:
     """The step for a finding that no route covers."""
-    where = item.path or "The log directory"
+    where = item.path or "the log directory"
     if "not_regular" in item.code or item.code.endswith("not_directory"):
         return Step(
-            f"Move {where} out of the log directory: {item.message}. If you have the original "
-            "from the same point in time, put it in its place."
+            f"Move {where} out of the log directory. The reason: {item.message}. If you have the "
+            "correct file from the same point in time, put it in its place."
         )
-    return Step(f"{where}: {item.action}")
+    return Step(f"Solve the problem with {where}. {item.action}")
 
 
 def remove_empty(at: CommandContext, paths: Sequence[str]) -> Step:
@@ -156,7 +161,7 @@ def undo(at: CommandContext, renames: Sequence[Rename]) -> Step:
             first.append(f"mv -T {at.path(found)} {at.path(found + aside)}")
         if found + aside != item.original:
             then.append(f"mv -T {at.path(found + aside)} {at.path(item.original)}")
-    return Step("Undo the rename. The startup check passes after that.", " && ".join(first + then))
+    return Step("Undo the rename. The startup check then passes.", " && ".join(first + then))
 
 
 def archive(at: CommandContext, topic: str, records: int, size: int) -> Iterator[Step]:
@@ -165,7 +170,8 @@ def archive(at: CommandContext, topic: str, records: int, size: int) -> Iterator
     if records:
         yield Step(
             f'Save the {counted(records, "record")} of "{topic}". If nobody has deleted this '
-            "topic, run `cursus restore` on the saved folder after the start to bring it back.",
+            "topic, run `cursus restore` on the saved directory after you start the broker. "
+            "That brings the topic back.",
             f"inspect-db salvage {quote(at.log_dir)} --topic {quote(topic)} -o {saved} "
             "|| [ $? -eq 3 ]",
         )
@@ -181,17 +187,20 @@ def delete_groups(at: CommandContext, topic: str, groups: Iterable[GroupState]) 
     if not (names := sorted(it.name for it in readers if topic in {it.topic, *it.offsets})):
         return
     command = f"cursus topic delete{addresses(at.settings)[0]} -- {quote(topic)}"
-    text = f'The broker cannot create or restore "{topic}" while it has the groups {listed(names)}.'
+    reason = (
+        f"The broker cannot create or restore the topic while it has the groups {listed(names)}."
+    )
     if patterns := sorted(it.name for it in readers if it.topic != topic):
         yield Step(
-            f"{text} If you need this topic, run `{command}` to delete them. But that can also "
-            f"delete the offsets of {listed(patterns)} in other topics. To keep the topic and all "
-            "offsets, use `inspect-db recover` instead of these steps."
+            f'Decide whether you need the topic "{topic}" again. {reason} If you need it, run '
+            f"`{command}` to delete them. That can also delete the offsets of {listed(patterns)} "
+            "in other topics. To keep the topic and all offsets, use `inspect-db recover` instead "
+            "of these steps."
         )
     else:
         yield Step(
-            f"{text} Delete them. If you restore the topic, `cursus restore` registers them again, "
-            "and prints the command that restores their offsets."
+            f'Delete the groups of "{topic}". {reason} If you restore the topic, `cursus restore` '
+            "registers them again, and prints the command that restores their offsets."
             + cutover.about_connecting(at.settings),
             command,
         )
@@ -206,9 +215,10 @@ def archive_copy(at: CommandContext, folder: Orphan, size: int) -> Iterator[Step
     yield Step(f'Move "{folder.folder}" out of the log directory. {then}', move)
     if folder.only_here:
         yield Step(
-            f'Save its records, of which "{folder.topic}" lacks {folder.only_here:,}. They may '
-            "have been removed on purpose, so send only those that you need, with "
-            "`cursus produce --jsonl -f FILE` after the start.",
+            f'Save its records. The topic "{folder.topic}" is missing '
+            f"{folder.only_here:,} of them, "
+            "but they may have been removed on purpose. After you start the broker, send only "
+            "those that you need, with `cursus produce --jsonl -f FILE`.",
             f"inspect-db salvage {moved} -o {saved} || [ $? -eq 3 ]",
         )
 
@@ -231,9 +241,10 @@ def _archiving(at: CommandContext, topic: str, records: int, size: int) -> tuple
 def about_groups_ahead(groups: Sequence[str]) -> Step:
     """No command lowers a committed offset, so the application's owner has to choose."""
     return Step(
-        f"The consumers of {listed(groups)} would skip new records, because their offsets are "
-        "after the end of a log. Give them a new group. Or use `inspect-db recover` instead of "
-        "this route; then groups without proven offsets read from the beginning."
+        f"Give the consumers of {listed(groups)} a new group. Otherwise they skip new records, "
+        "because their committed offsets are beyond the end of a log. You can also use "
+        "`inspect-db recover` instead of these steps, but then groups without verified offsets "
+        "read from the beginning."
     )
 
 
@@ -259,11 +270,11 @@ def move_groups(
             for (topic, partition), offset in sorted(offsets.items())
         ]
     text = (
-        f"The application's owner moves {listed(moves)} to the offsets that the files or a "
-        "backup prove, before consumers start."
+        f"{cutover.RESTORE_OFFSETS} {cutover.ASK_CONSUMER_TEAM} The command moves {listed(moves)} "
+        "forward to the offsets that the files or a backup confirm."
     )
     if outrun:
-        remedy = "leave out the topic's resets, and accept repeats"
+        remedy = "leave out the topic's resets, and accept that consumers reprocess records"
         text += f" {positions.warn_of_new_records(outrun, remedy)}."
     return Step(
         text + cutover.about_connecting(at.settings),
@@ -287,7 +298,7 @@ def with_starts(given: Iterable[Step]) -> list[Step]:
 
 def obstacle(danger: str) -> Iterator[Step]:
     """The route if ``cursus replace`` would refuse the directory."""
-    yield Step(f"The directory cannot be replaced safely yet: {danger}. Correct this.")
+    yield Step(f"Make the directory safe to replace. It cannot be replaced yet: {danger}.")
     yield REPEAT
 
 
@@ -311,16 +322,16 @@ def recover(
     ``borrowed`` are the warnings about settings from copies, and ``uncompacted`` the topics that
     lose their ``compact`` policy.
     """
-    text = "Build a new directory."
+    text = "Build a recovered directory."
     text += "".join(f" {warning}." for warning in access_risks.warnings(uncompacted))
     if unknown:
         text += (
-            f" The settings of {listed(unknown)} are unknown, and the defaults give everyone "
-            "access and let retention delete old records, even if a topic was compacted."
+            f" The settings of {listed(unknown)} are unknown. The default settings give "
+            "everyone access, and let retention delete old records, even if a topic was compacted."
         )
     if unknown or uncompacted:
         text += (
-            f" To protect a topic, then correct {beside.expected}, run the command that "
+            f" To protect a topic, correct {beside.expected} after this step, run the command that "
             "`recover` prints, and continue with its steps."
         )
     text += "".join(f" Check the result: {warning}." for warning in borrowed)
@@ -344,7 +355,7 @@ def start_empty(at: CommandContext, size: int) -> Iterator[Step]:
     target = quote(at.new_path("archive", Need(moved=size)))
     yield STOP
     yield Step(
-        "Archive the directory, and empty it. It has no topic of an application.",
+        "Archive the directory, and empty it. It contains no application topics.",
         f"cursus replace --log-dir {quote(at.log_dir)} --archive {target} --execute",
     )
     yield from (START, START_APPLICATIONS)
@@ -354,7 +365,7 @@ def finish_replace(at: CommandContext, guard: Finding) -> Iterator[Step]:
     """The rest of the route that an interrupted ``cursus replace`` belongs to."""
     command, source = guard.detail.get("command"), guard.detail.get("source")
     if at.archived or command is None:
-        yield Step("Repeat the interrupted `cursus replace` with the same arguments.")
+        yield Step("Rerun the interrupted `cursus replace` with the same arguments.")
         if not at.archived and guard.detail.get("role") == "log_dir":
             yield from (START, _UNSEEN_POSITIONS, START_APPLICATIONS)
         return
@@ -367,7 +378,7 @@ def finish_replace(at: CommandContext, guard: Finding) -> Iterator[Step]:
     else:
         yield from (
             STOP,
-            Step("The new directory is already built."),
+            Step("Continue with step 3, because the recovered directory is already built."),
             finish,
             *cutover.after_replace(_owners_steps(at, beside)),
         )
@@ -387,12 +398,15 @@ def _owners_steps(at: CommandContext, beside: cutover.Beside) -> Iterator[Step]:
     for file in [both] if _is_file(both) else [beside.positions, *dated]:
         if (seen := _is_file(file)) is False or (file == beside.positions and _moves_nobody(file)):
             continue
-        origin = "partly from earlier commits" * (file != beside.positions)
+        origin = "Some offsets come from earlier commits." * (file != beside.positions)
         step, more = cutover.owners_step(file, at.settings, _FROM_START, origin, outrun), ""
         if not (seen and os.access(file, os.R_OK)):
             more = " This account cannot read the file, so use the one that ran the recovery."
         if seen is None:
-            more += f" If the file does not exist, or {beside.screen} names another, follow that."
+            more += (
+                f" If the file does not exist, or {beside.screen} lists another file, "
+                "follow that report."
+            )
         yield structs.replace(step, text=step.text + more)
 
 

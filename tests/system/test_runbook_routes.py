@@ -246,7 +246,7 @@ def test_a_lower_retention_makes_room_and_costs_only_the_oldest_records():
     count = fill_disk(200_000, LOWER_RETENTION)
     page = " ".join(Path("page").read_text().split())
     assert page.startswith("THE DISK IS NEARLY FULL")
-    assert "of orders, also unread ones, lower its --retention-bytes" in page
+    assert "of orders, including unread ones, lower its --retention-bytes" in page
     with serving("lowered") as client:
         billed = bill(client)
     assert 50_000 <= 3000 * len(billed) <= 100_000

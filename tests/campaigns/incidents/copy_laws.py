@@ -45,7 +45,7 @@ def the_machine_is_corrected_first(mishap, verdict, operator):
             yield f"there are {len(offers)} offers about {kind}"
         for offer in offers:
             text = operator.verdict("")
-            if offer["command"] not in text.partition("Way out")[0]:
+            if offer["command"] not in text.partition("Recovery steps")[0]:
                 yield f"the text does not have the command about {kind} before the way out"
             operator.run(offer["command"])
     operator.configure()

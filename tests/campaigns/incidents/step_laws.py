@@ -7,10 +7,12 @@ import subprocess
 from campaigns.incidents.advice_laws import bounds
 from campaigns.incidents.application import GROUPS
 from campaigns.incidents.recovery import carry_on
+from cursus.formats.recovery.positions import UNPROVEN_RISK
 
+_NEW_GROUP = re.compile(r"Give the consumers of .* a new group\.")
 #: The words with which an offer states a price that the operator must weigh.
 PRICES = (
-    "skips records for good",
+    UNPROVEN_RISK,
     "changes all offsets",
     "give up this directory's offsets",
     "add --execute if you accept it",
@@ -93,7 +95,7 @@ def no_group_skips_a_record(mishap, outcome, verdict, recovered):
     if mishap.accidents[0].names[0] == "another history":
         return  # the ledger does not have what groups have read in the other directory
     steps, may_announce = verdict["way_out"], "and published" in mishap.story and not recovered
-    replaced = " ".join(step["text"] for step in steps if "Give them a new group" in step["text"])
+    replaced = " ".join(step["text"] for step in steps if _NEW_GROUP.search(step["text"]))
     for group, topic in GROUPS.items():
         real = mishap.ledger.records.keys() | mishap.revived
         due = {it for it in outcome.served if it.topic == topic and it in real}

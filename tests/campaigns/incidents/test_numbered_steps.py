@@ -37,7 +37,8 @@ def follow(mishap, operator):
 
 def numbers(text):
     """The number of each step with a command of the broker, by that command."""
-    return {it[1]: it[0] for it in re.findall(r"(\d)\. .*\n +(cursus .*)", text)}
+    notes = r"(?: +(?!\d\. )\S.*\n)*?"
+    return {it[1]: it[0] for it in re.findall(rf"(\d)\. .*\n{notes} +(cursus .*)", text)}
 
 
 @pytest.mark.full_size

@@ -183,7 +183,7 @@ def lost_compaction_is_announced(mishap, verdict, operator):
 def restore_orphans(mishap, verdict, operator):
     """Do what the step that saves an orphan tells the operator to do, and then what that prints."""
     for step in verdict["way_out"] if mishap.wanted_back else ():
-        if "run `cursus restore` on the saved folder" in step["text"]:
+        if "run `cursus restore` on the saved directory" in step["text"]:
             words = shlex.split(step["command"])
             restore = f"cursus restore {shlex.quote(words[words.index('-o') + 1])} --execute"
             try:

@@ -152,7 +152,7 @@ def test_exit_codes_are_those_of_the_design() -> None:
 def test_a_page_fits_80_columns_and_one_look(name: str, tmp_path: Path) -> None:
     lines = shown("verdict", *AS_OF, built(name, tmp_path / "a")).splitlines()
     # A command stays one line, so that it can be copied.
-    lines = [line for line in lines if not re.match(r" {7}\S", line)]
+    lines = [line for line in lines if not re.match(r" {9}\S", line)]
     assert [line for line in lines if display_width(line) > 80 and " " in line.strip()] == []
     assert all(line.isprintable() for line in lines)
     assert len(lines) < 100
@@ -163,7 +163,7 @@ def test_a_page_says_the_verdict_the_cause_and_what_to_do(tmp_path: Path) -> Non
     done = inspect("verdict", "--all", *AS_OF, built("zeroed-batch-mid-segment", tmp_path / "a"))
     lines = done.stdout.splitlines()
     assert lines[0] == "REFUSES: a broker does not start on this directory."
-    cause = lines.index("First cause, step 2 (topic storage): record_length_invalid")
+    cause = lines.index("First blocking problem, step 2 (topic storage): record_length_invalid")
     steps = lines.index("Startup steps")
     told = " ".join(line.strip() for line in lines[cause:steps])
     assert "partition_0_segment_00000000000000000000.log at byte 495" in told
@@ -177,7 +177,8 @@ def test_a_crash_fits_one_screen_without_notes_and_actions() -> None:
         lines = shown("verdict", *AS_OF, built("shop-killed", Path(short, "a"))).splitlines()
     assert len(lines) <= 24
     assert [line for line in lines[2:] if line[:1].isalpha()] == [
-        "What happened", "Impact, after the way out", "Way out", "Findings (--all explains them)",
+        "What happened", "Expected result of the steps below", "Recovery steps",
+        "Findings (--all explains them)",
     ]  # fmt: skip
 
 

@@ -217,7 +217,7 @@ def test_damage_is_counted_for_the_partition_and_for_each_group(logs):
         [],
     ]
     assert [step["owner"] for step in document["way_out"]][-4:] == [False, True, False, False]
-    assert "Before consumers start" in document["way_out"][-3]["text"]
+    assert "before you start any consumer" in document["way_out"][-3]["text"]
     assert document["way_out"][-2]["text"] == "Start the applications."
 
 
@@ -283,7 +283,7 @@ def test_a_group_that_would_skip_new_records_is_named_if_the_directory_is_kept(l
         runtime.storage.commit_offsets("notify", "rides", {0: 25})
     swap(logs, history, "rides")
     texts = [step["text"] for step in assessed(logs)["way_out"]]
-    assert any('"notify" would skip new records' in text for text in texts)
+    assert any('"notify" a new group. Otherwise they skip new records' in text for text in texts)
 
 
 def test_a_last_segment_of_which_only_the_index_is_left_may_have_had_records(logs, history):
@@ -475,7 +475,12 @@ def test_the_database_and_the_overview_have_the_same_answers(logs, tmp_path):
     for member in ("incidents", "impact", "way_out"):
         assert stored[member] == direct[member] != []
     page = Site({"a": tmp_path / "a.db"}).page("/-/cursus/a")
-    order = ["Something is missing", "records destroyed", "systemctl", "lets a broker start"]
+    order = [
+        "part of a file is missing",
+        "records known to be lost",
+        "systemctl",
+        "lets a broker start",
+    ]
     assert sorted(order, key=page.index) == order
 
 

@@ -82,7 +82,7 @@ def test_a_copy_of_the_consumer_metadata_restores_lost_offsets(logs):
             zero(log, 1, 1)
     document = assessed(logs)
     assert document["impact"] == []
-    assert "Build a new directory" in texts(document)
+    assert "Build a recovered directory" in texts(document)
     assert "settings of" not in texts(document)
     groups = salvage_with_report(str(logs), "saved").groups
     assert {it.group: it.offsets for it in groups if it.offsets} == {

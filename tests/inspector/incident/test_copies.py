@@ -196,7 +196,7 @@ def test_a_copy_that_has_everything_and_more_is_offered_whole(logs, backup, pack
     assert not save(backup, logs)[0].complete
     newer = shutil.make_archive("newer", "gztar", logs.parent, logs.name) if packed else logs
     assert run(["verdict", str(backup), "--fill-from", str(newer)]) == 0
-    assert "For you to decide" in capsys.readouterr().out
+    assert "Optional steps" in capsys.readouterr().out
     document = assessed(backup, newer)
     assert (document["way_out"], [it["kind"] for it in document["offers"]]) == ([], ["newer_copy"])
     follow({"way_out": document["offers"]})

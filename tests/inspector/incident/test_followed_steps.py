@@ -185,7 +185,7 @@ def test_nobody_is_sent_to_look_for_records_that_may_have_expired(site):
         for path in site.logs.glob(f"orders/*_{base:020}.*"):
             path.unlink()
     verdict = site.ask()
-    assert "Look for another copy" not in text_of(verdict["way_out"])
+    assert "Look for another backup" not in text_of(verdict["way_out"])
     site.take(verdict)
     assert site.read("orders") == names("b", 10) + names("c", 10) + names("d", 10)
 
@@ -294,7 +294,7 @@ def test_no_offset_passes_the_first_record_that_differs_from_a_backup(site, coun
     site.send("orders", names("late", 5), partition=1)
     verdict = site.ask()
     assert "from offset 10 on" in text_of(verdict["incidents"])
-    assert "Look for another copy" not in text_of(verdict["way_out"])
+    assert "Look for another backup" not in text_of(verdict["way_out"])
     site.take(verdict)
     assert sorted(site.read("orders", "billing")) == sorted(names("new", count) + names("late", 5))
 

@@ -29,7 +29,8 @@ def test_verdict_and_recover_count_only_records_that_the_new_directory_has(logs,
     zero(logs / SECOND, 1, 1)
     zero(logs / CARTS, 4, 4)  # version 3 of a, so its versions 4 and 5 are left out
     audit, view, notify, billing = 8 - 4, 10 - 1 - 2, 13 - 10 - 1, 15 - 10 - 1
-    said = f"Skipping this step repeats up to {audit + view + notify + billing} more records."
+    total = audit + view + notify + billing
+    said = f"If you skip this step, consumers reprocess up to {total} more records."
     assert owners(assessed(logs)["way_out"])["without"] == said
     assert run(["recover", str(logs), "-o", str(tmp_path / "new"), "--allow-missing"]) == 0
     steps = json.loads((tmp_path / "new-report.json").read_text())["steps"]
@@ -42,11 +43,11 @@ def test_the_verdict_says_once_what_depends_on_the_step_for_the_offsets(logs, ca
     (logs / SECOND).write_bytes(data)
     assert run(["verdict", str(logs)]) == 5
     out = capsys.readouterr().out
-    impact = out[out.index("Impact") : out.index("Way out")]
+    impact = out[out.index("Expected result") : out.index("Recovery steps")]
     assert out.count(f"up to {13 + 15} more records") == 1
-    assert "Offsets change" in impact
-    assert "Without step 5" in out.splitlines()[-1]
-    assert "repeats no record" not in out
+    assert "Offsets can change" in impact
+    assert "Restore offsets (step 5)" in out.splitlines()[-1]
+    assert "redelivered" not in out.splitlines()[-1]
 
 
 @pytest.mark.parametrize("accident", ["older offsets", "rename", "conflict copy"])
@@ -67,7 +68,7 @@ def test_a_route_that_keeps_the_directory_starts_the_applications_last(logs, his
     [
         ({}, "Add --broker HOST:PORT, or this goes to your default broker, often localhost:9000."),
         ({"log_retention_hours": 1}, "Check the port in --broker: --config has no broker_port."),
-        ({"broker_port": 9400}, "restores their offsets."),
+        ({"broker_port": 9400}, "offsets cannot be moved back."),
     ],
 )
 def test_the_step_says_if_the_address_is_a_guess(settings, ending):
@@ -87,8 +88,8 @@ def test_the_printed_commands_can_be_pasted_and_pass_the_configuration_on(
     zero(logs / SECOND, 2, 6)
     assert run(["verdict", str(logs), "--config", "broker.yaml"]) == 5
     lines = capsys.readouterr().out.splitlines()
-    assert not [line for line in lines if "printf" in line and not line.startswith(" " * 7)]
-    _, recover, replace, _, _ = (line for line in lines if line.startswith(" " * 7))
+    assert not [line for line in lines if "printf" in line and not line.startswith(" " * 9)]
+    _, recover, replace, _, _ = (line for line in lines if line.startswith(" " * 9))
     words = subprocess.check_output(["sh", "-c", f"printf '%s\\n' {replace}"], text=True)
     assert words.splitlines()[-3:] == ["--config", str(folder / "broker.yaml"), "--execute"]
     follow({"way_out": [{"command": recover}, {"command": replace}]})

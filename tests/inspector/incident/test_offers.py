@@ -89,7 +89,7 @@ def test_a_backup_from_before_a_recovery_gets_one_offer_for_everything(logs, his
     assert "unknown whether the directory has all its records" in offer["text"]
     assert "renumbers records" in offer["text"]
     assert "take a new backup" in offer["text"]
-    assert 'The directory lacks "carts".' in offer["text"]
+    assert 'The directory does not include "carts".' in offer["text"]
     follow({"way_out": [offer]})
     (saved,) = tmp_path.glob("*-from-copy-1")
     lines = {path.name: len(path.read_bytes().splitlines()) for path in saved.glob("*.jsonl")}
@@ -102,4 +102,4 @@ def test_a_backup_that_ends_before_the_log_begins_has_a_price(logs, history):
         (logs / name).with_suffix(".index").unlink()
     (offer,) = assessed(logs, history / "old")["offers"]
     assert (offer["topic"], offer["records"]) == ("rides", 20)
-    assert "they follow the newer records, and groups read them again" in offer["text"]
+    assert "they follow the newer records, and consumers reprocess them" in offer["text"]

@@ -159,8 +159,8 @@ def test_a_bug_in_the_explanation_leaves_the_verdict_and_the_database(logs, monk
         inspect_db.build(logs, "a.db")
     assert run(["verdict", "a.db"]) == 5
     said = " ".join(capsys.readouterr().out.split())
-    assert "A bug has prevented the incident, the impact and the way out: ZeroDivision" in said
-    assert "First cause" in said
+    assert "the causes, the impact and the recovery steps are missing: ZeroDivision" in said
+    assert "First blocking problem" in said
 
 
 @pytest.mark.slow

@@ -258,7 +258,7 @@ def test_the_overview_lists_first_what_must_be_kept(logs):
     assert listed == ["payments", "unique", "noted", "rides.0", "rides.1"]
     # The renamed folder is an incident of its own.
     page = site.page("/-/cursus/case")
-    assert "The query <code>orphan_contents</code> has the answer for 5 more folders." in page
+    assert "The query <code>orphan_contents</code> describes 5 more directories." in page
     assert "`" not in page
 
 

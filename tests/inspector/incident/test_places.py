@@ -62,8 +62,8 @@ def test_a_disk_without_room_for_the_recovery_is_not_named(logs, tmp_path, capsy
     (tmp_path / "c.json").write_text(json.dumps({"storage_min_free_bytes": 1 << 50}))
     assert run(["verdict", str(logs), "--config", "c.json"]) == 5
     text = " ".join(capsys.readouterr().out.split())
-    assert f"{tmp_path} has too little room" in text
-    assert re.search(r"that has 1,073,741,824\.\d MiB free, including the reserve of", text)
+    assert f"{tmp_path} has too little free space" in text
+    assert re.search(r"that has 1,073,741,824\.\d MiB free, including the minimum free space", text)
     assert "inspect-db recover" not in text
 
 

@@ -3,7 +3,7 @@
 import pytest
 from support.rides import SECOND, zero
 
-from inspect_db.check.assessment import Assessment, Impact, Incident
+from inspect_db.check.assessment import Assessment, Impact, Incident, Step
 from inspect_db.cli.program import run
 from inspect_db.incident import text
 
@@ -17,23 +17,23 @@ def row(measure, precision, records, partition=0):
 @pytest.mark.parametrize(
     ("figures", "total"),
     [
-        ([("exact", 2), ("exact", 1000)], "1,002 records"),
-        ([("exact", 2), ("at_most", 3)], "2 to 5 records"),
-        ([("at_most", 2), ("at_most", 3)], "at most 5 records"),
-        ([("at_least", 2), ("at_most", 3), ("exact", 4)], "at least 6 records"),
-        ([("unknown", None), ("at_most", 3)], "an unknown number of records"),
+        ([("exact", 2), ("exact", 1000)], "1,002 records known to be lost"),
+        ([("exact", 2), ("at_most", 3)], "2 to 5 records known to be lost"),
+        ([("at_most", 2), ("at_most", 3)], "at most 5 records lost"),
+        ([("at_least", 2), ("at_most", 3), ("exact", 4)], "at least 6 records known to be lost"),
+        ([("unknown", None), ("at_most", 3)], "an unknown number of records lost"),
     ],
 )
 def test_a_total_is_as_precise_as_its_figures(figures, total):
     rows = [row("destroyed", *figure) for figure in figures]
-    assert text.totals(rows) == f"In total: {total} destroyed."
+    assert text.totals(rows) == f"In total: {total}."
 
 
 def test_a_shortened_table_hides_no_destroyed_record():
     rows = tuple(row("destroyed", "exact", 3, partition) for partition in range(20))
     lines = list(text.lines(Assessment((Incident("missing", "Gone."),), rows), everything=False))
-    assert lines[lines.index("Impact, after the way out") + 1].endswith("60 records destroyed.")
-    assert lines[-1] == "  … and 12 more (--all shows them)"
+    assert lines[lines.index("Expected result") + 1].endswith("60 records known to be lost.")
+    assert lines[-2] == "  … and 12 more (--all shows them)"
 
 
 @pytest.mark.parametrize("options", [[], ["--all"]])
@@ -42,7 +42,8 @@ def test_a_long_verdict_ends_with_its_answer_and_never_refers_to_itself(logs, ca
     assert run(["verdict", str(logs), *options]) == 5
     out = capsys.readouterr().out
     assert out.splitlines()[-1] == (
-        "REFUSES. In total: 5 records destroyed. Without step 5, groups repeat records."
+        "REFUSES. In total: 5 records known to be lost. "
+        "Restore offsets (step 5), or consumers will reprocess records."
     )
     assert "that `inspect-db verdict` prints" not in out
 
@@ -53,6 +54,32 @@ def test_a_total_without_a_bound_does_not_begin_with_one():
         Impact(topic="t", measure="possibly_missing", records=None, precision="unknown"),
     ]
     assert text.totals(rows) == (
-        "In total: an unknown number of records possibly missing; "
-        "in addition, at most 23 records destroyed."
+        "In total: an unknown number of records may be lost; in addition, at most 23 records lost."
     )
+
+
+def test_the_total_agrees_with_a_lower_bound_from_other_files():
+    figure = row("possibly_missing", "at_least", 88)
+    assert text.what(figure) == "records missing according to other files"
+    assert (
+        text.totals([figure]) == "In total: at least 88 records missing according to other files."
+    )
+
+
+def test_a_step_has_its_action_first_then_a_line_for_each_warning_and_then_its_command():
+    step = Step('Move "a. b". Run `x . y. z` first.', "true", without="Otherwise it stays.")
+    assert list(text.lines(Assessment(way_out=(step,)), everything=False))[1:] == [
+        "Recovery steps",
+        '  1. Move "a. b".',
+        "     Run `x . y. z` first.",
+        "     Otherwise it stays.",
+        "         true",
+    ]
+
+
+def test_a_hint_about_backups_follows_the_action_of_the_first_step(logs, capsys):
+    zero(logs / SECOND, 2, 6)
+    run(["verdict", str(logs)])
+    first, second = capsys.readouterr().out.partition("Recovery steps\n")[2].splitlines()[:2]
+    assert first == "  1. Stop the applications and the broker."
+    assert second.startswith("     Look for a backup")

@@ -42,7 +42,7 @@ def documented(heading, prefix=""):
 
 def printed(page):
     """The commands of the way out, as a person copies them."""
-    return re.findall(r"^ {7}(\S.*)", page.partition("\nWay out\n")[2], re.MULTILINE)
+    return re.findall(r"^ {9}(\S.*)", page.partition("\nRecovery steps\n")[2], re.MULTILINE)
 
 
 class Site:

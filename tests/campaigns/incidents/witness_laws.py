@@ -54,12 +54,20 @@ class Witnesses:
             for key, it in records.items()
         )
 
+    def is_in_last_transaction(self, change):
+        """The journal keeps the records of the last transaction of each transactional ID."""
+        name = change.good.transactional_id
+        epochs = (it.epoch for it in self.own.values() if it.transactional_id == name)
+        return bool(name) and change.good.epoch == max(epochs)
+
     def choice(self, change):
         """Do the rules take the backup's record? ``None`` if they permit both answers."""
         place, others = _place(change), self.others(change)
         versions = {records[place] for records, _ in others}
         sealed = [layout.CHECKSUM_LIST in files for _, files in others]
         rotten = self.mishap.has_rotten_backup
+        if versions == {change.good} != {self.own[place]} and self.is_in_last_transaction(change):
+            return None  # the journal has a checksum for this record, unless it is damaged too
         if versions != {change.good, change.bad} - {self.own[place]} or not any(sealed):
             return False
         if change.bad in versions:

@@ -1,7 +1,8 @@
-"""What differs between Linux, macOS and Windows, for every other part (docs/compatibility.md).
+"""Hide the differences between Linux, macOS and Windows from the other modules.
 
-Windows has the client, and reads built databases. Whatever touches a log directory needs locks,
-directory descriptors and signals that it lacks, and calls :func:`require_unix` first.
+On Windows, only the client and the reading of built databases work. Whatever touches a log
+directory needs locks, directory descriptors and signals that Windows lacks, and calls
+:func:`require_unix` first (docs/compatibility.md).
 
 This module also detects forks, for the engine and the clients: see :func:`detect_fork`.
 """
@@ -79,14 +80,14 @@ def raise_descriptor_limit(wanted: int) -> int:
 _MADV_WIPEONFORK: Final = 18
 
 
-class _Mark(Protocol):
+class _ForkFlag(Protocol):
     """A flag that a fork clears in the child."""
 
     value: bool
 
 
-class _ProcessMark:
-    """A mark for systems that cannot clear memory at a fork. Each test is a call of ``getpid``."""
+class _PidForkFlag:
+    """A flag for systems that cannot clear memory at a fork. Each test is a call of ``getpid``."""
 
     def __init__(self) -> None:
         self._process: int | None = None
@@ -100,7 +101,7 @@ class _ProcessMark:
     value: Any = property(__bool__, _set)
 
 
-def _create_mark() -> _Mark:
+def _create_fork_flag() -> _ForkFlag:
     if sys.platform == "linux":
         with suppress(ImportError, OSError):
             import ctypes
@@ -112,12 +113,12 @@ def _create_mark() -> _Mark:
             except OSError:
                 page.madvise(_MADV_WIPEONFORK)
                 return ctypes.c_bool.from_buffer(page)
-    return _ProcessMark()
+    return _PidForkFlag()
 
 
 #: False in a forked child until :func:`detect_fork` has run there. Code that runs for each record
 #: tests this first, which on Linux takes only a few nanoseconds.
-SAME_PROCESS: Final = _create_mark()
+SAME_PROCESS: Final = _create_fork_flag()
 SAME_PROCESS.value = True
 _fork_handlers: Final[list[Callable[[], object]]] = []
 #: One lock for each process, because a fork can copy a lock that another thread holds.

@@ -1,10 +1,11 @@
-"""Storage for scripts, command-line tools and most tests.
+"""The storage engine with blocking calls, for scripts, command-line tools and most tests.
 
 Each call returns when its work is done. During the call, the caller's thread runs the event loop
-(``callers_loop``), and file jobs run immediately. Everything is on disk when a call returns without
-an error. Nothing runs between two calls, so the caller also has to call the maintenance operations.
-Threads and forked processes take turns (``cursus.storage.blocking_lock``). Programs with an event
-loop use :class:`cursus.broker.runtime.Runtime`.
+(``cursus.storage.blocking_loop``), and file jobs run immediately. Everything is on disk when a call
+returns without an error. Nothing runs between two calls, so the caller also has to call the
+maintenance operations. Threads and forked processes can share the engine, because each call holds a
+lock (``cursus.storage.blocking_lock``). Programs with an event loop use
+:class:`cursus.broker.runtime.Runtime`.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import Record
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.replay.plan import Plan
-from cursus.storage.blocking_lock import Turns, looking, writing
+from cursus.storage.blocking_lock import EngineLock, read_only, writing
 from cursus.storage.blocking_log import BlockingLog
 from cursus.storage.blocking_loop import CallersLoop
 from cursus.storage.disk.executor import inline_door
@@ -42,32 +43,32 @@ T = TypeVar("T")
 
 
 class _View(Mapping[str, T]):
-    """The current content of a table, which another thread can change during an iteration."""
+    """A live, read-only mapping that is safe while another thread changes the engine's table."""
 
-    def __init__(self, turns: Turns, table: Callable[[], Mapping[str, T]]) -> None:
-        self._turns, self._table = turns, table
+    def __init__(self, engine_lock: EngineLock, table: Callable[[], Mapping[str, T]]) -> None:
+        self._engine_lock, self._table = engine_lock, table
 
-    @looking
+    @read_only
     def __getitem__(self, name: str) -> T:
         return self._table()[name]
 
-    @looking
+    @read_only
     def __contains__(self, name: object) -> bool:
         return name in self._table()
 
-    @looking
+    @read_only
     def __iter__(self) -> Iterator[str]:
         return iter(list(self._table()))
 
-    @looking
+    @read_only
     def __len__(self) -> int:
         return len(self._table())
 
 
 class _Topics(_View[TopicDefinition]):
-    """What a ``MappingProxyType`` needs to behave as it does around a ``dict``."""
+    """The topics, with the methods that a ``MappingProxyType`` needs to behave as around a dict."""
 
-    @looking
+    @read_only
     def copy(self) -> dict[str, TopicDefinition]:
         return dict(self._table())
 
@@ -91,26 +92,26 @@ class _Topics(_View[TopicDefinition]):
 
 
 class _Transactions(_View[Transaction]):
-    """The engine keeps only an outline of a finished transaction, so a look-up reads the rest."""
+    """The transactions. A look-up reads the records of a finished one from the journal file."""
 
-    def __init__(self, storage: BlockingStorage, turns: Turns) -> None:
-        super().__init__(turns, lambda: storage.inner.transactions.journal.states)
+    def __init__(self, storage: BlockingStorage, engine_lock: EngineLock) -> None:
+        super().__init__(engine_lock, lambda: storage.inner.transactions.journal.states)
         self._storage = storage
 
-    @looking
+    @read_only
     def __getitem__(self, name: str) -> Transaction:
         name = self._storage.inner.transactions.name(name)
         state = self._table()[name]
 
-        async def whole() -> Transaction | None:
+        async def read_whole() -> Transaction | None:
             return await self._storage.inner.transactions.journal.whole(name)
 
-        return (self._storage.run(whole()) or state) if is_outline(state) else state
+        return (self._storage.run(read_whole()) or state) if is_outline(state) else state
 
-    @looking
+    @read_only
     def __contains__(self, name: object) -> bool:
-        stored = self._storage.inner.transactions.name
-        return isinstance(name, str) and stored(name) in self._table()
+        stored_name = self._storage.inner.transactions.name
+        return isinstance(name, str) and stored_name(name) in self._table()
 
 
 class BlockingRuntime:
@@ -122,7 +123,7 @@ class BlockingRuntime:
         storage = runtime.storage
         self.storage = BlockingStorage(loop, storage) if storage is not None else None
         if storage is not None:
-            loop.turns.reopen = self._reopen
+            loop.engine_lock.reopen = self._reopen
 
     @classmethod
     def start(
@@ -170,9 +171,9 @@ class BlockingRuntime:
     def close(self) -> None:
         """Close everything, and release the lock last. You can call this twice.
 
-        If another process has the turn after a fork, this writes nothing.
+        If another process has become the writer after a fork, this writes nothing.
         """
-        self._loop.turns.close(self._close, self._forsake)
+        self._loop.engine_lock.close(self._close, self._abandon_without_writing)
 
     def _close(self) -> None:
         if not self._loop.is_closed():
@@ -183,9 +184,9 @@ class BlockingRuntime:
             finally:
                 self._loop.close()
 
-    def _forsake(self) -> None:
+    def _abandon_without_writing(self) -> None:
         self.storage = None
-        self._runtime._forsake()
+        self._runtime._abandon_without_writing()
         self._loop.discard_work()
         self._loop.close()
 
@@ -194,11 +195,14 @@ class BlockingRuntime:
         self._loop.require_free()
         assert self.storage is not None
         old = self.storage.inner
-        waiting = any(it.log.writable and it.log.next != it.log.hwm for it in old.topics.used)
-        old._forsake()
+        had_unwritten_records = any(
+            partition.log.writable and partition.log.next != partition.log.hwm
+            for partition in old.topics.used
+        )
+        old._abandon_without_writing()
         self._loop.discard_work()
-        self.storage._adopt(self._loop.run(self._runtime._reopen(inline_door)))
-        if waiting and self._loop.turns.has_written:
+        self.storage._switch_to(self._loop.run(self._runtime._reopen(inline_door)))
+        if had_unwritten_records and self._loop.engine_lock.has_written:
             raise StoreError(
                 "storage_not_owned",
                 "a forked process took over while enqueued records waited for the disk, so they "
@@ -217,11 +221,11 @@ class BlockingStorage:
 
     def __init__(self, loop: CallersLoop, inner: Storage) -> None:
         self.inner = inner
-        self._loop, self._turns = loop, loop.turns
+        self._loop, self._engine_lock = loop, loop.engine_lock
         self._logs: dict[Key, BlockingLog] = {}
 
-    def _adopt(self, inner: Storage) -> None:
-        """Go on with a storage that was opened again, also in the logs that were handed out."""
+    def _switch_to(self, inner: Storage) -> None:
+        """Switch to a storage that was opened again, also in the logs that callers already have."""
         self.inner = inner
         for key in self._logs.keys() & set(inner.topics.declared()):
             self._logs[key].inner = inner._partition(*key).log
@@ -235,15 +239,15 @@ class BlockingStorage:
     @property
     def topics(self) -> Mapping[str, TopicDefinition]:
         """Every declared topic."""
-        return MappingProxyType(_Topics(self._turns, lambda: self.inner.topics.definitions))
+        return MappingProxyType(_Topics(self._engine_lock, lambda: self.inner.topics.definitions))
 
     @property
-    @looking
+    @read_only
     def groups(self) -> Mapping[str, GroupState]:
         """The durable state of each existing consumer group."""
         return self.inner.groups.states
 
-    @looking
+    @read_only
     def group_epoch(self, group: str) -> int:
         """Return the highest epoch that any group with this name has had, or 0."""
         return self.inner.groups.epoch(self.inner.groups.name(group))
@@ -251,29 +255,29 @@ class BlockingStorage:
     @property
     def transactions(self) -> Mapping[str, Transaction]:
         """The last state of every transactional ID."""
-        return _Transactions(self, self._turns)
+        return _Transactions(self, self._engine_lock)
 
-    @looking
+    @read_only
     def partition(self, topic: str, partition: int) -> BlockingLog:
         """Return the log of a partition.
 
         Raises ``StoreError`` with the code ``topic_not_found``.
         """
-        found = self._partition(topic, partition)
-        log = self._logs.get(found.key)
-        if log is None or log.inner is not found.log:
-            log = self._logs[found.key] = BlockingLog(self._loop, found.log)
+        target = self._partition(topic, partition)
+        log = self._logs.get(target.key)
+        if log is None or log.inner is not target.log:
+            log = self._logs[target.key] = BlockingLog(self._loop, target.log)
         return log
 
     @property
-    @looking
+    @read_only
     def partitions(self) -> Mapping[Key, BlockingLog]:
         """The logs of all partitions that can be used now."""
         topics = self.inner.topics
         usable = [key for key in topics.declared() if not topics.is_marked(key[0])]
         return {key: self.partition(*key) for key in usable}
 
-    @looking
+    @read_only
     def producers(self, topic: str, partition: int) -> Producers:
         """The producers of a partition."""
         return self._partition(topic, partition).producers
@@ -287,55 +291,57 @@ class BlockingStorage:
 
     def publish(self, topic: str, partition: int, records: Sequence[Record]) -> range:
         """Append records in one write. Return their offsets when the records are on disk."""
-        return self._turns.write(self._publish, topic, partition, records)
+        return self._engine_lock.write(self._publish, topic, partition, records)
 
     def enqueue(self, topic: str, partition: int, records: Sequence[Record]) -> range:
         """Add records without waiting for the disk. Return their offsets."""
-        return self._turns.write(self._enqueue, topic, partition, records)
+        return self._engine_lock.write(self._enqueue, topic, partition, records)
 
     def _publish(self, topic: str, partition: int, records: Sequence[Record]) -> range:
-        def begin(told: Told) -> range:
-            accepted = self.inner._publish(found, records)
-            accepted.when_durable(told)
+        def begin(callback: Told) -> range:
+            accepted = self.inner._publish(target, records)
+            accepted.when_durable(callback)
             return accepted.offsets
 
-        found = self.inner._partition(topic, partition)
-        if found.aggregates is not None:
-            self._withdraw_snapshots(found.aggregates, records)
+        target = self.inner._partition(topic, partition)
+        if target.aggregates is not None:
+            self._withdraw_snapshots(target.aggregates, records)
         return self._loop.wait(begin)
 
     def _enqueue(self, topic: str, partition: int, records: Sequence[Record]) -> range:
-        found = self.inner._partition(topic, partition)
-        if found.aggregates is not None:
-            self._withdraw_snapshots(found.aggregates, records)
-        return self.inner._enqueue(found, records)
+        target = self.inner._partition(topic, partition)
+        if target.aggregates is not None:
+            self._withdraw_snapshots(target.aggregates, records)
+        return self.inner._enqueue(target, records)
 
-    def _withdraw_snapshots(self, found: PartitionAggregates, records: Sequence[Record]) -> None:
-        """New events must not make a snapshot valid again whose own events were lost."""
-        if found.has_stale_snapshots:
+    def _withdraw_snapshots(
+        self, aggregates: PartitionAggregates, records: Sequence[Record]
+    ) -> None:
+        """Invalidate snapshots whose events were lost, before new events reach their versions."""
+        if aggregates.has_stale_snapshots:
             batch = EventBatch(records)
-            if any(found.has_stale_snapshot(key) for key, _, _ in batch.events):
-                self._loop.run(found.prepare(batch))
+            if any(aggregates.has_stale_snapshot(key) for key, _, _ in batch.events):
+                self._loop.run(aggregates.prepare(batch))
 
-    @looking
+    @read_only
     def aggregates(self, topic: str, partition: int) -> BlockingAggregates:
         """The aggregates of a partition, built from its log at first use."""
-        found = BlockingAggregates(self._loop, self._partition(topic, partition).events)
-        opened = self.inner
-        found._find = lambda known: (
-            known if self.inner is opened else self._partition(topic, partition).events
+        aggregates = BlockingAggregates(self._loop, self._partition(topic, partition).events)
+        original_storage = self.inner
+        aggregates._resolve = lambda current: (
+            current if self.inner is original_storage else self._partition(topic, partition).events
         )
-        found._ready()
-        return found
+        aggregates._ready()
+        return aggregates
 
     @writing
     def append_event(self, topic: str, partition: int, record: Record) -> int:
         """Append an event whose ``aggregate_version`` is the next version of its key."""
 
-        async def appended() -> range:
+        async def append_and_wait() -> range:
             return await (await self._partition(topic, partition).append_event(record)).durable()
 
-        return self._loop.run(appended())[0]
+        return self._loop.run(append_and_wait())[0]
 
     @writing
     def save_aggregate_snapshot(
@@ -377,10 +383,10 @@ class BlockingStorage:
     def commit_offsets(self, group: str, topic: str, offsets: Mapping[int, int]) -> bool:
         """Commit the next offsets to read. Return False if nothing changes."""
 
-        async def committed() -> range:
+        async def commit_and_wait() -> range:
             return await self.inner.commit_offsets(group, topic, offsets).durable()
 
-        return bool(self._loop.run(committed()))
+        return bool(self._loop.run(commit_and_wait()))
 
     # -- transactions ----------------------------------------------------------------------
 
@@ -388,11 +394,11 @@ class BlockingStorage:
     def journal_append(self, values: Mapping[str, Any]) -> None:
         """Store a state of a transaction durably. Fields that ``values`` omits are zero."""
 
-        async def appended() -> None:
+        async def append_and_wait() -> None:
             transactions = self.inner.transactions
             await transactions.journal.until_durable(transactions.add(values))
 
-        self._loop.run(appended())
+        self._loop.run(append_and_wait())
 
     @writing
     def compact_journal(self) -> None:
@@ -404,12 +410,12 @@ class BlockingStorage:
         """Complete a commit that was already decided."""
         return self._loop.run(self.inner.transactions.finish(transactional_id))
 
-    @looking
+    @read_only
     def require_possible_commit(self, values: Mapping[str, Any]) -> None:
         """Raise an error if this commit cannot be completed. Call this before the decision."""
         self.inner.transactions.require_possible_commit(values)
 
-    @looking
+    @read_only
     def next_transaction_epoch(self, transactional_id: str) -> int:
         """Return the epoch for the next initialisation of a transactional ID."""
         return self.inner.transactions.next_epoch(transactional_id)
@@ -441,25 +447,28 @@ class BlockingStorage:
 
 
 class BlockingAggregates:
-    """The aggregates of one partition."""
+    """The aggregates of one partition. An aggregate is the series of events with one key."""
 
     def __init__(self, loop: CallersLoop, inner: PartitionAggregates) -> None:
-        self._loop, self._turns = loop, loop.turns
+        self._loop, self._engine_lock = loop, loop.engine_lock
         self._inner = inner
         #: Returns the aggregates of the same partition if the storage was opened again.
-        self._find: Callable[[PartitionAggregates], PartitionAggregates] = lambda known: known
+        self._resolve: Callable[[PartitionAggregates], PartitionAggregates] = lambda current: (
+            current
+        )
 
     def _ready(self) -> PartitionAggregates:
-        if not self._find(self._inner).is_ready:
-            self._turns.write(lambda: self._loop.run(self._find(self._inner).ready()))
-        return self._find(self._inner)
+        """Return the current aggregates, after building their table if necessary."""
+        if not self._resolve(self._inner).is_ready:
+            self._engine_lock.write(lambda: self._loop.run(self._resolve(self._inner).ready()))
+        return self._resolve(self._inner)
 
-    @looking
+    @read_only
     def version(self, key: bytes) -> int:
         """Return the durable version of a key, or 0 if the key is unknown."""
         return self._ready().version(key)
 
-    @looking
+    @read_only
     def offsets(self, key: bytes, first_version: int) -> list[int]:
         """Return the log offsets of a key's durable events, starting at ``first_version``."""
         return self._ready().offsets(key, first_version)
@@ -469,8 +478,8 @@ class BlockingAggregates:
         """Save the state of an aggregate at a version, and return when this state is on disk."""
         self._loop.run(self._ready().save_snapshot(key, version, payload))
 
-    @looking
+    @read_only
     def snapshot(self, key: bytes) -> tuple[int, bytes] | None:
         """Return the version and payload of the latest snapshot of a key, or ``None``."""
-        found = self._ready()
-        return self._loop.read(lambda: found.snapshot(key))
+        aggregates = self._ready()
+        return self._loop.read(lambda: aggregates.snapshot(key))

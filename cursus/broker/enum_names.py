@@ -1,7 +1,8 @@
-"""Names that a program passes as members of ``class Kind(str, Enum)``.
+"""Resolve names of topics, groups and transactions that a program passes as enum members.
 
-Paths and producer IDs are built with format strings, which would turn a member into ``Kind.NAME``.
-So a name becomes a plain text when it enters the engine.
+Paths and producer IDs are built with format strings, which would turn a member of ``class Kind(str,
+Enum)`` into ``Kind.NAME``. So the engine converts each name to a ``str`` when it receives it.
+Earlier releases of the client stored data under ``Kind.NAME``, which is called the *old name* here.
 """
 
 from __future__ import annotations
@@ -14,22 +15,26 @@ from cursus.formats.enum_names import old_name, old_name_warning, plain_text
 _logger = logging.getLogger("cursus.broker.names")
 
 
-class Names:
-    """Finds the stored names of one kind of thing, such as ``"topic"``."""
+class NameResolver:
+    """A function that returns the stored name of a topic, group or transactional ID.
 
-    def __init__(self, what: str, exists: Callable[[str], bool]) -> None:
-        self._what, self._exists = what, exists
+    ``kind`` is the word for warnings, such as ``"topic"``. ``exists`` says whether a name is in
+    use.
+    """
+
+    def __init__(self, kind: str, exists: Callable[[str], bool]) -> None:
+        self._kind, self._exists = kind, exists
         self._warned: set[str] = set()
 
-    def __call__(self, given: str) -> str:
+    def __call__(self, name: str) -> str:
         """Return the value of a member, or its old name if only that exists."""
-        if type(given) is str:
-            return given
-        value, old = plain_text(given), old_name(given)
+        if type(name) is str:
+            return name
+        value, old = plain_text(name), old_name(name)
         # The engine has always used the value, so a program that wrote there must stay there.
         if old is None or self._exists(value) or not self._exists(old):
             return value
         if old not in self._warned:
             self._warned.add(old)
-            _logger.warning("%s", old_name_warning(self._what, given))
+            _logger.warning("%s", old_name_warning(self._kind, name))
         return old

@@ -1,14 +1,15 @@
 """Lifecycle steps: create, grow, truncate and delete topics; register and delete groups.
 
-Steps run one at a time. Before its first ``await``, a step marks every topic and group that must
-not be used until the step ends. Other requests are refused if their topic or group is marked. Each
-request checks the mark and adds its records in one callback, so no step can run in between.
+The server and the blocking engine call :class:`Lifecycle`, which runs each of these changes as one
+*step*. Steps run one at a time. Before its first ``await``, a step marks every topic and group that
+must not be used until the step ends. Other requests are refused if their topic or group is marked.
+Each request checks the mark and adds its records in one callback, so no step can run in between.
 
 The item in capitals is the decision. Before the decision, the operation can be refused. After the
 decision, the operation must be completed::
 
     create, grow   empty logs -> MANIFEST -> usable
-    delete         MANIFEST -> waiting writes answered, logs closed -> directory removed
+    delete         MANIFEST -> waiting writes completed, logs closed -> directory removed
                    -> tombstones of its groups
     truncate       intent -> MANIFEST -> logs closed -> empty logs -> tombstones -> marker
     register       REGISTRATION -> usable -> more partitions of the internal topic if necessary
@@ -33,11 +34,11 @@ from typing import Any, Final, TypeVar
 
 from cursus import layout
 from cursus.broker.coordinator.group_offsets import Groups
-from cursus.broker.topics import Topics, in_progress
+from cursus.broker.topics import Topics, lifecycle_in_progress_error
 from cursus.findings import FormatError
 from cursus.formats.enum_names import plain_text
 from cursus.formats.metadata.manifest import POLICY, TopicDefinition
-from cursus.storage.disk.executor import Door, through, unaffected
+from cursus.storage.disk.executor import Door, await_shielded, through
 from cursus.storage.disk.loop_affinity import require_owner
 from cursus.storage.errors import StoreError, reason
 from cursus.storage.metadata.journal_log import Journal
@@ -46,7 +47,7 @@ from cursus.storage.metadata.manifest_store import ManifestStore, TopicChange, u
 T = TypeVar("T")
 
 
-class Steps:
+class StepQueue:
     """The queue of steps.
 
     Each step runs in its own task, so that it is completed even if the client disconnects. Other
@@ -54,8 +55,8 @@ class Steps:
     marked.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, door: Door) -> None:
-        self._loop, self._door = loop, door
+    def __init__(self, loop: asyncio.AbstractEventLoop, executor: Door) -> None:
+        self._loop, self._executor = loop, executor
         self._last: asyncio.Task[Any] | None = None
         self._closed = False
 
@@ -66,25 +67,25 @@ class Steps:
         """
         if self._closed:
             raise StoreError("storage_closed")
-        require_owner(self._loop, self._door)
-        task = self._loop.create_task(self._after(self._last, work))
+        require_owner(self._loop, self._executor)
+        task = self._loop.create_task(self._run_after(self._last, work))
         self._last = task
-        return await unaffected(task)
+        return await await_shielded(task)
 
-    async def _after(
-        self, before: asyncio.Task[Any] | None, work: Callable[[], Coroutine[Any, Any, T]]
+    async def _run_after(
+        self, previous: asyncio.Task[Any] | None, work: Callable[[], Coroutine[Any, Any, T]]
     ) -> T:
-        if before is not None and not before.done():
-            await asyncio.wait([before])
+        if previous is not None and not previous.done():
+            await asyncio.wait([previous])
         return await work()
 
-    def forsake(self) -> None:
+    def abandon_without_writing(self) -> None:
         """Accept no more steps, and do not wait."""
         self._closed = True
 
     async def end(self) -> None:
         """Accept no more steps, and wait until the accepted steps are complete."""
-        require_owner(self._loop, self._door)
+        require_owner(self._loop, self._executor)
         self._closed = True
         while self._last is not None and not self._last.done():
             await asyncio.wait([self._last])
@@ -107,7 +108,7 @@ class Lifecycle:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        door: Door,
+        executor: Door,
         manifest: ManifestStore,
         topics: Topics,
         groups: Groups,
@@ -121,23 +122,24 @@ class Lifecycle:
         #: members.
         self.members: Callable[[str], int] = lambda _: 0
         self._loop = loop
-        self._door = door
+        self._executor = executor
         self._topics = topics
         self._groups = groups
         self._journal = journal
-        self._steps = Steps(loop, door)
+        self._steps = StepQueue(loop, executor)
 
-    async def _do(self, job: Callable[[], T]) -> T:
-        found: T = await through(self._door, self._loop, job)
-        return found
+    async def _run_file_job(self, job: Callable[[], T]) -> T:
+        """Run a function that works on files outside the event loop, and return its result."""
+        result: T = await through(self._executor, self._loop, job)
+        return result
 
     async def end(self) -> None:
         """Accept no more steps, and wait until the accepted steps are complete."""
         await self._steps.end()
 
-    def forsake(self) -> None:
+    def abandon_without_writing(self) -> None:
         """Accept no more steps, because another process owns the directory."""
-        self._steps.forsake()
+        self._steps.abandon_without_writing()
 
     async def between_steps(self, work: Callable[[], T]) -> T:
         """Call ``work`` when no topic or group is half changed."""
@@ -152,16 +154,16 @@ class Lifecycle:
     async def create_topic(self, name: str, given: Mapping[str, Any]) -> TopicChange:
         """Create a topic, or change the partition count or the policy of an existing topic."""
         name = self._topics.name(name)
-        return await self._steps.run(partial(self._create, name, _settings(name, given)))
+        return await self._steps.run(partial(self._create, name, _normalize_settings(name, given)))
 
-    async def _create(self, name: str, given: Mapping[str, Any]) -> TopicChange:
+    async def _create(self, name: str, fields: Mapping[str, Any]) -> TopicChange:
         self._topics.refuse_if_marked(name)
         if name not in self._topics.definitions:
             self._require_unreferenced(name)
             # An incomplete deletion of an earlier topic with this name may have left references in
             # the journal.
             await self._journal.forget_topic(name)
-        change = await self._do(partial(self.manifest.create, name, given))
+        change = await self._run_file_job(partial(self.manifest.create, name, fields))
         self._topics.declare(change.definition)
         return change
 
@@ -173,7 +175,9 @@ class Lifecycle:
 
     async def _alter(self, name: str, minimum: int | None) -> TopicDefinition:
         self._topics.refuse_if_marked(name)
-        changed = await self._do(partial(self.manifest.set_min_in_sync_replicas, name, minimum))
+        changed = await self._run_file_job(
+            partial(self.manifest.set_min_in_sync_replicas, name, minimum)
+        )
         self._topics.declare(changed)
         return changed
 
@@ -182,11 +186,11 @@ class Lifecycle:
 
         Source: docs/spec/consumer-metadata.md, section 7.5.
         """
-        named = self._groups.references(topic)
-        if named:
+        groups = self._groups.references(topic)
+        if groups:
             raise StoreError(
                 "topic_lifecycle_cleanup_pending",
-                f'topic "{topic}" lifecycle cleanup is pending for consumer group "{named[0]}"',
+                f'topic "{topic}" lifecycle cleanup is pending for consumer group "{groups[0]}"',
                 path=topic,
             )
 
@@ -207,25 +211,27 @@ class Lifecycle:
 
     async def _delete(self, name: str) -> bool:
         self._topics.refuse_if_marked(name)
-        left = self.is_partly_deleted(name)
-        if not left:
+        partly_deleted = self.is_partly_deleted(name)
+        if not partly_deleted:
             self._topics.definition(name)
-        async with self._without_transactions(name) as groups:
+        async with self._exclusive_use(name) as groups:
             durable = True
-            if not left:
-                durable = await self._do(partial(self.manifest.undeclare, name))
+            if not partly_deleted:
+                durable = await self._run_file_job(partial(self.manifest.undeclare, name))
                 self._topics.forget(name)
                 try:
                     await self._topics.close(name)
                 except (OSError, StoreError):
                     durable = False  # files in the directory may still be open
             # If only groups are left, a directory with this name does not belong to the topic.
-            gone = name not in self.manifest.leftover
-            if durable and not gone:
-                gone = await self._do(partial(self.manifest.remove_leftover, name))
+            directory_removed = name not in self.manifest.leftover
+            if durable and not directory_removed:
+                directory_removed = await self._run_file_job(
+                    partial(self.manifest.remove_leftover, name)
+                )
             if self.manifest.durability_warning is None:
-                await self._forget(name, groups)
-        return gone and not self.is_partly_deleted(name)
+                await self._remove_references(name, groups)
+        return directory_removed and not self.is_partly_deleted(name)
 
     async def truncate_topic(self, name: str, expected_revision: int) -> TopicDefinition:
         """Remove all records of a topic, and its groups. Its partitions start again at offset 0."""
@@ -236,43 +242,45 @@ class Lifecycle:
     async def _truncate(self, name: str, expected_revision: int) -> TopicDefinition:
         if name not in self.manifest.pending:
             self._topics.definition(name)
-        async with self._without_transactions(name) as groups:
-            await self._do(partial(self.manifest.decide_truncation, name, expected_revision))
-            return await self._empty(name, groups)
+        async with self._exclusive_use(name) as groups:
+            await self._run_file_job(
+                partial(self.manifest.decide_truncation, name, expected_revision)
+            )
+            return await self._finish_truncation(name, groups)
 
-    async def _empty(self, name: str, groups: list[str]) -> TopicDefinition:
+    async def _finish_truncation(self, name: str, groups: list[str]) -> TopicDefinition:
         """Remove the records of the topic. The topic cannot be used until this succeeds."""
         try:
             await self._topics.close(name)
-            await self._do(partial(self.manifest.empty_pending, name))
-            await self._forget(name, groups)
-            definition = await self._do(partial(self.manifest.seal_pending, name))
+            await self._run_file_job(partial(self.manifest.empty_pending, name))
+            await self._remove_references(name, groups)
+            definition = await self._run_file_job(partial(self.manifest.seal_pending, name))
         except (OSError, StoreError, FormatError) as error:
             pending = error
             if not isinstance(error, StoreError) or error.code != "topic_lifecycle_pending":
                 pending = unfinished_truncation(name, error)
             assert isinstance(pending, StoreError)
-            self._pending(name, pending)
+            self._keep_marked(name, pending)
             raise pending from error
         self._topics.declare(definition)
         self._topics.unmark(name)
         return definition
 
-    def _pending(self, name: str, refusal: StoreError) -> None:
+    def _keep_marked(self, name: str, refusal: StoreError) -> None:
         """Keep the topic and its groups marked. A repeated request continues the work."""
         self._topics.mark(name, refusal)
         for group in self._groups.references(name):
             self._groups.mark(group, name, refusal)
 
     @asynccontextmanager
-    async def _without_transactions(self, name: str) -> AsyncIterator[list[str]]:
+    async def _exclusive_use(self, name: str) -> AsyncIterator[list[str]]:
         """Mark a topic and its groups, so that no request uses them inside the ``with`` block.
 
         This first checks that no unfinished transaction refers to the topic or the groups, and that
         the tombstones of the groups can be written.
         """
         self.refuse_if_referenced(name)
-        groups, refusal = self._groups.references(name), in_progress(name)
+        groups, refusal = self._groups.references(name), lifecycle_in_progress_error(name)
         self._groups.require_writable(groups)
         if name not in self.manifest.pending:
             self._topics.mark(name, refusal)
@@ -287,13 +295,13 @@ class Lifecycle:
             for group in groups:
                 self._groups.unmark(group, refusal)
 
-    async def _forget(self, topic: str, groups: list[str]) -> None:
+    async def _remove_references(self, topic: str, groups: list[str]) -> None:
         """Remove the groups of a deleted topic, and remove the topic from transactions."""
         for group in groups:
             record = self._groups.tombstone(group)
             if record is not None:
                 await self._groups.write_life(record)
-        await self._grow_if_due()
+        await self._grow_internal_topic_if_needed()
         await self._journal.forget_topic(topic)
 
     def refuse_if_referenced(self, topic: str) -> None:
@@ -310,21 +318,21 @@ class Lifecycle:
                 f'transaction "{blockers[0]}" is unfinished and refers to topic "{topic}"',
                 path=topic,
             )
-        self._refuse_if_pledged("topic_referenced", topic, self._groups.may_refer(topic))
+        self._refuse_if_committing("topic_referenced", topic, self._groups.may_refer(topic))
 
-    def _refuse_if_pledged(self, code: str, path: str, groups: set[str]) -> None:
+    def _refuse_if_committing(self, code: str, path: str, groups: set[str]) -> None:
         """Raise an error if a decided commit has an offset for one of ``groups``.
 
         The commit could not be completed without the group.
         """
-        pledged = self._journal.pledged(groups)
-        if pledged:
+        ids = self._journal.committing_for_groups(groups)
+        if ids:
             raise StoreError(
                 code,
-                f'the commit of transaction "{pledged[0]}" is decided, not finished, and has an '
+                f'the commit of transaction "{ids[0]}" is decided, not finished, and has an '
                 "offset for a group that would be deleted",
                 path=path,
-                transactional_id=pledged[0],
+                transactional_id=ids[0],
             )
 
     # -- groups ----------------------------------------------------------------------------
@@ -348,7 +356,7 @@ class Lifecycle:
         if record is None:
             return False
         await self._groups.write_life(record)
-        await self._grow_if_due()
+        await self._grow_internal_topic_if_needed()
         return True
 
     async def delete_group(self, group: str, active_members: int = 0) -> bool:
@@ -367,21 +375,21 @@ class Lifecycle:
         record = self._groups.tombstone(group, active_members)
         if record is None:
             return False
-        where = layout.INTERNAL_TOPIC
-        self._refuse_if_pledged("group_referenced", where, {group})
+        path = layout.INTERNAL_TOPIC
+        self._refuse_if_committing("group_referenced", path, {group})
         text = f'group "{group}" lifecycle update in progress'
-        refusal = StoreError("topic_lifecycle_in_progress", text, path=where, group=group)
+        refusal = StoreError("topic_lifecycle_in_progress", text, path=path, group=group)
         self._groups.mark(group, record.topic, refusal)
         try:
             await self._journal.settle()
-            self._refuse_if_pledged("group_referenced", where, {group})
+            self._refuse_if_committing("group_referenced", path, {group})
             await self._groups.write_life(record)
         finally:
             self._groups.unmark(group, refusal)
-        await self._grow_if_due()
+        await self._grow_internal_topic_if_needed()
         return True
 
-    async def _grow_if_due(self) -> None:
+    async def _grow_internal_topic_if_needed(self) -> None:
         """Add partitions to the internal topic if there are enough groups.
 
         A failure is only logged and kept in :attr:`growth_warning`.
@@ -390,10 +398,10 @@ class Lifecycle:
         if wanted <= self._groups.partitions:
             return
         try:
-            change = await self._do(partial(self.manifest.ensure_internal_topic, wanted))
+            change = await self._run_file_job(partial(self.manifest.ensure_internal_topic, wanted))
         except (StoreError, FormatError, OSError) as error:
-            why = reason(error) if isinstance(error, OSError) else error.message
-            self.growth_warning = f"{layout.INTERNAL_TOPIC} did not grow: {why}"
+            cause = reason(error) if isinstance(error, OSError) else error.message
+            self.growth_warning = f"{layout.INTERNAL_TOPIC} did not grow: {cause}"
             log.warning("%s", self.growth_warning)
             return
         self.growth_warning = None
@@ -401,12 +409,12 @@ class Lifecycle:
         self._groups.partitions = change.definition.partitions
 
 
-def _settings(topic: str, given: Mapping[str, Any]) -> dict[str, Any]:
+def _normalize_settings(topic: str, fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings of a topic as plain values, and warn of those that have no effect."""
-    found = {plain_text(key): plain_text(value) for key, value in given.items()}
-    for key in found:
+    values = {plain_text(key): plain_text(value) for key, value in fields.items()}
+    for key in values:
         if key not in _SETTINGS:
-            meant = get_close_matches(str(key).lower(), _SETTINGS, 1)
-            advice = f"did you mean {meant[0]!r}?" if meant else f"use {', '.join(_SETTINGS)}"
+            similar = get_close_matches(str(key).lower(), _SETTINGS, 1)
+            advice = f"did you mean {similar[0]!r}?" if similar else f"use {', '.join(_SETTINGS)}"
             log.warning("topic %r: %r is not a setting, and is ignored; %s", topic, key, advice)
-    return found
+    return values

@@ -85,8 +85,8 @@ def _make_log_dir(log_dir: str) -> None:
     while _FILES.status(path) is None:
         missing.append(path)
         path = os.path.dirname(path)
-    for made in reversed(missing):
+    for directory in reversed(missing):
         # Another process may have created the directory. The lock decides which process can use it.
         with suppress(FileExistsError):
-            _FILES.make_directory(made)
-        _FILES.sync_directory(os.path.dirname(made))
+            _FILES.make_directory(directory)
+        _FILES.sync_directory(os.path.dirname(directory))

@@ -1,4 +1,4 @@
-"""The storage of a standalone broker, from startup to shutdown.
+"""Start and stop the storage engine for one log directory, for the server or an asyncio program.
 
     take .cursus.lock      if another process holds it: StorageLockedError
     plan                   check the directory without writing anything
@@ -50,7 +50,7 @@ from cursus.storage.errors import StoreError
 
 #: Error code for an operating system error at startup, if no finding describes this error.
 _SYSTEM_ERROR: Final = "file_unreadable"
-_GAIN_ROOM: Final = (
+_DISK_FULL_ADVICE: Final = (
     "The disk is full. Delete no file of the broker. `inspect-db verdict` says how to gain room."
 )
 
@@ -88,16 +88,16 @@ class Progress:
 
 
 #: Called after each segment, on the thread that checks the directory.
-TellProgress = Callable[[Progress], None]
+ProgressCallback = Callable[[Progress], None]
 
 
-def _nobody(_progress: Progress) -> None:
+def _ignore_progress(_progress: Progress) -> None:
     """Ignore the progress."""
 
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """The lock of a directory, and its startup plan.
+    """The result of the startup check: the lock of a directory, and its startup plan.
 
     ``lock`` is ``None`` if the lock could not be taken. The plan then contains the reason.
     """
@@ -112,7 +112,7 @@ def judge(
     settings: Settings,
     machine: Machine,
     locked: Callable[[], None] = lambda: None,
-    progress: TellProgress = _nobody,
+    progress: ProgressCallback = _ignore_progress,
 ) -> Judgement:
     """Lock a directory and check it. This reads the whole directory.
 
@@ -127,49 +127,52 @@ def judge(
     try:
         lock = machine.lock_log_dir(log_dir)
         locked()
-        return Judgement(*_judged(log_dir, settings, machine, progress), lock)
+        return Judgement(*_check_directory(log_dir, settings, machine, progress), lock)
     except OSError:
         if lock is not None:
             lock.close()
             raise
         # The lock cannot be taken, for example because its path is a directory. The plan may
         # explain why.
-        found, stops = _judged(log_dir, settings, machine, progress)
-        if stops is None:
+        plan, diagnostics = _check_directory(log_dir, settings, machine, progress)
+        if diagnostics is None:
             raise
-        return Judgement(found, stops, None)
+        return Judgement(plan, diagnostics, None)
     except BaseException:
         if lock is not None:
             lock.close()
         raise
 
 
-def _judged(
-    log_dir: str, settings: Settings, machine: Machine, progress: TellProgress
+def _check_directory(
+    log_dir: str, settings: Settings, machine: Machine, progress: ProgressCallback
 ) -> tuple[Plan, Diagnostics | None]:
+    """Run the startup check. Return the plan, and the diagnostics if the storage cannot open."""
     with machine.evidence(log_dir) as evidence:
-        there = survey(evidence)
-        scans = _told(there, scan(evidence, there.segments), progress)
-        found = startup.judge(
-            evidence, there, scans, settings.startup, machine.moment(), outline=True
+        listing = survey(evidence)
+        scans = _report_progress(listing, scan(evidence, listing.segments), progress)
+        plan = startup.judge(
+            evidence, listing, scans, settings.startup, machine.moment(), outline=True
         )
-    stops = found.first_refusal
-    if stops is None and found.verdict == "undetermined":
+    blocker = plan.first_refusal
+    if blocker is None and plan.verdict == "undetermined":
         # If this process cannot read a file, it cannot open the storage either.
-        stops = found.first_cause
-    return found, Diagnostics.of(stops) if stops is not None else None
+        blocker = plan.first_cause
+    return plan, Diagnostics.of(blocker) if blocker is not None else None
 
 
-def _told(there: Survey, scans: Iterator[Scanned], progress: TellProgress) -> Iterator[Scanned]:
+def _report_progress(
+    listing: Survey, scans: Iterator[Scanned], progress: ProgressCallback
+) -> Iterator[Scanned]:
     """Yield ``scans`` one by one, and report the progress before each scan."""
-    whole = sum(files.ref.size for files in there.segments)
+    total_size = sum(files.ref.size for files in listing.segments)
     topics, records, size = set[str](), 0, 0
     for scanned in scans:
-        found = scanned.report.scan
-        topics.add(found.segment.topic)
-        records += found.record_count
-        size += found.segment.size
-        progress(Progress(len(topics), records, size, whole))
+        segment_scan = scanned.report.scan
+        topics.add(segment_scan.segment.topic)
+        records += segment_scan.record_count
+        size += segment_scan.segment.size
+        progress(Progress(len(topics), records, size, total_size))
         yield scanned
 
 
@@ -203,12 +206,13 @@ class Runtime:
         door: Door | None = None,
         upkeep: bool = True,
         locked: Callable[[], None] = lambda: None,
-        progress: TellProgress = _nobody,
+        progress: ProgressCallback = _ignore_progress,
     ) -> Self:
         """Lock the directory, check it, and open the storage if the check permits it.
 
-        ``door`` runs the file jobs; the default is a pool of threads. If ``upkeep`` is False, the
-        caller must do the regular maintenance. For ``locked`` and ``progress``, see :func:`judge`.
+        ``door`` is the executor that runs functions on files outside the event loop; the default is
+        a pool of threads. If ``upkeep`` is False, the caller must do the regular maintenance. For
+        ``locked`` and ``progress``, see :func:`judge`.
 
         Raises the same errors as :func:`judge`. Problems *in* the directory never raise an error,
         but are stored in :attr:`diagnostics`.
@@ -237,7 +241,7 @@ class Runtime:
         try:
             await storage.open(self.plan)
         except (StoreError, FormatError, OSError) as error:
-            self.diagnostics = _failure(error, storage.step)
+            self.diagnostics = _diagnostics_for_error(error, storage.step)
             await storage.abandon()
             return
         self.storage = storage
@@ -285,7 +289,7 @@ class Runtime:
         the parent keeps its locks.
         """
         if self.storage is not None and self.storage._is_orphaned:
-            self._forsake()
+            self._abandon_without_writing()
             if self._process != os.getpid():
                 return
             raise StoreError(
@@ -314,32 +318,40 @@ class Runtime:
         threads, self._threads = self._threads, None
         return threads if self._process == os.getpid() else None  # a fork copies no threads
 
-    def _forsake(self) -> None:
+    def _abandon_without_writing(self) -> None:
         """Close the files and the lock in this process, without a write."""
         storage, lock = self.storage, self._lock
         self.storage = self.upkeep = self._lock = None
         if (threads := self._take_threads()) is not None:
             threads.close()
         if storage is not None:
-            storage._forsake()
+            storage._abandon_without_writing()
         if lock is not None:
             lock.close()
 
-    async def _reopen(self, door: Door) -> Storage:
+    async def _reopen(self, executor: Door) -> Storage:
         """Check and open the directory again, after a forked process has written to it.
 
-        The old storage must be forsaken. Raises ``StoreError`` if the directory does not start.
+        The old storage must already be closed without writing. Raises ``StoreError`` if the
+        directory does not start.
         """
         assert self.storage is not None
         old, loop = self.storage, asyncio.get_running_loop()
         # The other process can still hold locks of partitions. The lock of the directory remains.
         machine = replace(old.machine, lock_partition=None)
-        self.plan, self.diagnostics = _judged(self.log_dir, self.settings, machine, _nobody)
+        self.plan, self.diagnostics = _check_directory(
+            self.log_dir, self.settings, machine, _ignore_progress
+        )
         if self.diagnostics is None:
-            new = Storage(self.log_dir, self.settings, machine, loop, door)
+            new = Storage(self.log_dir, self.settings, machine, loop, executor)
             await self._open(new, loop, self.upkeep is not None)
-        if (found := self.diagnostics) is not None:
-            raise StoreError(found.code, found.reason, path=found.path, position=found.position)
+        if (diagnostics := self.diagnostics) is not None:
+            raise StoreError(
+                diagnostics.code,
+                diagnostics.reason,
+                path=diagnostics.path,
+                position=diagnostics.position,
+            )
         return self.storage
 
     async def __aenter__(self) -> Self:
@@ -349,13 +361,14 @@ class Runtime:
         await self.close()
 
 
-def _failure(error: StoreError | FormatError | OSError, step: Step) -> Diagnostics:
+def _diagnostics_for_error(error: StoreError | FormatError | OSError, step: Step) -> Diagnostics:
+    """Return the diagnostics for an error while the storage was being opened."""
     if isinstance(error, OSError):
         path = error.filename if isinstance(error.filename, str) else ""
-        action = _GAIN_ROOM if error.errno in FULL else FINDINGS[_SYSTEM_ERROR].action
+        action = _DISK_FULL_ADVICE if error.errno in FULL else FINDINGS[_SYSTEM_ERROR].action
         return Diagnostics(step, _SYSTEM_ERROR, path, None, error.strerror or str(error), action)
-    known = FINDINGS.get(error.code) or REFUSALS.get(error.code)
+    entry = FINDINGS.get(error.code) or REFUSALS.get(error.code)
     path = getattr(error, "path", "") or ""
     position = getattr(error, "position", None)
-    action = known.action if known else ""
+    action = entry.action if entry else ""
     return Diagnostics(step, error.code, path, position, error.message, action)

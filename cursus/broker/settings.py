@@ -1,4 +1,4 @@
-"""Settings of the storage and its regular maintenance."""
+"""The settings that ``Runtime.start`` takes for the storage engine and its regular maintenance."""
 
 from __future__ import annotations
 
@@ -57,13 +57,13 @@ class Settings:
     @classmethod
     def from_settings(cls, settings: Mapping[str, Any]) -> Settings:
         """Take the storage settings from a broker's configuration."""
-        log, most = LogSettings.from_settings(settings), "transaction_max_open_bytes"
+        log, limit_name = LogSettings.from_settings(settings), "transaction_max_open_bytes"
         return cls(
             log,
             StartupConfig.from_settings(settings),
             {"cleanup_policy": log.log_cleanup_policy} if "log_cleanup_policy" in settings else {},
             upkeep=UpkeepSettings.from_settings(settings),
-            transaction_max_open_bytes=corrected(most, settings.get(most, 0)),
+            transaction_max_open_bytes=corrected(limit_name, settings.get(limit_name, 0)),
         )
 
     @property

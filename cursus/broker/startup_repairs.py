@@ -1,8 +1,10 @@
 """Make the file changes that a startup plan lists, before the storage opens.
 
-The plan already lists every change. Each file must still have the size and identity that it had
-during the startup check. Otherwise startup stops and leaves the remaining files unchanged. Files
-are synced when they are written, and each directory is synced after its last change.
+``Storage.open`` calls this module with the result of the startup check, the *plan*. It already
+lists every change, such as the truncation of a torn tail, grouped into actions. Each file must
+still have the size and identity that it had during the startup check. Otherwise startup stops and
+leaves the remaining files unchanged. Files are synced when they are written, and each directory is
+synced after its last change.
 
 Source: docs/spec/segments.md, section 9; docs/spec/README.md, decision 63.
 """
@@ -33,7 +35,7 @@ from cursus.storage.errors import RefusedError
 class Opener:
     """Makes the file changes that a plan lists, in the directory ``log_dir``.
 
-    ``step`` is the current recovery step.
+    ``step`` is the number of the current startup phase, for the diagnostics after an error.
     """
 
     def __init__(self, files: FileSystem, log_dir: str) -> None:
@@ -41,13 +43,13 @@ class Opener:
         self._files = files
         self._log_dir = log_dir
         #: Sizes of files after an earlier change, or ``None`` for a removed file.
-        self._left: dict[str, int | None] = {}
+        self._sizes_after_change: dict[str, int | None] = {}
         #: A directory that must be synced, and the kind of change that was made in it.
         self._unsynced: tuple[str, type[Change]] | None = None
         #: The journal as it was checked. It stays open, because a plan can replace it twice.
-        self._judged_journal: ReadableFile | None = None
+        self._checked_journal: ReadableFile | None = None
 
-    def carry_out(self, openings: Iterable[Opening]) -> None:
+    def carry_out(self, startup_changes: Iterable[Opening]) -> None:
         """Make all changes in order.
 
         Raises :class:`RefusedError` with the code ``file_changed_while_reading`` if a file has
@@ -55,30 +57,31 @@ class Opener:
         already made remain, and the next startup checks the directory again.
         """
         try:
-            self._carry_out(openings)
+            self._apply_all(startup_changes)
         finally:
-            if self._judged_journal is not None:
-                self._judged_journal.close()
+            if self._checked_journal is not None:
+                self._checked_journal.close()
 
-    def _carry_out(self, openings: Iterable[Opening]) -> None:
-        begun = False
-        for opening in openings:
-            if not begun:
+    def _apply_all(self, startup_changes: Iterable[Opening]) -> None:
+        started = False
+        for startup_change in startup_changes:
+            if not started:
                 # The previous process may have died between a rename and the sync of the directory.
                 self._files.sync_directory(self._log_dir)
-                begun = True
-            self.step = max(self.step, opening.action.step)
-            for change in opening.changes:
-                self._make(change)
-        self._sync_names()
+                started = True
+            self.step = max(self.step, startup_change.action.step)
+            for change in startup_change.changes:
+                self._apply_change(change)
+        self._sync_pending_directory()
 
-    def _make(self, change: Change) -> None:
+    def _apply_change(self, change: Change) -> None:
+        """Make one change. Consecutive changes of one kind in one directory share its sync."""
         directory = os.path.dirname(change.path)
         if self._unsynced not in {None, (directory, type(change))}:
-            self._sync_names()
+            self._sync_pending_directory()
         match change:
-            case Sync(path, judged):
-                self._check(path, judged)
+            case Sync(path, checked_stamp):
+                self._require_unchanged(path, checked_stamp)
                 with self._files.open(self._path(path)) as file:
                     file.fsync()
                 return
@@ -89,14 +92,14 @@ class Opener:
                 self._replace(change)
             case ReplaceJournal():
                 self._replace_journal(change)
-            case Rename(path, source, judged, data):
-                self._check(source, judged)
+            case Rename(path, source, checked_stamp, data):
+                self._require_unchanged(source, checked_stamp)
                 self._files.rename(self._path(source), self._path(path))
-                self._left[source], self._left[path] = None, len(data)
-            case Remove(path, judged):
-                self._check(path, judged)
+                self._sizes_after_change[source], self._sizes_after_change[path] = None, len(data)
+            case Remove(path, checked_stamp):
+                self._require_unchanged(path, checked_stamp)
                 self._files.unlink(self._path(path))
-                self._left[path] = None
+                self._sizes_after_change[path] = None
             case MakeDirectory(path):
                 self._files.make_directory(self._path(path))
             case RemoveDirectory(path):
@@ -109,10 +112,10 @@ class Opener:
         In that case, its directory needs no sync.
         """
         path = self._path(change.path)
-        there = self._check(change.path, change.judged)
-        if there:
+        exists = self._require_unchanged(change.path, change.judged)
+        if exists:
             self._make_writable(path)
-        with self._files.open(path) if there else self._files.create(path) as file:
+        with self._files.open(path) if exists else self._files.create(path) as file:
             if file.size != change.keeps:
                 file.truncate(change.keeps)
             if change.data:
@@ -120,42 +123,42 @@ class Opener:
             if file.size != change.size:
                 file.truncate(change.size)
             file.fsync()
-        self._left[change.path] = change.size
-        return there
+        self._sizes_after_change[change.path] = change.size
+        return exists
 
     def _replace(self, change: Replace) -> None:
-        self._check(change.path, change.judged)
+        self._require_unchanged(change.path, change.judged)
         temporary = self._path(change.temporary)
         write_new(self._files, temporary, change.data)
         self._files.rename(temporary, self._path(change.path))
-        self._left[change.path] = len(change.data)
+        self._sizes_after_change[change.path] = len(change.data)
 
     def _replace_journal(self, change: ReplaceJournal) -> None:
-        self._check(change.path, change.judged)
+        self._require_unchanged(change.path, change.judged)
         path, temporary = self._path(change.path), self._path(change.temporary)
-        if self._judged_journal is None:
-            self._judged_journal = self._files.open_read(path)
+        if self._checked_journal is None:
+            self._checked_journal = self._files.open_read(path)
         with self._files.create(temporary) as file:
-            for _, frame in change.copy.frames(self._judged_journal.pread):
+            for _, frame in change.copy.frames(self._checked_journal.pread):
                 file.append(frame)
             file.fsync()
         self._files.rename(temporary, path)
-        self._left[change.path] = change.size
+        self._sizes_after_change[change.path] = change.size
 
-    def _check(self, path: str, judged: Stamp | None) -> bool:
+    def _require_unchanged(self, path: str, checked_stamp: Stamp | None) -> bool:
         """Check that a file has not changed since the startup check or the last change made here.
 
         Returns False if the file does not exist.
         """
         status = self._files.status(self._path(path))
-        if path in self._left:
-            expected = self._left[path]
-            same = (status.size if status is not None else None) == expected
-        elif judged is None or status is None:
-            same = judged is None and status is None
+        if path in self._sizes_after_change:
+            expected = self._sizes_after_change[path]
+            unchanged = (status.size if status is not None else None) == expected
+        elif checked_stamp is None or status is None:
+            unchanged = checked_stamp is None and status is None
         else:
-            same = judged == Stamp(status.size, status.device, status.inode)
-        if not same:
+            unchanged = checked_stamp == Stamp(status.size, status.device, status.inode)
+        if not unchanged:
             text = "it changed after the startup check, so another process is using the directory"
             raise RefusedError("file_changed_while_reading", text, path=path)
         return status is not None
@@ -166,7 +169,8 @@ class Opener:
         if status is not None and not status.mode & 0o200:
             self._files.change_mode(path, FILE_MODE)
 
-    def _sync_names(self) -> None:
+    def _sync_pending_directory(self) -> None:
+        """Sync the directory of the last changes, if that is still necessary."""
         if self._unsynced is not None:
             directory, self._unsynced = self._unsynced[0], None
             self._files.sync_directory(self._path(directory))

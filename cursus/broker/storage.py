@@ -1,4 +1,7 @@
-"""The open storage of a broker, on one event loop.
+"""The storage engine of a broker: publish, commit offsets, back up and maintain, on one event loop.
+
+``Runtime`` creates the :class:`Storage` after the startup check, and the server calls its methods.
+Work on files runs as *jobs* in an executor, which the constructor receives as ``door``.
 
 :meth:`Storage.open` makes the file changes that the startup plan lists, in the order of the
 recovery steps (``cursus.broker.startup_repairs``). The stores then start with the state from the
@@ -28,7 +31,7 @@ from cursus.broker.lifecycle import Lifecycle
 from cursus.broker.machine import Machine
 from cursus.broker.partition.aggregates import Fetched
 from cursus.broker.partition.partition import Accepted, Key, Partition
-from cursus.broker.partition.visibility import visible_after
+from cursus.broker.partition.visibility import visibility_after_startup
 from cursus.broker.settings import Settings
 from cursus.broker.startup_repairs import Opener
 from cursus.broker.topics import Topics
@@ -37,17 +40,22 @@ from cursus.formats.record import Record
 from cursus.replay.changes.storage_state import PartitionKey, StorageState
 from cursus.replay.plan import Plan
 from cursus.replay.retention_rules import ActiveLog
-from cursus.storage.blocking_lock import Turns
+from cursus.storage.blocking_lock import EngineLock
 from cursus.storage.blocking_loop import CallersLoop
 from cursus.storage.disk.cut import Cut, Cuts
 from cursus.storage.disk.executor import WORKERS, Door, Job, inline_door, through
 from cursus.storage.disk.free_space import FreeSpaceGuard
-from cursus.storage.disk.loop_affinity import ProcessDoor, is_inherited, is_on_loop, require_owner
+from cursus.storage.disk.loop_affinity import (
+    ProcessBoundExecutor,
+    is_inherited,
+    is_on_loop,
+    require_owner,
+)
 from cursus.storage.disk.open_logs import OpenLogs
 from cursus.storage.errors import StoreError, WriteRefusedError
 from cursus.storage.log.compaction import CompactionResult
 from cursus.storage.log.partition_files import take_lock
-from cursus.storage.log.partition_log import Surroundings
+from cursus.storage.log.partition_log import LogContext
 from cursus.storage.log.retention import RetentionResult, read_segment
 from cursus.storage.log_settings import LogSettings, topic_settings
 from cursus.storage.metadata.journal_log import Journal
@@ -61,13 +69,13 @@ def read_active_logs(
 ) -> dict[PartitionKey, ActiveLog]:
     """Return the active segments that have records. This runs as a file job."""
     settings = {name: topic_settings(defaults, item) for name, item in state.definitions.items()}
-    found = {}
+    active_logs = {}
     for key, log in state.logs.items():
         if log.size and log.topic in settings:
             with suppress(OSError):  # the regular check reports it
                 segment = read_segment(machine.files, f"{log_dir}/{log.active}", machine.now_ns())
-                found[key] = ActiveLog(log.topic, settings[log.topic], segment)
-    return found
+                active_logs[key] = ActiveLog(log.topic, settings[log.topic], segment)
+    return active_logs
 
 
 T = TypeVar("T")
@@ -99,10 +107,12 @@ class Storage:
         self.machine = machine
         self._loop = loop
         self._cuts = Cuts(machine.files, door)
-        # A script runs its jobs on its own thread, and nobody can ask it for a cut.
-        self._door = door if door is inline_door else ProcessDoor(self._cuts.door)
-        self._turns = loop.turns if isinstance(loop, CallersLoop) else Turns(inheritable=False)
-        self._opener = Opener(machine.files, log_dir)
+        # A script runs its jobs on its own thread, and no backup can request a cut from it.
+        self._executor = door if door is inline_door else ProcessBoundExecutor(self._cuts.door)
+        self._engine_lock = (
+            loop.engine_lock if isinstance(loop, CallersLoop) else EngineLock(inheritable=False)
+        )
+        self._repairer = Opener(machine.files, log_dir)
         self._journal: Journal | None = None
         self._topics: Topics | None = None
         #: The active segments at startup, until the maintenance takes them.
@@ -118,25 +128,25 @@ class Storage:
 
     async def beside(self, job: Job) -> Any:
         """Run a file job that belongs to no log."""
-        return await through(self._door, self._loop, job)
+        return await through(self._executor, self._loop, job)
 
     def _require_owner(self) -> None:
         """Raise ``storage_not_owned`` for a caller on another event loop or in a forked process."""
-        require_owner(self._loop, self._door)
+        require_owner(self._loop, self._executor)
 
-    def _in_turn(self, work: Callable[..., T], /, *arguments: Any) -> T:
+    def _call_exclusively(self, work: Callable[..., T], /, *arguments: Any) -> T:
         """Call ``work`` on the event loop, or for one thread at a time while no loop runs."""
-        if is_on_loop(self._loop, self._door):
+        if is_on_loop(self._loop, self._executor):
             return work(*arguments)
         self._require_owner()
-        return self._turns.write(work, *arguments)
+        return self._engine_lock.write(work, *arguments)
 
     # -- opening ---------------------------------------------------------------------------
 
     @property
     def step(self) -> Step:
         """The recovery step that :meth:`open` is running."""
-        return self._opener.step
+        return self._repairer.step
 
     async def open(self, plan: Plan) -> None:
         """Make the changes that ``plan`` lists, and open the storage. ``plan`` must permit startup.
@@ -146,42 +156,47 @@ class Storage:
         """
         state, machine = plan.after, self.machine
         assert state is not None
-        manifest, store = await self.beside(partial(self._put_in_order, plan, state))
-        around = Surroundings(
-            self._loop,
-            self._door,
-            self._cuts.files,
-            self.log_dir,
-            machine.now_ns,
-            machine.lock_partition,
-            machine.compact,
-            self.open_logs,
-            self.space,
+        manifest, store = await self.beside(partial(self._repair_and_open, plan, state))
+        context = LogContext(
+            loop=self._loop,
+            executor=self._executor,
+            fs=self._cuts.files,
+            log_dir=self.log_dir,
+            clock=machine.now_ns,
+            lock=machine.lock_partition,
+            compact=machine.compact,
+            open_logs=self.open_logs,
+            space=self.space,
         )
         topics = self.topics = self._topics = Topics(
-            around,
+            context,
             self.settings.log,
             manifest.definitions,
             state.logs,
-            visible_after(plan),
+            visibility_after_startup(plan),
             machine.ticks_ns,
             {key: item.aggregates.take_events() for key, item in plan.partitions.items()},
         )
         internal = partial(topics.partition, layout.INTERNAL_TOPIC)
         count = manifest.definitions[layout.INTERNAL_TOPIC].partitions
         groups = self.groups = Groups(state.groups, state.epochs, internal, count, machine.moment)
-        journal = self._journal = Journal(self._loop, self._door, store)
-        self.lifecycle = Lifecycle(self._loop, self._door, manifest, topics, groups, journal)
+        journal = self._journal = Journal(self._loop, self._executor, store)
+        self.lifecycle = Lifecycle(self._loop, self._executor, manifest, topics, groups, journal)
         self.transactions = Transactions(
             journal, topics, groups, machine.moment, plan.transaction_epochs
         )
-        most = self.settings.transaction_max_open_bytes
-        self.coordinator = Coordinator(self.transactions, topics, groups, machine.moment, most)
+        max_open_bytes = self.settings.transaction_max_open_bytes
+        self.coordinator = Coordinator(
+            self.transactions, topics, groups, machine.moment, max_open_bytes
+        )
 
-    def _put_in_order(self, plan: Plan, state: StorageState) -> tuple[ManifestStore, JournalStore]:
+    def _repair_and_open(
+        self, plan: Plan, state: StorageState
+    ) -> tuple[ManifestStore, JournalStore]:
+        """Make the file changes of the plan, and open the manifest and the journal, as a job."""
         files = self._cuts.files
-        self._refuse_if_held(plan)
-        self._opener.carry_out(plan.openings)
+        self._refuse_if_locked(plan)
+        self._repairer.carry_out(plan.openings)
         self.active_logs = read_active_logs(self.machine, self.log_dir, self.settings.log, state)
         manifest = ManifestStore(
             files,
@@ -200,7 +215,7 @@ class Storage:
         )
         return manifest, journal
 
-    def _refuse_if_held(self, plan: Plan) -> None:
+    def _refuse_if_locked(self, plan: Plan) -> None:
         """Raise an error if another process has locked a partition whose files the plan changes.
 
         The lock of the directory excludes other brokers. This check finds programs that lock only
@@ -230,7 +245,7 @@ class Storage:
         idempotent: bool = False,
         fetched: Fetched | None = None,
     ) -> Accepted:
-        """Add records to a partition. The sender gets its answer when the records are durable.
+        """Add records to a partition. The sender gets its response when the records are durable.
 
         If the topic or the request is idempotent, the rules of docs/spec/journal.md, section 6.3
         apply: duplicates are not added again, and a batch that breaks a rule is refused as a whole.
@@ -239,25 +254,25 @@ class Storage:
         This check can read the log on the event loop. A server passes ``fetched`` to get
         ``NotReadyError`` instead, and then the result of its ``prepare()``.
         """
-        if is_on_loop(self._loop, self._door):
+        if is_on_loop(self._loop, self._executor):
             return self._publish(self._partition(topic, partition), records, idempotent, fetched)
-        return self._in_turn(
+        return self._call_exclusively(
             lambda: self._publish(self._partition(topic, partition), records, idempotent, fetched)
         )
 
     def _publish(
         self,
-        found: Partition,
+        target: Partition,
         records: Sequence[Record] | PublishedBatch,
         idempotent: bool = False,
         fetched: Fetched | None = None,
     ) -> Accepted:
-        if found.key[0] == layout.INTERNAL_TOPIC:
+        if target.key[0] == layout.INTERNAL_TOPIC:
             text = f"{layout.INTERNAL_TOPIC} cannot be written to"
             raise StoreError("internal_topic_write_forbidden", text)
         if isinstance(records, PublishedBatch):
-            return found.accept_frames(records, idempotent=idempotent, fetched=fetched)
-        return found.accept(records, idempotent=idempotent, fetched=fetched)
+            return target.accept_frames(records, idempotent=idempotent, fetched=fetched)
+        return target.accept(records, idempotent=idempotent, fetched=fetched)
 
     def enqueue(self, topic: str, partition: int, records: Sequence[Record]) -> range:
         """Add records without waiting for the disk (``acks=0``). Return their offsets.
@@ -266,21 +281,23 @@ class Storage:
         errors as :meth:`publish`, and ``append_queue_full`` if too many records are not on disk
         yet.
         """
-        return self._in_turn(lambda: self._enqueue(self._partition(topic, partition), records))
+        return self._call_exclusively(
+            lambda: self._enqueue(self._partition(topic, partition), records)
+        )
 
-    def _enqueue(self, found: Partition, records: Sequence[Record]) -> range:
-        log, limit = found.log, self.settings.log
-        waiting = log.next - log.hwm
-        if waiting and waiting + len(records) > limit.channel_buffer_size:
-            text = f"{waiting} records wait for the disk; the limit is {limit.channel_buffer_size}"
-            raise WriteRefusedError("append_queue_full", text, path=found.key[0])
-        return self._publish(found, records).offsets
+    def _enqueue(self, target: Partition, records: Sequence[Record]) -> range:
+        log, limit = target.log, self.settings.log.channel_buffer_size
+        unwritten = log.next - log.hwm
+        if unwritten and unwritten + len(records) > limit:
+            text = f"{unwritten} records wait for the disk; the limit is {limit}"
+            raise WriteRefusedError("append_queue_full", text, path=target.key[0])
+        return self._publish(target, records).offsets
 
     def commit_offsets(self, group: str, topic: str, offsets: Mapping[int, int]) -> Accepted:
         """Commit the next offsets to read. Readers see the new offsets when they are durable."""
         group, topic = self.groups.name(group), self.topics.name(topic)
         self.topics.refuse_if_marked(topic)
-        return self._in_turn(self.groups.commit, group, topic, offsets.items())
+        return self._call_exclusively(self.groups.commit, group, topic, offsets.items())
 
     def decision(self, transactional_id: bytes, epoch: int) -> tuple[str, int] | None:
         """Return the state and epoch of a transaction in the journal, or ``None``.
@@ -297,9 +314,9 @@ class Storage:
     # -- backups ---------------------------------------------------------------------------
 
     async def cut(self, cut: Cut) -> None:
-        """Choose the moment of ``cut``, and return when it can be listed. No request waits for it.
+        """Begin a consistent cut of all files for a backup, and return when it can be listed.
 
-        The caller closes the cut. Raises ``storage_closed``.
+        No request waits for the cut. The caller closes it. Raises ``storage_closed``.
         """
 
         def begin() -> list[asyncio.Future[None] | None]:
@@ -321,19 +338,19 @@ class Storage:
         retried record could be appended twice.
         """
         self._require_owner()
-        found = self._partition(topic, partition)
+        target = self._partition(topic, partition)
         if self._cuts.crowded:
             return RetentionResult(skipped_reason="active_readers")
-        *closed, active = found.log.extent.bases
-        if closed and not await found.save_producers():
+        *closed, active = target.log.extent.bases
+        if closed and not await target.save_producers():
             return RetentionResult(skipped_reason="checkpoint_not_written")
-        return await found.log.retain(below=active)
+        return await target.log.retain(below=active)
 
     async def compact(self, topic: str, partition: int) -> CompactionResult:
         """Run one compaction pass over a partition."""
         self._require_owner()
-        found = self._partition(topic, partition)
-        return CompactionResult("active_readers") if self._cuts.crowded else await found.compact()
+        target = self._partition(topic, partition)
+        return CompactionResult("active_readers") if self._cuts.crowded else await target.compact()
 
     async def forget_producers(self, topic: str, partition: int, ttl_ns: int) -> int | None:
         """Forget the producers of a partition that have been inactive for ``ttl_ns``.
@@ -345,9 +362,11 @@ class Storage:
         any producers.
         """
         self._require_owner()
-        found = self._partition(topic, partition)
+        target = self._partition(topic, partition)
         since = self.machine.ticks_ns() - ttl_ns
-        return await found.forget_producers(since, self.transactions.journal.producers_under_way())
+        return await target.forget_producers(
+            since, self.transactions.journal.unfinished_producers()
+        )
 
     async def checkpoint(self, at_once: int = 1) -> dict[Key, str | None]:
         """Write the changed checkpoints. Return a warning or ``None`` for each partition.
@@ -357,21 +376,21 @@ class Storage:
         """
         self.topics.refuse_if_marked(layout.INTERNAL_TOPIC)
         self._require_owner()
-        moved, self.topics.moved = self.topics.moved, {}
-        found: dict[Key, str | None] = {}
-        waiting = iter(sorted(moved, key=_key))
+        dirty, self.topics.dirty_partitions = self.topics.dirty_partitions, {}
+        warnings: dict[Key, str | None] = {}
+        remaining = iter(sorted(dirty, key=_key))
 
         async def write() -> None:
-            for partition in waiting:
-                found[partition.key] = None
+            for partition in remaining:
+                warnings[partition.key] = None
                 if partition.log.writable:  # after a failed write, write no checkpoint
                     await partition.checkpoint()
-                    found[partition.key] = partition.warning
+                    warnings[partition.key] = partition.warning
                     if partition.dirty:
-                        self.topics.moved[partition] = None
+                        self.topics.dirty_partitions[partition] = None
 
         await (write() if at_once == 1 else asyncio.gather(*(write() for _ in range(at_once))))
-        return found
+        return warnings
 
     # -- closing ---------------------------------------------------------------------------
 
@@ -385,7 +404,7 @@ class Storage:
 
     async def abandon(self) -> None:
         """Close everything after a failed startup, without writing any file."""
-        if self._topics is not None and not is_inherited(self._door):
+        if self._topics is not None and not is_inherited(self._executor):
             self._require_owner()
         with suppress(StoreError, OSError):
             await self._close(checkpoints=False)
@@ -393,23 +412,23 @@ class Storage:
     @property
     def _is_orphaned(self) -> bool:
         """Can the storage never work again, because of a fork or the end of its event loop?"""
-        return is_inherited(self._door) or self._loop.is_closed()
+        return is_inherited(self._executor) or self._loop.is_closed()
 
-    def _forsake(self) -> None:
+    def _abandon_without_writing(self) -> None:
         """Close all files without a write, because another process owns them."""
         topics, self._topics = self._topics, None
         if topics is None:
             return
         topics.closed = True
         for partition in topics.used:
-            partition.log.forsake()
+            partition.log.abandon_without_writing()
         if self._journal is not None:
-            self.lifecycle.forsake()
-            self._journal.forsake()
+            self.lifecycle.abandon_without_writing()
+            self._journal.abandon_without_writing()
 
     async def _close(self, *, checkpoints: bool) -> None:
-        if is_inherited(self._door):
-            self._forsake()
+        if is_inherited(self._executor):
+            self._abandon_without_writing()
         if self._topics is None:
             return
         self._require_owner()
@@ -419,16 +438,16 @@ class Storage:
             await self.transactions.end()
             for partition in topics.used:
                 if partition.dirty:
-                    topics.moved[partition] = None
+                    topics.dirty_partitions[partition] = None
             await self.checkpoint(WORKERS)
         topics.closed = True
         errors: list[BaseException] = []
-        closing = [found.close() for found in topics.used if not found.close_if_resting()]
+        closing = [partition.close() for partition in topics.used if not partition.close_if_idle()]
         if self._journal is not None:
             closing.append(self._journal.close())
-        for found in await asyncio.gather(*closing, return_exceptions=True):
-            if found is not None:
-                errors.append(found)
+        for error in await asyncio.gather(*closing, return_exceptions=True):
+            if error is not None:
+                errors.append(error)
         if errors:
             raise errors[0]
 

@@ -1,9 +1,9 @@
-"""Declared topics, and the partitions that have been used since startup.
+"""Look up topics and partitions for ``Storage``, and create each ``Partition`` at its first use.
 
 A partition needs memory and files only after its first use, because a broker can have very many
 partitions. Callers get a partition from :meth:`Topics.partition` in the same callback in which they
-add records, and do not keep it for later callbacks. While a lifecycle step works on a topic, the
-topic is marked, and requests for it are refused.
+add records, and do not keep it for later callbacks. While a lifecycle step (a deletion or
+truncation) works on a topic, the topic is *marked*, and requests for it are refused.
 
 Source: docs/spec/manifest.md, section 5.
 """
@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 
-from cursus.broker.enum_names import Names
+from cursus.broker.enum_names import NameResolver
 from cursus.broker.partition.partition import Key, Partition
 from cursus.broker.partition.visibility import Visibility
 from cursus.formats.fnv1a import fnv1a64
@@ -24,39 +24,44 @@ from cursus.replay.checks.aggregates import FoundEvents
 from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.storage.disk.loop_affinity import require_owner
 from cursus.storage.errors import StoreError
-from cursus.storage.log.partition_log import PartitionLog, Surroundings
+from cursus.storage.log.partition_log import LogContext, PartitionLog
 from cursus.storage.log_settings import LogSettings, topic_settings
 
 
 class Topics:
-    """All topics. ``found`` contains the state of each partition after startup."""
+    """All topics of the manifest.
+
+    ``log_states``, ``visibility`` and ``events`` have what the startup check found in each
+    partition.
+    """
 
     def __init__(
         self,
-        around: Surroundings,
+        context: LogContext,
         settings: LogSettings,
         definitions: Mapping[str, TopicDefinition],
-        found: Mapping[Key, LogState],
+        log_states: Mapping[Key, LogState],
         visibility: Mapping[Key, Visibility],
-        ticks: MonotonicClock,
+        monotonic_clock: MonotonicClock,
         events: Mapping[Key, FoundEvents | None],
     ) -> None:
         #: Partitions whose checkpoints must be written. A timer writes these checkpoints.
-        self.moved: dict[Partition, None] = {}
-        #: Called when a partition is added to ``moved`` while ``moved`` is empty.
-        self.on_moved: Callable[[], None] = lambda: None
-        self._around = around
+        self.dirty_partitions: dict[Partition, None] = {}
+        #: Called when a partition is added to ``dirty_partitions`` while ``dirty_partitions`` is
+        #: empty.
+        self.on_first_dirty: Callable[[], None] = lambda: None
+        self._context = context
         self._settings = settings
-        self._ticks = ticks
+        self._monotonic_clock = monotonic_clock
         self._definitions = dict(definitions)
         #: Every declared topic.
         self.definitions: Mapping[str, TopicDefinition] = MappingProxyType(self._definitions)
-        self.name = Names("topic", self._definitions.__contains__)
-        self._found = dict(found)
+        self.name = NameResolver("topic", self._definitions.__contains__)
+        self._log_states = dict(log_states)
         self._visibility = dict(visibility)
         self._events = {key: item for key, item in events.items() if item is not None}
         self._partitions: dict[Key, Partition] = {}
-        self._of_topic: dict[str, list[Partition]] = {}
+        self._by_topic: dict[str, list[Partition]] = {}
         self._marked: dict[str, StoreError] = {}
         self.closed = False
 
@@ -73,44 +78,44 @@ class Topics:
         Raises ``topic_not_found``, or the error that :meth:`mark` stored.
         """
         self.refuse_if_marked(topic)
-        found = self._definitions.get(topic)
-        if found is None:
+        definition = self._definitions.get(topic)
+        if definition is None:
             raise StoreError("topic_not_found", f'there is no topic "{topic}"', path=topic)
-        return found
+        return definition
 
     def partition(self, topic: str, partition: int) -> Partition:
         """Return a partition, for use in this callback only.
 
         Raises the same errors as :meth:`definition`.
         """
-        found = self._partitions.get((topic, partition))
-        if found is not None and not self._marked and not self.closed:
-            return found
+        existing = self._partitions.get((topic, partition))
+        if existing is not None and not self._marked and not self.closed:
+            return existing
         definition = self.definition(topic)
         if not 0 <= partition < definition.partitions:
             text = f'there is no partition {partition} of a topic "{topic}"'
             raise StoreError("topic_not_found", text, path=topic)
-        return found or self._begin(definition, partition)
+        return existing or self._create_partition(definition, partition)
 
-    def _begin(self, definition: TopicDefinition, partition: int) -> Partition:
-        require_owner(self._around.loop, self._around.door)
+    def _create_partition(self, definition: TopicDefinition, partition: int) -> Partition:
+        require_owner(self._context.loop, self._context.executor)
         key = (definition.name, partition)
-        state = self._found.pop(key, None) or LogState(*key)
+        state = self._log_states.pop(key, None) or LogState(*key)
         settings = self.settings_of(definition)
-        found = Partition(
-            self._around,
+        created = Partition(
+            self._context,
             definition,
             partition,
             settings,
             state,
-            self._visibility.pop(key, Visibility(TransactionIndex(*key))),
-            self._ticks,
-            self._moved,
-            self._events.pop(key, None),
+            visibility=self._visibility.pop(key, Visibility(TransactionIndex(*key))),
+            monotonic_clock=self._monotonic_clock,
+            on_dirty=self._mark_dirty,
+            startup_events=self._events.pop(key, None),
         )
-        self._partitions[key] = found
-        self._of_topic.setdefault(definition.name, []).append(found)
-        return found
+        self._partitions[key] = created
+        self._by_topic.setdefault(definition.name, []).append(created)
+        return created
 
     def settings_of(self, definition: TopicDefinition) -> LogSettings:
         """Return the settings for the logs of a topic."""
@@ -130,10 +135,10 @@ class Topics:
         used = self._partitions.get(key)
         if used is not None:
             return used.log.log_start, used.log.hwm, used.log.next
-        found = self._found.get(key)
-        if found is None:
+        state = self._log_states.get(key)
+        if state is None:
             return 0, 0, 0
-        return found.bases[0], found.next_offset, found.next_offset
+        return state.bases[0], state.next_offset, state.next_offset
 
     def markers_between(self, key: Key, first: int, end: int) -> int:
         """Count the transaction markers in a range of offsets, without opening any files."""
@@ -155,20 +160,20 @@ class Topics:
         if used is not None:
             extent = used.log.extent
             return extent.bases, extent.active_bytes, used.log
-        found = self._found.get(key)
-        return (found.bases, found.size, None) if found is not None else ((0,), 0, None)
+        state = self._log_states.get(key)
+        return (state.bases, state.size, None) if state is not None else ((0,), 0, None)
 
-    def _moved(self, partition: Partition) -> None:
-        if not self.moved:
-            self.on_moved()
-        self.moved[partition] = None
+    def _mark_dirty(self, partition: Partition) -> None:
+        if not self.dirty_partitions:
+            self.on_first_dirty()
+        self.dirty_partitions[partition] = None
 
     # -- changes by lifecycle steps ----------------------------------------------------------
 
     def refuse_if_marked(self, topic: str) -> None:
         """If the topic is marked, raise the error that :meth:`mark` stored."""
         if self.closed:
-            raise StoreError("storage_closed", path=self._around.log_dir)
+            raise StoreError("storage_closed", path=self._context.log_dir)
         if topic in self._marked:
             refusal = self._marked[topic]
             raise StoreError(refusal.code, refusal.message, path=topic)
@@ -199,38 +204,38 @@ class Topics:
 
     def of(self, topic: str) -> list[Partition]:
         """The partitions of a topic that have been used since startup."""
-        return list(self._of_topic.get(topic, ()))
+        return list(self._by_topic.get(topic, ()))
 
     async def close(self, topic: str) -> None:
-        """Answer all waiting requests of a topic, and close its logs permanently.
+        """Complete all waiting requests of a topic, and close its logs permanently.
 
         If a log cannot be closed, the others are still closed, and the first error is raised at the
         end.
         """
-        first: BaseException | None = None
-        for partition in self._of_topic.pop(topic, ()):
+        first_error: BaseException | None = None
+        for partition in self._by_topic.pop(topic, ()):
             del self._partitions[partition.key]
-            self.moved.pop(partition, None)
+            self.dirty_partitions.pop(partition, None)
             try:
                 await partition.close()
             except (OSError, StoreError) as error:
-                first = first or error
-        for key in [key for key in self._found if key[0] == topic]:
-            del self._found[key]
+                first_error = first_error or error
+        for key in [key for key in self._log_states if key[0] == topic]:
+            del self._log_states[key]
             self._visibility.pop(key, None)
             self._events.pop(key, None)
-        if first is not None:
-            raise first
+        if first_error is not None:
+            raise first_error
 
 
-def in_progress(topic: str) -> StoreError:
+def lifecycle_in_progress_error(topic: str) -> StoreError:
     """Create the error that requests receive while a topic is being deleted or truncated."""
     text = f'topic "{topic}" is being deleted or truncated'
     return StoreError("topic_lifecycle_in_progress", text, path=topic)
 
 
 def partition_of(topics: Topics, topic: str, key: bytes) -> Partition:
-    """Return the partition of an aggregate, for use in this callback only.
+    """Return the partition of an aggregate (the events with one key), for this callback only.
 
     If ``events.is_ready`` of the result is False, the search is not complete. Wait for
     ``events.ready()``, and call this function again. Raises the errors of :meth:`Topics.partition`,
@@ -243,15 +248,15 @@ def partition_of(topics: Topics, topic: str, key: bytes) -> Partition:
     Source: docs/spec/journal.md, section 7.4.
     """
     count = topics.definition(topic).partitions
-    home = topics.partition(topic, fnv1a64(key) % count)
-    if home.events.gap is not None:
-        raise home.events.gap.with_traceback(None)
-    if not home.events.is_ready or home.events.knows(key):
-        return home
+    hashed = topics.partition(topic, fnv1a64(key) % count)
+    if hashed.events.gap is not None:
+        raise hashed.events.gap.with_traceback(None)
+    if not hashed.events.is_ready or hashed.events.knows(key):
+        return hashed
     for number in range(count):
         if topics.offsets((topic, number))[2]:
             other = topics.partition(topic, number)
             events = other.events
             if events.gap is None and (not events.is_ready or events.knows(key)):
                 return other
-    return home
+    return hashed

@@ -1,4 +1,4 @@
-"""The regular maintenance of the storage.
+"""Run the regular maintenance (*upkeep*) of the storage on timers, which ``Runtime`` starts.
 
     checkpoint   write changed checkpoints, 250 ms after the first change
     roll         close active segments that are old enough, at the start and every minute
@@ -51,7 +51,7 @@ SWEEP_SECONDS: Final = 300.0
 REST_SECONDS: Final = 60.0
 #: Transactions are checked four times in their time-out, but within these limits in seconds.
 MONITOR_SECONDS: Final = (1.0, 30.0)
-_MS: Final = 1_000_000
+_NS_PER_MS: Final = 1_000_000
 #: The number of topics with an overdue segment that get a warning of their own.
 _NAMED_TOPICS: Final = 100
 _NO_CHECKPOINT: Final = "the checkpoint of its producers cannot be written; nothing is removed"
@@ -104,20 +104,20 @@ class Upkeep:
         self._settings = settings
         self._loop = loop
         self._tasks: list[asyncio.Task[None]] = []
-        self._checkpoint: asyncio.Task[None] | None = None
+        self._checkpoint_task: asyncio.Task[None] | None = None
 
     @property
     def failures(self) -> Mapping[Name, Failure]:
         """Current failures, without those of deleted partitions."""
-        there = self._storage.topics.definitions
-        return {n: item for n, item in self._failures.items() if not n[1] or n[1] in there}
+        definitions = self._storage.topics.definitions
+        return {n: item for n, item in self._failures.items() if not n[1] or n[1] in definitions}
 
     def start(self) -> None:
         """Start the timers. Each kind of work runs for the first time after its interval."""
         settings, roll_ms = self._settings, roll_check_ms(self._storage.settings.log)
         logs, self._storage.active_logs = self._storage.active_logs, {}
-        self._storage.topics.on_moved = self._checkpoint_soon
-        if self._storage.topics.moved:
+        self._storage.topics.on_first_dirty = self._checkpoint_soon
+        if self._storage.topics.dirty_partitions:
             self._checkpoint_soon()
         if roll_ms > 0:
             self._check_ages_at_start(logs)
@@ -132,9 +132,12 @@ class Upkeep:
 
     async def stop(self) -> None:
         """Stop all work before the storage closes, and wait for running file jobs."""
-        self._storage.topics.on_moved = lambda: None
-        tasks = [*self._tasks, *([self._checkpoint] if self._checkpoint is not None else [])]
-        self._tasks, self._checkpoint = [], None
+        self._storage.topics.on_first_dirty = lambda: None
+        tasks = [
+            *self._tasks,
+            *([self._checkpoint_task] if self._checkpoint_task is not None else []),
+        ]
+        self._tasks, self._checkpoint_task = [], None
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -152,26 +155,26 @@ class Upkeep:
     # -- checkpoints -----------------------------------------------------------------------
 
     def _checkpoint_soon(self) -> None:
-        if self._checkpoint is None:
-            self._checkpoint = self._loop.create_task(self._checkpoints())
+        if self._checkpoint_task is None:
+            self._checkpoint_task = self._loop.create_task(self._checkpoint_until_clean())
 
-    async def _checkpoints(self) -> None:
-        while self._storage.topics.moved:
+    async def _checkpoint_until_clean(self) -> None:
+        while self._storage.topics.dirty_partitions:
             await asyncio.sleep(CHECKPOINT_SECONDS)
             await self.checkpoint()
-        self._checkpoint = None
+        self._checkpoint_task = None
 
     async def checkpoint(self) -> None:
         """Write the checkpoints that changed."""
         try:
             written = await self._storage.checkpoint()
         except Exception as error:
-            self._take(("checkpoint", "", 0), "failed", error)
+            self._record_outcome(("checkpoint", "", 0), "failed", error)
             return
         self._failures.pop(("checkpoint", "", 0), None)
         for key, warning in written.items():
             problem = _NotDoneError(warning) if warning else None
-            self._take(("checkpoint", *key), "written", problem)
+            self._record_outcome(("checkpoint", *key), "written", problem)
 
     # -- transactions ----------------------------------------------------------------------
 
@@ -192,13 +195,13 @@ class Upkeep:
 
     async def roll(self) -> None:
         """Close active segments that are old enough."""
-        await self._each("roll", lambda closed, size: size > 0, self._roll)
+        await self._for_each_partition("roll", lambda closed, size: size > 0, self._roll)
 
     def _check_ages_at_start(self, logs: Mapping[Key, ActiveLog]) -> None:
         """Warn of long overdue segments, and close the old ones, in case the broker stops soon.
 
-        Only a birth time counts here. So a broker that runs on a restored copy for a moment leaves
-        its segments as they are.
+        Only the creation time of a file counts here. So a broker that runs briefly on a restored
+        backup leaves its segments as they are.
         """
         now_ns = self._storage.machine.now_ns()
         revisions = (group.revisions for group in self._storage.groups.states.values())
@@ -209,12 +212,12 @@ class Upkeep:
                 "this file system has no birth times, so after each start the age of an active "
                 "segment counts from its last write; frequent restarts can delay retention"
             )
-        due = [
+        to_roll = [
             key
             for key, (_, settings, (size, _, born_ns)) in logs.items()
             if born_ns is not None and has_to_close(settings, size, now_ns - born_ns)
         ]
-        self._tasks.append(self._loop.create_task(self._roll_all(due)))
+        self._tasks.append(self._loop.create_task(self._roll_all(to_roll)))
 
     async def _roll_all(self, keys: Sequence[Key]) -> None:
         for key in keys:
@@ -242,56 +245,63 @@ class Upkeep:
 
     async def forget_producers(self) -> None:
         """Forget producers that have been inactive for a long time."""
-        await self._each("producers", lambda closed, size: closed + size > 0, self._forget)
+        await self._for_each_partition(
+            "producers", lambda closed, size: closed + size > 0, self._forget_producers
+        )
 
     async def retain(self) -> None:
         """Delete the oldest closed segments if they are too old or the log is too large."""
-        await self._each("retention", lambda closed, size: closed > 0, self._retain)
+        await self._for_each_partition("retention", lambda closed, size: closed > 0, self._retain)
 
     async def compact(self) -> None:
         """Remove superseded records from closed segments."""
-        await self._each("compaction", lambda closed, size: closed > 0, self._compact)
+        await self._for_each_partition("compaction", lambda closed, size: closed > 0, self._compact)
 
     async def rest(self) -> None:
         """Close the files of logs that have been unused for a while."""
-        self._storage.open_logs.rest_since(self._loop.time() - REST_SECONDS)
+        self._storage.open_logs.evict_unused_since(self._loop.time() - REST_SECONDS)
 
-    async def _each(
+    async def _for_each_partition(
         self,
         work: Work,
-        concerns: Callable[[int, int], bool],
+        needs_work: Callable[[int, int], bool],
         run: Callable[[Key], Awaitable[str | None]],
     ) -> None:
-        """Run one kind of work for each partition that may need it, one partition at a time."""
+        """Run one kind of work for each partition that may need it, one partition at a time.
+
+        ``needs_work`` gets the number of closed segments and the size of the active segment.
+        """
         topics = self._storage.topics
         for topic, definition in list(topics.definitions.items()):
             await asyncio.sleep(0)  # let other tasks run between two topics
             for partition in range(definition.partitions):
                 key = (topic, partition)
-                if concerns(*topics.sizes(key)):
+                if needs_work(*topics.sizes(key)):
                     await self._run((work, *key), run)
 
     async def _run(self, name: Name, run: Callable[[Key], Awaitable[str | None]]) -> None:
+        """Run one piece of work, and record its outcome. Ignore topics that are being deleted."""
         try:
             outcome = await run(name[1:])
         except StoreError as error:
             if error.code not in {"topic_not_found", "topic_lifecycle_in_progress"}:
-                self._take(name, "failed", error)
+                self._record_outcome(name, "failed", error)
         except Exception as error:
-            self._take(name, "failed", error)
+            self._record_outcome(name, "failed", error)
         else:
             if outcome is not None:
-                self._take(name, outcome, None)
+                self._record_outcome(name, outcome, None)
 
-    def _take(self, name: Name, outcome: str, error: Exception | None) -> None:
+    def _record_outcome(self, name: Name, outcome: str, error: Exception | None) -> None:
+        """Count an outcome, and remember or clear the failure. Log only the first failure."""
         self.counts[name[0], outcome if error is None else "failed"] += 1
         if error is None:
             self._failures.pop(name, None)
             return
-        known = self._failures.get(name)
-        failure = Failure.of(name, error, known.count + 1 if known else 1)
+        previous = self._failures.get(name)
+        failure = Failure.of(name, error, previous.count + 1 if previous else 1)
         self._failures[name] = failure
-        if known is None:
+        if previous is None:
             _logger.warning("%s; the broker will try again", failure)
 
     async def _roll(self, key: Key) -> str | None:
@@ -300,10 +310,10 @@ class Upkeep:
             return None
         return "rolled" if await log.roll_if_old() else "young"
 
-    async def _forget(self, key: Key) -> str | None:
+    async def _forget_producers(self, key: Key) -> str | None:
         if key[0] == layout.INTERNAL_TOPIC:
             return None
-        ttl_ns = self._settings.producer_state_ttl_ms * _MS
+        ttl_ns = self._settings.producer_state_ttl_ms * _NS_PER_MS
         count = await self._storage.forget_producers(*key, ttl_ns)
         if count is None:
             raise _NotDoneError(
@@ -356,12 +366,12 @@ class Upkeep:
 
     async def _compact(self, key: Key) -> str | None:
         if self._storage.topics.partition(*key).log.is_compacted:
-            await self._forget(key)  # so that this pass can release their last records
+            await self._forget_producers(key)  # so that this pass can release their last records
         result = await self._storage.compact(*key)
         if result.skipped_reason == "checkpoint_not_written":
             raise _NotDoneError(_NO_CHECKPOINT)
         if result.warning is not None:
             raise _NotDoneError(result.warning)
         if result.skipped_reason not in {"active_readers", "policy_disabled"}:
-            await self._storage.topics.partition(*key).log.remove_remains()
+            await self._storage.topics.partition(*key).log.remove_empty_segments()
         return result.skipped_reason or "rewritten"

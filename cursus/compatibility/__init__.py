@@ -2,7 +2,7 @@
 
 Python asks the finder below only for a module that has no file, and the finder imports nothing
 until a program uses an old name. The other modules of this package offer the blocking storage
-interface of 8a1d6e4 on today's engine. The project itself uses none of the old names.
+interface of release 8a1d6e4 on today's engine. The project itself uses none of the old names.
 """
 
 from __future__ import annotations
@@ -70,8 +70,8 @@ def forward(module: str) -> None:
 
     def look_up(name: str) -> Any:
         if renamed := RENAMED.get(f"{module}:{name}"):
-            place, _, name = renamed.partition(":")
-            return getattr(import_module(place), name)
+            new_module, _, name = renamed.partition(":")
+            return getattr(import_module(new_module), name)
         if module in MOVED:
             names = vars(import_module(MOVED[module]))
             if name == "__all__":
@@ -91,8 +91,10 @@ def old_fields(**fields: str | None) -> Callable[[type[T]], type[T]]:
         initialise = cls.__init__
 
         @wraps(initialise)
-        def accept(self: object, *arguments: Any, **given: Any) -> None:
-            renamed = {new: value for old, value in given.items() if (new := fields.get(old, old))}
+        def accept(self: object, *arguments: Any, **options: Any) -> None:
+            renamed = {
+                new: value for old, value in options.items() if (new := fields.get(old, old))
+            }
             initialise(self, *arguments, **renamed)
 
         cls.__init__ = accept

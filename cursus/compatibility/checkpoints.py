@@ -33,15 +33,15 @@ class PartitionCheckpoints:
         clock: Callable[[], int],
     ) -> None:
         self.warning: str | None = None
-        self._place = (files, log_dir, topic, partition)
-        self._stored, self._hwm = stored_hwm, hwm
+        self._target = (files, log_dir, topic, partition)
+        self._stored_hwm, self._hwm = stored_hwm, hwm
         self._producers, self._producers_changed = producers, False
-        self._clock, self._due = clock, clock()
+        self._clock, self._next_flush_ns = clock, clock()
 
     @property
     def dirty(self) -> bool:
         """Is there something to write?"""
-        return self._stored != self._hwm or self._producers_changed
+        return self._stored_hwm != self._hwm or self._producers_changed
 
     def note_hwm(self, offset: int) -> None:
         """Note that all records below ``offset`` are durable."""
@@ -53,27 +53,27 @@ class PartitionCheckpoints:
 
     def flush_if_due(self) -> bool:
         """Call :meth:`flush` if the last write was at least 250 ms ago."""
-        return self._clock() >= self._due and self.flush()
+        return self._clock() >= self._next_flush_ns and self.flush()
 
     def flush(self) -> bool:
         """Write the changes. Return False if there are none, or if a write fails."""
         if not self.dirty:
             return False
-        self._due = self._clock() + _INTERVAL_NS
+        self._next_flush_ns = self._clock() + _INTERVAL_NS
         self.warning = None
         return self._write(self._hwm)
 
     def save_producers(self) -> bool:
         """Write the producers if they have changed. Return False if the write fails."""
-        return self._write(self._stored)
+        return self._write(self._stored_hwm)
 
     def _write(self, hwm: int | None) -> bool:
         try:
-            if hwm is not None and hwm != self._stored:
-                write_hwm(*self._place, hwm)
-                self._stored = hwm
+            if hwm is not None and hwm != self._stored_hwm:
+                write_hwm(*self._target, hwm)
+                self._stored_hwm = hwm
             if self._producers is not None and self._producers_changed:
-                write_producers(*self._place, self._producers())
+                write_producers(*self._target, self._producers())
                 self._producers_changed = False
         except OSError as error:
             self.warning = f"a checkpoint could not be written: {reason(error)}"

@@ -1,4 +1,4 @@
-"""``Runtime.start`` for programs that do not await it, as in release 8a1d6e4.
+"""Let programs call ``Runtime.start`` without awaiting it, as they did in release 8a1d6e4.
 
 The call cannot know whether its result will be awaited: ``asyncio.run(Runtime.start(…))`` has no
 running loop either. So the result is a coroutine until a program uses it as a runtime.
@@ -12,7 +12,7 @@ from importlib import import_module
 from typing import Any, Final, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., Any])
-_OF_RUNTIME: Final = (
+_RUNTIME_ATTRIBUTES: Final = (
     "storage",
     "diagnostics",
     "plan",
@@ -25,11 +25,14 @@ _OF_RUNTIME: Final = (
 
 def also_blocking(start: F) -> F:
     """Let the result of ``start`` serve in a ``with`` statement, too."""
-    return cast(F, update_wrapper(_Either(start), start))
+    return cast(F, update_wrapper(_StartWrapper(start), start))
 
 
-class _Either(partial[Any]):
-    """``inspect`` and ``mock`` look through a ``partial``, and so see a coroutine function."""
+class _StartWrapper(partial[Any]):
+    """Wraps ``start``, and returns a result that can be awaited or used as a blocking runtime.
+
+    This is a ``partial``, because ``inspect`` and ``mock`` then still see a coroutine function.
+    """
 
     def __call__(self, cls: type, /, *arguments: Any, **options: Any) -> Any:
         def blocking() -> Any:
@@ -38,10 +41,12 @@ class _Either(partial[Any]):
 
         if "background" in options:  # only the blocking interface has this option
             return blocking()
-        return _Starting(self.func(cls, *arguments, **options), blocking)
+        return _CoroutineOrRuntime(self.func(cls, *arguments, **options), blocking)
 
 
-class _Starting(Coroutine[Any, Any, Any]):
+class _CoroutineOrRuntime(Coroutine[Any, Any, Any]):
+    """The coroutine of ``start``. Used as a runtime, it starts a blocking runtime instead."""
+
     def __init__(self, coroutine: Coroutine[Any, Any, Any], blocking: Callable[[], Any]) -> None:
         self._coroutine = coroutine
         self._blocking = blocking
@@ -69,4 +74,4 @@ class _Starting(Coroutine[Any, Any, Any]):
         self.close()
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.__enter__() if name in _OF_RUNTIME else self._coroutine, name)
+        return getattr(self.__enter__() if name in _RUNTIME_ATTRIBUTES else self._coroutine, name)

@@ -24,8 +24,8 @@ from cursus.formats.record import Record
 from cursus.storage.blocking_log import BlockingLog
 from cursus.storage.blocking_loop import CallersLoop
 
-#: While the maintenance keeps the loop busy, calls get a turn after this many seconds.
-_TURN: Final = 0.05
+#: While the maintenance keeps the loop busy, waiting calls run after this many seconds.
+_TIME_SLICE_SECONDS: Final = 0.05
 
 
 class _EngineThread:
@@ -34,41 +34,42 @@ class _EngineThread:
     def __init__(self) -> None:
         self.loop = CallersLoop(pause=self._pause)
         # The loop also runs between calls, so a fork can copy any half-done work.
-        self.loop.turns.inheritable = False
+        self.loop.engine_lock.inheritable = False
         self._process = os.getpid()
         self._calls: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
-        self._arrived = threading.Condition()
+        self._call_arrived = threading.Condition()
         self._between_calls = False
         threading.Thread(target=self._serve, name="cursus-storage", daemon=True).start()
 
     def call(self, work: Callable[[], Any]) -> Any:
+        """Run ``work`` on the engine's thread, and return its result."""
         if self._process != os.getpid():
             return work()  # a fork copies no threads, and the engine refuses to write
-        answer: Future[Any] = Future()
-        with self._arrived:
+        future: Future[Any] = Future()
+        with self._call_arrived:
             if self.loop.is_closed():
                 return work()  # the closed engine refuses it with ``storage_closed``
-            self._calls.append((work, answer))
-            self._arrived.notify()
-        return answer.result()
+            self._calls.append((work, future))
+            self._call_arrived.notify()
+        return future.result()
 
     def _serve(self) -> None:
         while True:
             if not self.loop.is_closed():
                 self._run_until_called()
-            with self._arrived:
+            with self._call_arrived:
                 if not self._calls:
                     if self.loop.is_closed():
                         return
                     continue
-                work, answer = self._calls.popleft()
+                work, future = self._calls.popleft()
             try:
-                answer.set_result(work())
+                future.set_result(work())
             except BaseException as error:
-                answer.set_exception(error)
+                future.set_exception(error)
 
     def _run_until_called(self) -> None:
-        timer = self.loop.call_later(_TURN, self.loop.stop)
+        timer = self.loop.call_later(_TIME_SLICE_SECONDS, self.loop.stop)
         self._between_calls = True
         self.loop.run_forever()
         self._between_calls = False
@@ -78,13 +79,13 @@ class _EngineThread:
         if not self._between_calls:
             time.sleep(seconds)
             return
-        with self._arrived:
-            if self._arrived.wait_for(lambda: self._calls, seconds):
+        with self._call_arrived:
+            if self._call_arrived.wait_for(lambda: self._calls, seconds):
                 self.loop.stop()
 
 
-class _Shared:
-    """An object of the engine whose attributes and methods any thread can use."""
+class _ThreadProxy:
+    """A proxy for an object of the engine. It runs every access on the engine's thread."""
 
     def __init__(self, thread: _EngineThread, inner: Any) -> None:
         self._thread = thread
@@ -100,15 +101,15 @@ class _Shared:
         if isinstance(value, GeneratorType):
             return self._items(value)
         if isinstance(value, BlockingLog):
-            return _Partition(self._thread, value)
-        return _Shared(self._thread, value) if isinstance(value, BlockingAggregates) else value
+            return _LogProxy(self._thread, value)
+        return _ThreadProxy(self._thread, value) if isinstance(value, BlockingAggregates) else value
 
     def _items(self, items: Iterator[Any]) -> Iterator[Any]:
         while (item := self._call(next, items, None)) is not None:
             yield item
 
 
-class _Partition(_Shared):
+class _LogProxy(_ThreadProxy):
     """A ``BlockingLog``, with the methods that it had under other names."""
 
     def write(self, records: Sequence[Record]) -> Any:
@@ -122,7 +123,7 @@ class _Partition(_Shared):
         self.flush()
 
 
-class OpenStorage(_Shared):
+class OpenStorage(_ThreadProxy):
     """The operations of ``BlockingStorage``, for any thread."""
 
     def checkpoint_due(self) -> Any:
@@ -141,7 +142,7 @@ class OpenStorage(_Shared):
         self.run(commit())
 
 
-class ThreadedRuntime(_Shared):
+class ThreadedRuntime(_ThreadProxy):
     """What ``with Runtime.start(…)`` gives: a ``BlockingRuntime`` for any thread."""
 
     def __init__(
@@ -165,10 +166,10 @@ class ThreadedRuntime(_Shared):
         return None if storage is None else OpenStorage(self._thread, storage)
 
     @property
-    def background(self) -> _Shared | None:
+    def background(self) -> _ThreadProxy | None:
         """The regular maintenance with its ``failures`` and ``counts``, if it runs."""
         upkeep = self._inner.upkeep
-        return None if upkeep is None else _Shared(self._thread, upkeep)
+        return None if upkeep is None else _ThreadProxy(self._thread, upkeep)
 
     def __enter__(self) -> Self:
         return self

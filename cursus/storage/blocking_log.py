@@ -1,6 +1,7 @@
 """The log of one partition for a caller without an event loop.
 
-Each call returns when its work is complete. Threads take turns (``turns``).
+Each call returns when its work is complete. Threads can share a log, because each call holds a lock
+(``blocking_lock``). :class:`BlockingLog` wraps the asyncio class ``PartitionLog``.
 
 Source: see ``cursus.storage.log.partition_log``.
 """
@@ -16,14 +17,14 @@ from cursus.formats.enum_names import plain_text
 from cursus.formats.record import Record
 from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
-from cursus.storage.blocking_lock import looking, writing
+from cursus.storage.blocking_lock import read_only, writing
 from cursus.storage.blocking_loop import CallersLoop
 from cursus.storage.disk.durable import FileSystem
 from cursus.storage.disk.executor import inline_door
 from cursus.storage.disk.locks import TakeLock, lock_partition
 from cursus.storage.disk.open_logs import OpenLogs
 from cursus.storage.log.compaction import CompactionResult, compact_copies
-from cursus.storage.log.partition_log import PartitionLog, Surroundings
+from cursus.storage.log.partition_log import LogContext, PartitionLog
 from cursus.storage.log.retention import RetentionResult
 from cursus.storage.log_settings import LogSettings
 
@@ -35,7 +36,7 @@ class BlockingLog:
 
     def __init__(self, loop: CallersLoop, inner: PartitionLog) -> None:
         self.inner = inner
-        self._loop, self._turns = loop, loop.turns
+        self._loop, self._engine_lock = loop, loop.engine_lock
 
     @classmethod
     def open(
@@ -58,47 +59,47 @@ class BlockingLog:
         ``WriteFailedError`` if a write fails.
         """
         loop = CallersLoop()
-        around = Surroundings(
+        context = LogContext(
             loop, inline_door, fs, os.fspath(log_dir), clock, lock, compact_copies, OpenLogs(loop)
         )
-        log = cls(loop, PartitionLog(around, plain_text(topic), partition, settings, found))
+        log = cls(loop, PartitionLog(context, plain_text(topic), partition, settings, found))
         loop.run(log.inner.open())
         return log
 
     # -- offsets ---------------------------------------------------------------------------
 
     @property
-    @looking
+    @read_only
     def log_start(self) -> int:
         """The log start offset, which is the base offset of the first segment."""
         return self.inner.log_start
 
     @property
-    @looking
+    @read_only
     def leo(self) -> int:
         """The log end offset, which is the offset of the next record."""
         return self.inner.next
 
     @property
-    @looking
+    @read_only
     def hwm(self) -> int:
         """The high watermark: all records below it are on disk."""
         return self.inner.hwm
 
     @property
-    @looking
+    @read_only
     def segments(self) -> tuple[int, ...]:
         """The base offsets of all segments in ascending order. The last segment is active."""
         return self.inner.extent.bases
 
     @property
-    @looking
+    @read_only
     def active_bytes(self) -> int:
         """The size of the active log in bytes."""
         return self.inner.extent.active_bytes
 
     @property
-    @looking
+    @read_only
     def writable(self) -> bool:
         """False after a failed write, flush or fsync, and after closing."""
         return self.inner.writable
@@ -109,12 +110,12 @@ class BlockingLog:
     def append(self, record: Record) -> int:
         """Append one record. Return its offset when the record is on disk."""
 
-        async def appended() -> int:
+        async def append_and_wait() -> int:
             end = self.inner.add([record], batch=False)
             await self.inner.until_durable(end)
             return end - 1
 
-        return self._loop.run(appended())
+        return self._loop.run(append_and_wait())
 
     @writing
     def append_batch(self, records: Sequence[Record]) -> range:
@@ -123,13 +124,13 @@ class BlockingLog:
         Return when the records are on disk.
         """
 
-        async def appended() -> range:
+        async def append_and_wait() -> range:
             first = self.inner.next
             end = self.inner.add(records)
             await self.inner.until_durable(end)
             return range(first, end)
 
-        return self._loop.run(appended())
+        return self._loop.run(append_and_wait())
 
     @writing
     def enqueue(self, records: Sequence[Record]) -> range:
@@ -145,7 +146,7 @@ class BlockingLog:
         """Wait until all accepted records are on disk."""
         self._loop.run(self.inner.until_durable(self.inner.next))
 
-    @looking
+    @read_only
     def read(
         self,
         offset: int,
@@ -165,13 +166,13 @@ class BlockingLog:
         The default is the whole log. Records are read in pages of 1 MiB.
         """
         limit = self.hwm if end is None else min(end, self.hwm)
-        at = self.log_start if offset is None else offset
-        while at < limit:
-            page = self.read(at, end=limit)
+        next_offset = self.log_start if offset is None else offset
+        while next_offset < limit:
+            page = self.read(next_offset, end=limit)
             if not page:
                 return
             yield from page
-            at = page[-1].offset + 1
+            next_offset = page[-1].offset + 1
 
     # -- maintenance -----------------------------------------------------------------------
 
@@ -211,7 +212,7 @@ class BlockingLog:
                 self._loop.run(self.inner.close())
 
         log = self.inner
-        self._turns.close(close, log.forsake, changes=log.next != log.hwm)
+        self._engine_lock.close(close, log.abandon_without_writing, changes=log.next != log.hwm)
 
     def __enter__(self) -> Self:
         return self

@@ -18,13 +18,13 @@ from collections.abc import Callable, Coroutine, Sequence
 from threading import get_ident
 from typing import Any, TypeVar
 
-from cursus.storage.blocking_lock import Turns
+from cursus.storage.blocking_lock import EngineLock
 from cursus.storage.errors import StoreError
 
 T = TypeVar("T")
 
 
-class _Idle:
+class _SleepingSelector:
     """A selector without sockets."""
 
     def __init__(self, pause: Callable[[float], None]) -> None:
@@ -43,7 +43,10 @@ class _Idle:
 
 
 def _ignore_destroyed_tasks(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Newer Pythons do not list the tasks from before a fork, so they cannot be silenced singly."""
+    """Handle an exception of the loop, but ignore reports that a pending task was destroyed.
+
+    Newer Pythons do not list the tasks from before a fork, so they cannot be silenced one by one.
+    """
     if "exception" in context or "task" not in context:
         loop.default_exception_handler(context)
 
@@ -52,7 +55,7 @@ class CallersLoop(asyncio.BaseEventLoop):
     """An event loop that runs only during :meth:`run`.
 
     ``clock`` returns the time in seconds, and ``pause`` waits for a number of seconds. Any thread
-    can run the loop, and ``turns`` lets them do so one after another.
+    can run the loop, and ``engine_lock`` lets them do so one after another.
     """
 
     def __init__(
@@ -62,9 +65,9 @@ class CallersLoop(asyncio.BaseEventLoop):
     ) -> None:
         super().__init__()
         self._clock = clock
-        self.turns = Turns()
+        self.engine_lock = EngineLock()
         # ``BaseEventLoop`` expects its subclasses to set the selector.
-        self._selector = _Idle(pause)
+        self._selector = _SleepingSelector(pause)
 
     def time(self) -> float:
         """Return the time of ``clock`` in seconds."""
@@ -72,18 +75,18 @@ class CallersLoop(asyncio.BaseEventLoop):
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run ``work`` and return its result. Raises ``storage_closed`` if the loop is closed."""
-        begun = False
+        started = False
 
-        def in_turn() -> T:
-            nonlocal begun
+        def run_locked() -> T:
+            nonlocal started
             self.require_free()
-            begun = True
+            started = True
             return self.run_until_complete(work)
 
         try:
-            return self.turns.write(in_turn)
+            return self.engine_lock.write(run_locked)
         finally:
-            if not begun:
+            if not started:
                 work.close()
 
     def read(self, begin: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -92,8 +95,8 @@ class CallersLoop(asyncio.BaseEventLoop):
         After a fork, the loop can have writes that belong to another process. So it runs only if
         the read has to wait for something.
         """
-        turns = self.turns
-        if turns.forked and not (turns.is_last_writer and self._has_work()):
+        engine_lock = self.engine_lock
+        if engine_lock.forked and not (engine_lock.is_last_writer and self._has_work()):
             work = begin()
             try:
                 work.send(None)
@@ -101,7 +104,7 @@ class CallersLoop(asyncio.BaseEventLoop):
                 result: T = done.value
                 return result
             work.close()
-        return turns.write(lambda: self.run(begin()))
+        return engine_lock.write(lambda: self.run(begin()))
 
     def require_free(self) -> None:
         """Raise an error if the loop is closed, or if the calling thread already runs a loop."""
@@ -131,7 +134,7 @@ class CallersLoop(asyncio.BaseEventLoop):
     def close(self) -> None:
         """Close the loop, and leave the engine to the other processes that have a copy."""
         super().close()
-        self.turns.end()
+        self.engine_lock.end()
 
     def _has_work(self) -> bool:
         return bool(self._ready or self._scheduled)  # type: ignore[attr-defined]
@@ -140,22 +143,22 @@ class CallersLoop(asyncio.BaseEventLoop):
         """Call ``begin`` with a callback, run until the callback is called, and return the result.
 
         Raises the error that the callback gets. Unlike :meth:`run`, this creates no task, so a
-        single request takes half the time. The caller must have the turn.
+        single request takes half the time. The caller must hold the engine lock.
         """
         self.require_free()
         self._check_running()  # type: ignore[attr-defined]
-        told: list[BaseException | None] = []
+        outcomes: list[BaseException | None] = []
         events._set_running_loop(self)
         self._thread_id = get_ident()
         try:
-            result = begin(told.append)
-            while not told:
+            result = begin(outcomes.append)
+            while not outcomes:
                 self._run_once()  # type: ignore[attr-defined]
         finally:
             self._thread_id = None
             events._set_running_loop(None)
-        if told[0] is not None:
-            raise told[0]
+        if outcomes[0] is not None:
+            raise outcomes[0]
         return result
 
     def _process_events(self, event_list: Sequence[Any]) -> None:

@@ -1,4 +1,4 @@
-"""The checkpoints of one partition: high watermark and producer state.
+"""Write the two checkpoint files of a partition: its high watermark and its producer state.
 
 The broker could derive both from the log at startup. Each file is replaced by one rename, so a
 failed write does not change the old file. ``cursus.broker.partition.partition`` decides when to
@@ -42,8 +42,8 @@ def write_producers(
 
     Raises ``OSError``.
     """
-    known = {name: item for name, item in producers.items() if name and item.sequence}
-    data = checkpoints.encode_producers(known)
+    sequenced = {name: item for name, item in producers.items() if name and item.sequence}
+    data = checkpoints.encode_producers(sequenced)
     _replace(files, log_dir, topic, layout.producers(partition), data)
 
 

@@ -1,4 +1,4 @@
-"""Compaction in a child process, so that it does not delay the event loop.
+"""Run the copying step of a compaction in a child process, so that the event loop is not delayed.
 
 Python code in a thread of the broker can block the event loop for milliseconds. Closed segments
 never change, so another process can copy them. The broker then replaces the segments.
@@ -30,9 +30,9 @@ from cursus.storage.errors import ReadError
 from cursus.storage.log.compaction import (
     CompactionResult,
     CompactionStoppedError,
-    Known,
-    Rewritten,
-    Stopped,
+    KnownProducers,
+    RewrittenSegment,
+    ShouldStop,
     compact_copies,
     remove_copies,
 )
@@ -41,7 +41,7 @@ from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log_settings import LogSettings
 
 #: Interval between checks whether the child must stop, in milliseconds.
-_PATIENCE_MS: Final = 50
+_POLL_MS: Final = 50
 _PR_SET_PDEATHSIG: Final = 1  # linux/prctl.h
 _COMMAND: Final = (sys.executable, "-P", "-m", "cursus.storage.compaction_child")
 
@@ -51,9 +51,9 @@ def compact_in_a_child(
     paths: PartitionPaths,
     extent: Extent,
     settings: LogSettings,
-    stopped: Stopped = lambda: False,
-    known: Known = None,
-) -> tuple[CompactionResult, list[Rewritten]]:
+    should_stop: ShouldStop = lambda: False,
+    known_producers: KnownProducers = None,
+) -> tuple[CompactionResult, list[RewrittenSegment]]:
     """Run :func:`compact_copies` in a child process. ``fs`` removes the files of a killed child."""
     request = {
         "parent": os.getpid(),
@@ -62,7 +62,7 @@ def compact_in_a_child(
         "gaps": sorted(extent.gaps),
         "active_bytes": extent.active_bytes,
         "settings": asdict(settings),
-        "known": None if known is None else [name.hex() for name in known],
+        "known": None if known_producers is None else [name.hex() for name in known_producers],
     }
     with subprocess.Popen(
         _COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
@@ -72,62 +72,65 @@ def compact_in_a_child(
         try:
             child.stdin.write(json.dumps(request).encode() + b"\n")
             child.stdin.flush()
-            answer = _read(child.stdout.fileno(), stopped)
-            if not answer:
+            response = _read_output(child.stdout.fileno(), should_stop)
+            if not response:
                 raise OSError(f"the process that compacts ended with status {child.wait()}")
         except BaseException:
             child.kill()
             child.wait()
             remove_copies(fs, paths, extent.bases[:-1])
             raise
-    return _answered(json.loads(answer))
+    return _parse_response(json.loads(response))
 
 
-def _read(descriptor: int, stopped: Stopped) -> bytes:
+def _read_output(descriptor: int, should_stop: ShouldStop) -> bytes:
     """Read the whole output of the child."""
-    waiting, found = select.poll(), b""
-    waiting.register(descriptor, select.POLLIN)
+    poller, output = select.poll(), b""
+    poller.register(descriptor, select.POLLIN)
     while True:
-        if waiting.poll(_PATIENCE_MS):
-            piece = os.read(descriptor, 1 << 16)
-            if not piece:
-                return found
-            found += piece
-        elif stopped():
+        if poller.poll(_POLL_MS):
+            chunk = os.read(descriptor, 1 << 16)
+            if not chunk:
+                return output
+            output += chunk
+        elif should_stop():
             raise CompactionStoppedError
 
 
-def _answered(answer: dict[str, Any]) -> tuple[CompactionResult, list[Rewritten]]:
-    if "read" in answer:
-        raise ReadError(**answer["read"])
-    if "system" in answer:
-        raise OSError(*answer["system"])
-    return CompactionResult(**answer["result"]), [Rewritten(**item) for item in answer["copies"]]
+def _parse_response(response: dict[str, Any]) -> tuple[CompactionResult, list[RewrittenSegment]]:
+    """Return the result and the copies in the child's response, or raise its error."""
+    if "read" in response:
+        raise ReadError(**response["read"])
+    if "system" in response:
+        raise OSError(*response["system"])
+    return CompactionResult(**response["result"]), [
+        RewrittenSegment(**item) for item in response["copies"]
+    ]
 
 
 def main() -> None:
     """Run the child process."""
     request = json.loads(sys.stdin.buffer.readline())
-    _end_with(request["parent"])
+    _exit_with_parent(request["parent"])
     extent = Extent(tuple(request["bases"]), frozenset(request["gaps"]), request["active_bytes"])
     paths, settings = PartitionPaths(*request["place"]), LogSettings(**request["settings"])
     names = request.pop("known")
-    known = None if names is None else frozenset(map(bytes.fromhex, names))
-    answer: dict[str, Any]
+    known_producers = None if names is None else frozenset(map(bytes.fromhex, names))
+    response: dict[str, Any]
     try:
         fs = real_file_system()
-        result, copies = compact_copies(fs, paths, extent, settings, lambda: False, known)
-        answer = {"result": asdict(result), "copies": [asdict(copy) for copy in copies]}
+        result, copies = compact_copies(fs, paths, extent, settings, lambda: False, known_producers)
+        response = {"result": asdict(result), "copies": [asdict(copy) for copy in copies]}
     except ReadError as error:
-        place = {"path": error.path, "position": error.position}
-        answer = {"read": {"code": error.code, "message": error.message, **place}}
+        location = {"path": error.path, "position": error.position}
+        response = {"read": {"code": error.code, "message": error.message, **location}}
     except OSError as error:
-        answer = {"system": [error.errno, error.strerror, error.filename]}
-    sys.stdout.write(json.dumps(answer))
+        response = {"system": [error.errno, error.strerror, error.filename]}
+    sys.stdout.write(json.dumps(response))
     sys.stdout.flush()
 
 
-def _end_with(parent: int) -> None:
+def _exit_with_parent(parent: int) -> None:
     """End this process when its parent ends.
 
     Linux kills the child immediately. On other systems, a thread ends the process when stdin
@@ -138,10 +141,10 @@ def _end_with(parent: int) -> None:
         if os.getppid() != parent:  # the parent ended before this call
             os._exit(1)
     else:
-        Thread(target=_end_at_the_end_of_stdin, daemon=True).start()
+        Thread(target=_exit_when_stdin_closes, daemon=True).start()
 
 
-def _end_at_the_end_of_stdin() -> None:
+def _exit_when_stdin_closes() -> None:
     sys.stdin.buffer.read()
     os._exit(1)
 

@@ -1,7 +1,8 @@
-"""The exceptions of the stores. Each has an error code and, if known, a file and a position.
+"""The exceptions of the storage engine. Each has an error code and, if known, a file and position.
 
-The catalogue has an entry for each code, so the advice (``action``) is the same in log lines,
-answers and pages.
+A *store* is a class that writes one kind of file, such as a log or the journal.
+``cursus.catalogue`` has an entry for each code, so the advice (``action``) is the same in log
+lines, responses and pages.
 
 Source: docs/design.md, principle 3; docs/spec/segments.md, sections 8, 11, 15 and 16.
 """

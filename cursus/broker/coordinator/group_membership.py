@@ -1,4 +1,4 @@
-"""Members of consumer groups and their partitions.
+"""Track the members of consumer groups and assign their partitions, for the server's commands.
 
 Groups and their offsets are durable (``cursus.broker.coordinator.group_offsets``), but members are
 not. After startup, a group has no members, and its generation is 0. Each change to the members
@@ -48,12 +48,12 @@ class FencedError(Exception):
 class Member:
     """A member of a group.
 
-    ``heard`` is when the member sent its last request, in ticks. ``heartbeat`` is that moment as a
-    date and time.
+    ``last_seen_ns`` is when the member sent its last request, on the monotonic clock. ``heartbeat``
+    is the same time on the wall clock.
     """
 
     id: str
-    heard: int
+    last_seen_ns: int
     heartbeat: int
     partitions: range
 
@@ -83,12 +83,12 @@ class Members:
         """Return the members, sorted by the bytes of their IDs as the clients sent them."""
         return sorted(self.by_id.values(), key=lambda m: m.id.encode("utf-8", "surrogateescape"))
 
-    def deal(self, moment: int) -> None:
+    def deal(self, timestamp: int) -> None:
         """Start a new generation, and assign every partition to a member."""
         self.generation += 1
-        self.rebalanced = moment
-        order = self.in_order()
-        for member, share in zip(order, shares(self.partitions, len(order)), strict=True):
+        self.rebalanced = timestamp
+        members = self.in_order()
+        for member, share in zip(members, shares(self.partitions, len(members)), strict=True):
             member.partitions = share
 
 
@@ -97,45 +97,45 @@ def shares(partitions: int, members: int) -> list[range]:
 
     The first ranges can have one more partition than the others.
     """
-    found, start = [], 0
-    for at in range(members):
-        end = start + partitions // members + (at < partitions % members)
-        found.append(range(start, end))
+    ranges, start = [], 0
+    for index in range(members):
+        end = start + partitions // members + (index < partitions % members)
+        ranges.append(range(start, end))
         start = end
-    return found
+    return ranges
 
 
 class Membership:
     """The members of all groups.
 
-    ``ticks`` is a clock that never goes backwards, and ``moment`` returns the current date and
-    time. :meth:`expire` removes members that have not sent a request for ``session_ns``.
+    ``monotonic_clock`` measures sessions, and ``wall_clock`` gives the times that are reported.
+    :meth:`expire` removes members that have not sent a request for ``session_ns``.
     """
 
     def __init__(
         self,
         groups: Groups,
-        ticks: MonotonicClock,
-        moment: MomentClock,
+        monotonic_clock: MonotonicClock,
+        wall_clock: MomentClock,
         random: Random,
         session_ns: int,
     ) -> None:
         self._groups = groups
-        self._ticks = ticks
-        self._moment = moment
+        self._monotonic_clock = monotonic_clock
+        self._wall_clock = wall_clock
         self._random = random
-        self._session = session_ns
+        self._session_ns = session_ns
         self._members: dict[str, Members] = {}
 
     # -- current state ---------------------------------------------------------------------
 
     def of(self, group: GroupState) -> Members:
         """Return the members of an existing group."""
-        found = self._members.get(group.name)
-        if found is None or found.epoch != group.epoch:
-            found = Members(group.epoch, group.partition_count)
-            self._members[group.name] = found
-        return found
+        members = self._members.get(group.name)
+        if members is None or members.epoch != group.epoch:
+            members = Members(group.epoch, group.partition_count)
+            self._members[group.name] = members
+        return members
 
     def count(self, group: str) -> int:
         """Return the number of members of a group, or 0 if the group is unknown."""
@@ -151,8 +151,8 @@ class Membership:
         if state is None:
             raise FencedError("group_not_found", group=group)
         members = self.of(state)
-        found = members.by_id.get(member)
-        if found is None:
+        current = members.by_id.get(member)
+        if current is None:
             raise FencedError("member_not_found", member=member, group=group)
         if generation is not None and generation != members.generation:
             raise FencedError(
@@ -162,7 +162,7 @@ class Membership:
                 group=group,
                 member=member,
             )
-        return found
+        return current
 
     def require_owner(
         self, group: str, member: str, generation: int, partitions: Iterable[int]
@@ -183,31 +183,31 @@ class Membership:
 
     def touch(self, group: GroupState) -> None:
         """Record that a client has requested the registration of the group."""
-        self.of(group).registered = self._moment()
+        self.of(group).registered = self._wall_clock()
 
     def join(self, group: GroupState, name: str) -> Member:
         """Add a member, or return the existing member with this name."""
         members = self.of(group)
-        known = self._coming_back(members, name)
-        if known is not None:
-            return self._heard(known)
-        found = Member(self._new_id(members, name), 0, 0, range(0))
-        members.by_id[found.id] = self._heard(found)
-        members.deal(self._moment())
-        return found
+        existing = self._find_rejoining(members, name)
+        if existing is not None:
+            return self._mark_alive(existing)
+        member = Member(self._new_id(members, name), 0, 0, range(0))
+        members.by_id[member.id] = self._mark_alive(member)
+        members.deal(self._wall_clock())
+        return member
 
     @staticmethod
-    def _coming_back(members: Members, name: str) -> Member | None:
+    def _find_rejoining(members: Members, name: str) -> Member | None:
         """Find a member by its ID, or by the UUID with which it first joined.
 
         A name that is not a UUID does not identify a member, because several members can share it.
         """
-        known = members.by_id.get(name)
-        if known is None and _UUID.fullmatch(name):
+        existing = members.by_id.get(name)
+        if existing is None and _UUID.fullmatch(name):
             for member in members.by_id.values():
                 if member.id[:-5] == name:
                     return member
-        return known
+        return existing
 
     def _new_id(self, members: Members, name: str) -> str:
         """Return an unused member ID: the name followed by four digits."""
@@ -217,17 +217,17 @@ class Membership:
             raise FencedError("join_group_failed", reason=text)
         start = self._random.randrange(_SUFFIXES)
         for step in range(_SUFFIXES):
-            found = f"{name}-{(start + step) % _SUFFIXES:04}"
-            if found not in members.by_id:
-                return found
+            member_id = f"{name}-{(start + step) % _SUFFIXES:04}"
+            if member_id not in members.by_id:
+                return member_id
         raise FencedError("join_group_failed", reason="10,000 members have this name")
 
     def heartbeat(self, group: str, member: str, generation: int) -> Member:
         """Record that a member is alive. Raises :class:`FencedError`."""
-        return self._heard(self.member(group, member, generation))
+        return self._mark_alive(self.member(group, member, generation))
 
-    def _heard(self, member: Member) -> Member:
-        member.heard, member.heartbeat = self._ticks(), self._moment()
+    def _mark_alive(self, member: Member) -> Member:
+        member.last_seen_ns, member.heartbeat = self._monotonic_clock(), self._wall_clock()
         return member
 
     def leave(self, group: str, member: str, generation: int | None) -> None:
@@ -235,23 +235,25 @@ class Membership:
         self.member(group, member, generation)
         members = self._members[group]
         del members.by_id[member]
-        members.deal(self._moment())
+        members.deal(self._wall_clock())
 
     def expire(self) -> int:
         """Remove members that have not sent a request within the session timeout.
 
         Returns how many were removed.
         """
-        since, count = self._ticks() - self._session, 0
+        cutoff_ns, count = self._monotonic_clock() - self._session_ns, 0
         for name, members in list(self._members.items()):
             state = self._groups.get(name)
             if state is None or state.epoch != members.epoch:
                 del self._members[name]
                 continue
-            silent = [member.id for member in members.by_id.values() if member.heard < since]
-            for member in silent:
+            expired_ids = [
+                member.id for member in members.by_id.values() if member.last_seen_ns < cutoff_ns
+            ]
+            for member in expired_ids:
                 del members.by_id[member]
-            if silent:
-                members.deal(self._moment())
-                count += len(silent)
+            if expired_ids:
+                members.deal(self._wall_clock())
+                count += len(expired_ids)
         return count

@@ -1,19 +1,20 @@
-"""Consumer groups, stored as records of ``__consumer_offsets``.
+"""Register and delete consumer groups and commit their offsets, in ``__consumer_offsets``.
 
 Each accepted operation writes one record to the partition of its key: a registration, a complete
 snapshot of the offsets of a group for one topic, or a tombstone. The broker checks these rules at
 startup: the epoch of a group increases with each registration and tombstone, the revision increases
 with each snapshot, and offsets never decrease.
 
-A commit is checked against all accepted commits. Readers see a commit when it is on disk.
+An operation is *accepted* when its record was added to the log, even if it is not on disk yet. A
+commit is checked against all accepted commits. Readers see a commit when it is on disk.
 Registrations and tombstones are lifecycle steps (``cursus.broker.lifecycle``). The records of a
 group can be in different partitions, so no commit is accepted before the registration is durable.
 
 After a failed write, the partition accepts no records until the broker restarts, and no offset,
 revision or epoch is reused. Until the restart, it is unknown whether a failed registration or
-tombstone is on disk, so its group cannot be used. During this time, no partitions are added to the
-internal topic. New partitions could move a key to a different partition while it is unknown whether
-the last record of the key is on disk.
+tombstone is on disk, so its group is *marked*, which means that requests for it are refused. During
+this time, no partitions are added to the internal topic. New partitions could move a key to a
+different partition while it is unknown whether the last record of the key is on disk.
 
 The coordinator checks members, generations and ownership before it calls this module.
 
@@ -31,7 +32,7 @@ from typing import Final
 import msgspec
 
 from cursus import layout
-from cursus.broker.enum_names import Names
+from cursus.broker.enum_names import NameResolver
 from cursus.broker.partition.partition import Accepted, Partition
 from cursus.findings import FormatError
 from cursus.formats.consumer_offsets import records as cm
@@ -56,7 +57,7 @@ MAX_GROUP_NAME_BYTES: Final = 1024
 
 
 @dataclass(slots=True)
-class _Latest:
+class _AcceptedOffsets:
     """The last accepted offsets of a group for one topic.
 
     They are durable when ``log`` is durable up to ``end``. The next snapshot can go to another log,
@@ -75,7 +76,7 @@ class LiveGroup:
     """A group from its registration to its deletion. ``state`` is the durable state."""
 
     state: GroupState
-    latest: dict[str, _Latest] = field(default_factory=dict)
+    latest: dict[str, _AcceptedOffsets] = field(default_factory=dict)
 
     def offsets(self, topic: str) -> dict[int, int]:
         """Return the last accepted offsets. The next commit is checked against these offsets.
@@ -83,14 +84,14 @@ class LiveGroup:
         Raises :class:`StoreError` if the write of these offsets has failed. A check against them
         would tell the client that they are committed.
         """
-        held = self.latest.get(topic)
-        if held is None:
+        latest = self.latest.get(topic)
+        if latest is None:
             return self.state.offsets.get(topic, {})
-        if held.log.failure is not None and held.log.hwm < held.end:
+        if latest.log.failure is not None and latest.log.hwm < latest.end:
             text = "an earlier commit could not be written, so the broker must be restarted"
             name = self.state.name
             raise StoreError("append_failed", text, path=layout.INTERNAL_TOPIC, group=name)
-        return held.offsets
+        return latest.offsets
 
 
 class Groups:
@@ -113,9 +114,9 @@ class Groups:
         self.partitions = partitions
         self._internal = internal
         self._clock = clock
-        self._groups = {name: LiveGroup(_copy(group)) for name, group in groups.items()}
+        self._groups = {name: LiveGroup(_copy_state(group)) for name, group in groups.items()}
         self._epochs = dict(epochs)
-        self.name = Names("group", self._groups.__contains__)
+        self.name = NameResolver("group", self._groups.__contains__)
         #: Groups that cannot be used now, each with its topic and the error that requests for the
         #: group receive.
         self._marked: dict[str, tuple[str, StoreError]] = {}
@@ -132,8 +133,8 @@ class Groups:
 
     def get(self, group: str) -> GroupState | None:
         """Return the durable state of a group, or ``None``."""
-        known = self._groups.get(group)
-        return known.state if known is not None else None
+        live_group = self._groups.get(group)
+        return live_group.state if live_group is not None else None
 
     def committed(self, group: str, topic: str, partition: int) -> int | None:
         """Return the committed offset of a group for a partition, or ``None`` if there is none.
@@ -141,7 +142,7 @@ class Groups:
         Raises :class:`StoreError` with ``group_not_found``. Does not check whether the partition
         exists.
         """
-        return self._require(group).state.offsets.get(topic, {}).get(partition)
+        return self._require_group(group).state.offsets.get(topic, {}).get(partition)
 
     def epoch(self, group: str) -> int:
         """Return the highest epoch in any record of the group, or 0 if the group is unknown."""
@@ -153,13 +154,13 @@ class Groups:
         The groups are sorted by the bytes of their names. A group is included even if it is unknown
         whether its registration succeeded.
         """
-        found = {
+        names = {
             name
             for name, group in self._groups.items()
             if group.state.topic == topic or topic in group.latest or topic in group.state.offsets
         }
-        found |= {name for name, (named, _) in self._marked.items() if named == topic}
-        return sorted(found, key=layout.name_order)
+        names |= {name for name, (marked_topic, _) in self._marked.items() if marked_topic == topic}
+        return sorted(names, key=layout.name_order)
 
     def may_refer(self, topic: str) -> set[str]:
         """Return the groups that may have offsets for ``topic`` when the topic is deleted."""
@@ -193,9 +194,9 @@ class Groups:
             text = f"invalid partition count: {partition_count}"
             raise StoreError("invalid_partition_count", text)
         self.refuse_if_marked(group)
-        known = self._groups.get(group)
-        if known is not None:
-            _same(known.state, topic, partition_count)
+        live_group = self._groups.get(group)
+        if live_group is not None:
+            _require_same_registration(live_group.state, topic, partition_count)
             return None
         _check_name(group, MAX_GROUP_NAME_BYTES)
         _check_name(topic, UINT64[1])
@@ -215,13 +216,13 @@ class Groups:
         """
         if not group:
             raise StoreError("empty_name", "group name must not be empty")
-        known = self._groups.get(group)
-        if known is None:
+        live_group = self._groups.get(group)
+        if live_group is None:
             return None
         if active_members:
             text = f"cannot delete group {cm.quoted(group)} with active members"
             raise StoreError("group_has_active_members", text, group=group)
-        topic, epoch = known.state.topic, self._next_epoch(group)
+        topic, epoch = live_group.state.topic, self._next_epoch(group)
         return ConsumerRecord(TOMBSTONE, group, epoch, topic=topic, timestamp=self._clock())
 
     def require_writable(self, groups: Iterable[str]) -> None:
@@ -238,25 +239,27 @@ class Groups:
         Raises :class:`StoreError`. If the record may be on disk despite the error, the group
         remains marked.
         """
-        registers = record.type == REGISTRATION
-        code = "registration_write_failed" if registers else "tombstone_write_failed"
-        what = "registration" if registers else "tombstone"
+        is_registration = record.type == REGISTRATION
+        code = "registration_write_failed" if is_registration else "tombstone_write_failed"
+        record_kind = "registration" if is_registration else "tombstone"
         try:
             key = record.key().encode()
             log = self._log_of(fnv1a64(key))
             end = log.add([Record(key=key, payload=cm.encode(record))], batch=False)
             await log.until_durable(end)
         except (FormatError, StoreError) as error:
-            failed = _failed(code, f"persist group {what}: ", record.group, error)
+            failure = _write_error(code, f"persist group {record_kind}: ", record.group, error)
             if isinstance(error, WriteFailedError) and not isinstance(error, UnwritableError):
-                done = "was registered" if registers else "was deleted"
-                text = f'whether group "{record.group}" {done} is known after a restart'
-                doubt = StoreError(code, text, path=layout.INTERNAL_TOPIC, group=record.group)
-                self.mark(record.group, record.topic, doubt)
+                outcome = "was registered" if is_registration else "was deleted"
+                text = f'whether group "{record.group}" {outcome} is known after a restart'
+                unknown_outcome = StoreError(
+                    code, text, path=layout.INTERNAL_TOPIC, group=record.group
+                )
+                self.mark(record.group, record.topic, unknown_outcome)
                 self._epochs[record.group] = record.epoch
-            raise failed from error
+            raise failure from error
         self._epochs[record.group] = record.epoch
-        if registers:
+        if is_registration:
             state = GroupState(record.group, record.topic, record.partition_count, record.epoch)
             self._groups[record.group] = LiveGroup(state)
         else:
@@ -288,34 +291,36 @@ class Groups:
 
         Source: docs/spec/consumer-metadata.md, sections 7.3 and 7.4.
         """
-        given = self.checked(group, topic, offsets)
-        return self._snapshot(self._require(group), topic, given)
+        by_partition = self.check_commit(group, topic, offsets)
+        return self._snapshot(self._require_group(group), topic, by_partition)
 
-    def checked(self, group: str, topic: str, offsets: Iterable[tuple[int, int]]) -> dict[int, int]:
+    def check_commit(
+        self, group: str, topic: str, offsets: Iterable[tuple[int, int]]
+    ) -> dict[int, int]:
         """Return the offsets by partition, or raise the error for which :meth:`commit` refuses."""
         self.refuse_if_marked(group)
-        known = self._require(group)
-        _check_topic(known.state, topic)
-        now = known.offsets(topic)
-        given: dict[int, int] = {}
+        live_group = self._require_group(group)
+        _check_topic(live_group.state, topic)
+        current = live_group.offsets(topic)
+        by_partition: dict[int, int] = {}
         for partition, offset in offsets:
-            if partition in given:
+            if partition in by_partition:
                 raise StoreError(
                     "duplicate_partition",
                     f"ERROR: duplicate_partition partition={partition} group={group} topic={topic}",
                     group=group,
                 )
-            _check_offset(known.state, topic, now, partition, offset)
-            given[partition] = offset
-        for partition in given:
-            _check_partition(known.state, partition)
-        return given
+            _check_offset(live_group.state, topic, current, partition, offset)
+            by_partition[partition] = offset
+        for partition in by_partition:
+            _check_partition(live_group.state, partition)
+        return by_partition
 
     def offsets_log(self, group: str, topic: str) -> PartitionLog:
         """Return the log that gets the next offsets of a group for a topic."""
-        known = self._require(group)
-        latest = known.latest.get(topic)
-        writer = latest.writer if latest else SnapshotWriter(group, topic, known.state.epoch)
+        live_group = self._require_group(group)
+        latest = live_group.latest.get(topic)
+        writer = latest.writer if latest else SnapshotWriter(group, topic, live_group.state.epoch)
         return self._log_of(writer.key_hash)
 
     def commit_prepared(
@@ -332,8 +337,12 @@ class Groups:
 
         Source: docs/spec/consumer-metadata.md, section 7.7.
         """
-        known = self._groups.get(group)
-        if known is None or registration_epoch == 0 or registration_epoch != known.state.epoch:
+        live_group = self._groups.get(group)
+        if (
+            live_group is None
+            or registration_epoch == 0
+            or registration_epoch != live_group.state.epoch
+        ):
             raise StoreError(
                 "group_incarnation_mismatch",
                 f"prepared transaction group incarnation mismatch group={group} "
@@ -341,47 +350,49 @@ class Groups:
                 group=group,
                 epoch=registration_epoch,
             )
-        now = known.offsets(topic)
-        raised = [(p, max(offset, now.get(p, 0))) for p, offset in sorted(offsets.items())]
+        current = live_group.offsets(topic)
+        new_offsets = [(p, max(offset, current.get(p, 0))) for p, offset in sorted(offsets.items())]
         with self.offsets_log(group, topic).using_reserve():
-            return self.commit(group, topic, raised)
+            return self.commit(group, topic, new_offsets)
 
-    def _snapshot(self, group: LiveGroup, topic: str, given: dict[int, int]) -> Accepted:
+    def _snapshot(self, group: LiveGroup, topic: str, offsets: dict[int, int]) -> Accepted:
+        """Merge ``offsets`` into the last offsets, and add a snapshot if that changes them."""
         latest = group.latest.get(topic)
         if latest is None:
             state = group.state
             writer = SnapshotWriter(state.name, topic, state.epoch)
-            held, revision = dict(state.offsets.get(topic, {})), state.revisions.get(topic, 0)
-            latest = _Latest(writer, held, revision, self._log_of(writer.key_hash))
-        log, now = self._log_of(latest.writer.key_hash), latest.offsets
-        failed = partial(_failed, "append_failed", "", group.state.name)
-        if given.items() <= now.items():
-            return Accepted(latest.log, range(0), latest.end, failed)
+            committed, revision = dict(state.offsets.get(topic, {})), state.revisions.get(topic, 0)
+            latest = _AcceptedOffsets(writer, committed, revision, self._log_of(writer.key_hash))
+        log, current = self._log_of(latest.writer.key_hash), latest.offsets
+        convert_error = partial(_write_error, "append_failed", "", group.state.name)
+        if offsets.items() <= current.items():
+            return Accepted(latest.log, range(0), latest.end, convert_error)
         if latest.revision >= UINT64[1]:
             name = group.state.name
             raise StoreError("offset_revision_overflow", "offset revision overflow", group=name)
-        merged, revision, first = {**now, **given}, latest.revision + 1, log.next
+        merged, revision, first = {**current, **offsets}, latest.revision + 1, log.next
         try:
             payload = latest.writer.encode(revision, merged, self._clock())
             end = log.add([Record(key=latest.writer.key, payload=payload)], batch=False)
         except (FormatError, StoreError) as error:
-            raise failed(error) from error
+            raise convert_error(error) from error
         latest.offsets, latest.revision, latest.log, latest.end = merged, revision, log, end
         group.latest[topic] = latest
-        log.when_durable(end, _Shown(group.state, topic, merged, revision))
-        return Accepted(log, range(first, end), end, failed)
+        log.when_durable(end, _PublishOffsets(group.state, topic, merged, revision))
+        return Accepted(log, range(first, end), end, convert_error)
 
     def _log_of(self, key_hash: int) -> PartitionLog:
+        """Return the log of the internal partition to which a key belongs."""
         return self._internal(key_hash % self.partitions).log
 
-    def _require(self, group: str) -> LiveGroup:
-        known = self._groups.get(group)
-        if known is None:
+    def _require_group(self, group: str) -> LiveGroup:
+        live_group = self._groups.get(group)
+        if live_group is None:
             raise StoreError("group_not_found", f"group '{group}' not found", group=group)
-        return known
+        return live_group
 
 
-class _Shown(msgspec.Struct, frozen=True):
+class _PublishOffsets(msgspec.Struct, frozen=True):
     """Makes a commit visible to readers when it is durable.
 
     After a key has moved, a snapshot can become durable before the previous one.
@@ -398,11 +409,11 @@ class _Shown(msgspec.Struct, frozen=True):
             self.state.revisions[self.topic] = self.revision
 
 
-def _failed(code: str, prefix: str, group: str, error: StoreError | FormatError) -> StoreError:
+def _write_error(code: str, prefix: str, group: str, error: StoreError | FormatError) -> StoreError:
     return StoreError(code, prefix + error.message, path=layout.INTERNAL_TOPIC, group=group)
 
 
-def _copy(group: GroupState) -> GroupState:
+def _copy_state(group: GroupState) -> GroupState:
     offsets = {topic: dict(items) for topic, items in group.offsets.items()}
     return GroupState(
         group.name,
@@ -414,19 +425,20 @@ def _copy(group: GroupState) -> GroupState:
     )
 
 
-def _same(known: GroupState, topic: str, partition_count: int) -> None:
-    if known.topic != topic:
+def _require_same_registration(state: GroupState, topic: str, partition_count: int) -> None:
+    """Raise an error unless an existing group has this topic and partition count."""
+    if state.topic != topic:
         raise StoreError(
             "topic_mismatch",
-            f"topic mismatch (existing: {known.topic}, requested: {topic})",
-            group=known.name,
+            f"topic mismatch (existing: {state.topic}, requested: {topic})",
+            group=state.name,
         )
-    if known.partition_count != partition_count:
+    if state.partition_count != partition_count:
         raise StoreError(
             "group_partition_count_mismatch",
-            f"partition count mismatch (existing: {known.partition_count}, "
+            f"partition count mismatch (existing: {state.partition_count}, "
             f"requested: {partition_count})",
-            group=known.name,
+            group=state.name,
         )
 
 
@@ -441,39 +453,39 @@ def _check_name(name: str, limit: int) -> None:
         raise StoreError("invalid_group_name", f"a name {what}")
 
 
-def _check_topic(known: GroupState, topic: str) -> None:
-    if topic != known.topic:
-        if not topic_matches(known.topic, topic):
+def _check_topic(state: GroupState, topic: str) -> None:
+    if topic != state.topic:
+        if not topic_matches(state.topic, topic):
             raise StoreError(
                 "topic_mismatch",
-                f"topic mismatch for group={known.name} "
-                f"(existing: {known.topic}, requested: {topic})",
-                group=known.name,
+                f"topic mismatch for group={state.name} "
+                f"(existing: {state.topic}, requested: {topic})",
+                group=state.name,
             )
-        if topic not in known.offsets:
+        if topic not in state.offsets:
             _check_name(topic, UINT64[1])
 
 
-def _check_partition(known: GroupState, partition: int) -> None:
-    if not 0 <= partition < known.partition_count:
+def _check_partition(state: GroupState, partition: int) -> None:
+    if not 0 <= partition < state.partition_count:
         raise StoreError(
             "invalid_partition",
-            f"invalid partition {partition} for group={known.name} "
-            f"partition_count={known.partition_count}",
-            group=known.name,
+            f"invalid partition {partition} for group={state.name} "
+            f"partition_count={state.partition_count}",
+            group=state.name,
         )
 
 
 def _check_offset(
-    known: GroupState, topic: str, now: Mapping[int, int], partition: int, offset: int
+    state: GroupState, topic: str, current_offsets: Mapping[int, int], partition: int, offset: int
 ) -> None:
-    current = now.get(partition, 0)
+    current = current_offsets.get(partition, 0)
     if offset < current:
         raise StoreError(
             "offset_regression",
-            f"offset regression for group={known.name} topic={topic} "
+            f"offset regression for group={state.name} topic={topic} "
             f"partition={partition}: current={current} attempted={offset}",
-            group=known.name,
+            group=state.name,
         )
     if offset > UINT64[1]:
-        raise StoreError("invalid_offset", f"offset {offset} is above 2^64-1", group=known.name)
+        raise StoreError("invalid_offset", f"offset {offset} is above 2^64-1", group=state.name)

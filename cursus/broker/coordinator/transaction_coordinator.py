@@ -1,4 +1,8 @@
-"""The transaction coordinator, which moves a transactional ID from state to state::
+"""The transaction coordinator, which handles the requests of transactional producers.
+
+The records and offsets of an open transaction are *staged*: they are kept in the transaction
+journal, and reach their logs only after the commit. Each request moves a transactional ID from one
+state to the next::
 
     initialise   any state but committing -> aborted and ready, with the next epoch
     begin        ready -> open
@@ -7,8 +11,8 @@
     decide       open -> committing; ``transaction_state`` then completes the commit
 
 Each method checks a request against the latest state and adds the new state in one callback. The
-caller then waits for :meth:`Coordinator.pending` before it answers. This includes refusals, because
-the state that they report may not be on disk yet.
+caller then waits for :meth:`Coordinator.pending` before it responds. This includes refusals,
+because the state that they report may not be on disk yet.
 
 The caller checks permissions and the membership in groups.
 
@@ -64,7 +68,7 @@ class Owner(NamedTuple):
 
 
 class Published(NamedTuple):
-    """A request to add a record. An equal request is a repetition of the first one.
+    """A request to add a record. An equal request is a retry of the first one.
 
     ``partition`` is -1 if the client lets the broker choose.
     """
@@ -83,7 +87,7 @@ class Published(NamedTuple):
         return cls(sequence, item.topic, partition, message.key, message.payload)
 
 
-class _Staged:
+class _StagedIndex:
     """An index of the records of an open transaction, so that a publish does not read them all."""
 
     def __init__(self, messages: Sequence[StagedRecord]) -> None:
@@ -95,13 +99,13 @@ class _Staged:
         #: The last sequence number in each partition.
         self.sequences: Counter[tuple[str, int]] = Counter()
         for item in messages:
-            self.note(item)
+            self.add_record(item)
 
-    def note(self, item: StagedRecord) -> None:
+    def add_record(self, item: StagedRecord) -> None:
         """Add a record to the index."""
         self.by_request[Published.of(item)] = item
-        place = (item.topic, item.partition)
-        self.sequences[place] = max(self.sequences[place], item.message.sequence)
+        key = (item.topic, item.partition)
+        self.sequences[key] = max(self.sequences[key], item.message.sequence)
 
 
 class Coordinator:
@@ -125,10 +129,10 @@ class Coordinator:
         self._topics = topics
         self._groups = groups
         self._clock = clock
-        self._staged: dict[str, _Staged] = {}
+        self._staged: dict[str, _StagedIndex] = {}
         self._max_open_bytes = max_open_bytes
         #: Bytes that can be staged before the unfinished transactions must be measured again.
-        self._room = 0
+        self._available_bytes = 0
         #: The epoch and the time-out of IDs that were aborted after it. The journal has no member
         #: for the reason of an abort, so a restart forgets it.
         self._timeouts: dict[str, tuple[int, int]] = {}
@@ -170,14 +174,16 @@ class Coordinator:
         aborted = state is not None and state.state == "aborted" and not state.expired
         return timeout_ms if state is not None and aborted and state.epoch == epoch else None
 
-    def _open(self, owner: Owner) -> Transaction:
+    def _require_open(self, owner: Owner) -> Transaction:
+        """Return the latest state of an ID. Raises an error unless it is open for this owner."""
         self._journal.require_owner()
         state = self.owned(owner)
         if state.state != "open":
             raise StoreError("transaction_not_open", reasons.not_open(owner.id, state.state))
         return state
 
-    def _next(self, state: Transaction, /, **values: Any) -> Transaction:
+    def _next_revision(self, state: Transaction, /, **values: Any) -> Transaction:
+        """Return the next revision of ``state``, with ``values`` changed."""
         # The clock may have gone backwards, and `updated_at` must not be before `created_at`.
         values.setdefault("updated_at", max(self._clock(), state.updated_at))
         revision = raised(state.revision, "the revision of the transaction")
@@ -188,20 +194,20 @@ class Coordinator:
     def initialise(self, transactional_id: str) -> Transaction:
         """Give an ID its next epoch. This fences its producer and drops an open transaction."""
         transactional_id = self._transactions.name(transactional_id)
-        name = _utf8(transactional_id, "transactional ID", MAX_ID_BYTES)
-        known = self._journal.latest(transactional_id)
-        if known is None:
+        name = _encode_utf8(transactional_id, "transactional ID", MAX_ID_BYTES)
+        previous = self._journal.latest(transactional_id)
+        if previous is None:
             if len(self._journal.states) >= MAX_IDS:
                 text = f"the broker already has {MAX_IDS} transactional IDs"
                 raise StoreError("transaction_limit_exceeded", text)
-            known = Transaction(producer=PRODUCER_PREFIX + sha256(name).hexdigest()[:16])
+            previous = Transaction(producer=PRODUCER_PREFIX + sha256(name).hexdigest()[:16])
         epoch, now = self._transactions.next_epoch(transactional_id), self._clock()
         control_record.control("commit", epoch)  # a marker must have room for the epoch
         state = Transaction(
             id=transactional_id,
-            producer=known.producer,
+            producer=previous.producer,
             epoch=epoch,
-            revision=raised(known.revision, "the revision of the transaction"),
+            revision=raised(previous.revision, "the revision of the transaction"),
             ready=True,
             state="aborted",
             created_at=now,
@@ -217,7 +223,7 @@ class Coordinator:
         if not state.ready:
             raise StoreError("producer_reinitialization_required")
         fresh = {"messages": [], "offsets": [], "created_at": now, "updated_at": now}
-        self._journal.add(self._next(state, state="open", ready=False, **fresh))
+        self._journal.add(self._next_revision(state, state="open", ready=False, **fresh))
 
     # -- staging ---------------------------------------------------------------------------
 
@@ -227,62 +233,70 @@ class Coordinator:
         A repeated request keeps the partition and the sequence number of the first one, so the
         commit appends the record once.
         """
-        state = self._open(owner)
+        state = self._require_open(owner)
         if (topic := self._topics.name(request.topic)) is not request.topic:
             request = request._replace(topic=topic)
-        staged = self._index(state)
-        item = first = staged.by_request.get(request)
+        staged = self._staged_index(state)
+        item = original = staged.by_request.get(request)
         if item is None:
             item = self._new_record(state, request, partition, staged)
         size = tj.staged_size([item])
         try:
-            _require_room(len(state.messages) + 1, staged.size + size, state.offsets)
-            self._take_room(state, size)
+            _check_limits(len(state.messages) + 1, staged.size + size, state.offsets)
+            self._reserve_bytes(state, size)
         except StoreError:
-            if first is None:
+            if original is None:
                 raise
-            return first.partition  # the record is staged; only its repetition is not counted
-        self._topics.partition(item.topic, item.partition).log.require_room(size)
+            return original.partition  # the record is staged; only its retry is not counted
+        self._topics.partition(item.topic, item.partition).log.require_free_space(size)
         messages = [*state.messages, item]
-        self._journal.add_measured(self._next(state, messages=messages))
+        self._journal.add_prechecked(self._next_revision(state, messages=messages))
         staged.messages, staged.size = messages, staged.size + size
-        staged.note(item)
+        staged.add_record(item)
         return item.partition
 
-    def _take_room(self, state: Transaction, size: int) -> None:
-        """Refuse ``size`` more bytes if all unfinished transactions together would be too large."""
-        if size > self._room:
-            self._room = self._max_open_bytes - sum(map(self._size, self._journal.unfinished()))
-        if size > max(self._room, 0):
-            most, setting = self._max_open_bytes, "(transaction_max_open_bytes)"
-            text = f"{reasons.TRANSACTION_LIMIT} {most} bytes {setting}"
-            if self._size(state) + size <= most:  # clients repeat a transaction with this text
-                text = f"{reasons.OPEN_LIMIT} {most} bytes together {setting}; try again later"
+    def _reserve_bytes(self, state: Transaction, size: int) -> None:
+        """Reserve ``size`` bytes. Refuse if all unfinished transactions together would be too
+        large.
+        """
+        if size > self._available_bytes:
+            self._available_bytes = self._max_open_bytes - sum(
+                map(self._staged_bytes, self._journal.unfinished())
+            )
+        if size > max(self._available_bytes, 0):
+            limit, setting = self._max_open_bytes, "(transaction_max_open_bytes)"
+            text = f"{reasons.TRANSACTION_LIMIT} {limit} bytes {setting}"
+            if (
+                self._staged_bytes(state) + size <= limit
+            ):  # clients repeat a transaction with this text
+                text = f"{reasons.OPEN_LIMIT} {limit} bytes together {setting}; try again later"
             raise StoreError("transaction_limit_exceeded", text)
-        self._room -= size
+        self._available_bytes -= size
 
-    def _size(self, state: Transaction) -> int:
+    def _staged_bytes(self, state: Transaction) -> int:
+        """Return the size of the staged records and offsets of a transaction in bytes."""
         staged = self._staged.get(state.id)
         if staged is not None and staged.messages is state.messages:
             return staged.size + tj.staged_size(state.offsets)
         # It is committing, or it was staged before a restart.
         return self._journal.frame_bytes(state.id) if state.messages or state.offsets else 0
 
-    def _index(self, state: Transaction) -> _Staged:
+    def _staged_index(self, state: Transaction) -> _StagedIndex:
+        """Return the index of the staged records, and rebuild it if it is outdated."""
         staged = self._staged.get(state.id)
         # The state is an older one after a restart, and after a failed write of the journal.
         if staged is None or staged.messages is not state.messages:
-            staged = self._staged[state.id] = _Staged(state.messages)
+            staged = self._staged[state.id] = _StagedIndex(state.messages)
         return staged
 
     def _new_record(
-        self, state: Transaction, request: Published, partition: int, staged: _Staged
+        self, state: Transaction, request: Published, partition: int, staged: _StagedIndex
     ) -> StagedRecord:
         if request.topic == layout.INTERNAL_TOPIC:
             raise StoreError("internal_topic_write_forbidden")
-        _utf8(request.key, "key", MAX_TEXT)
-        _require_room(1, len(request.payload), ())
-        _utf8(request.payload, "message", None)
+        _encode_utf8(request.key, "key", MAX_TEXT)
+        _check_limits(1, len(request.payload), ())
+        _encode_utf8(request.payload, "message", None)
         sequence = staged.sequences[request.topic, partition] + 1
         message = Message(
             producer_id=state.producer,
@@ -293,8 +307,10 @@ class Coordinator:
             transactional_id=state.id,
             transaction_state="open",
         )
-        sent = request.sequence if request.sequence != sequence else 0
-        return StagedRecord(request.topic, partition, message, sent, request.partition < 0)
+        client_sequence = request.sequence if request.sequence != sequence else 0
+        return StagedRecord(
+            request.topic, partition, message, client_sequence, request.partition < 0
+        )
 
     def stage_offsets(
         self,
@@ -304,16 +320,18 @@ class Coordinator:
         offsets: Mapping[int, int],
     ) -> None:
         """Add next offsets to an open transaction. ``member`` is (group, member, generation)."""
-        topic, member = self._topics.name(topic), (self._groups.name(member[0]), *member[1:])
-        state, group = self._open(owner), self._groups.get(member[0])
+        group_name, member_id, generation = member
+        topic, group_name = self._topics.name(topic), self._groups.name(group_name)
+        member = (group_name, member_id, generation)
+        state, group = self._require_open(owner), self._groups.get(group_name)
         if max(offsets) >= self._topics.definition(topic).partitions:  # a group on a pattern
             raise StoreError(
                 "invalid_partition", f'topic "{topic}" has no partition {max(offsets)}'
             )
-        self._groups.refuse_if_marked(member[0])
+        self._groups.refuse_if_marked(group_name)
         if group is None:
-            raise StoreError("group_not_found", f"group '{member[0]}' not found")
-        _utf8(member[1], "member", None)
+            raise StoreError("group_not_found", f"group '{group_name}' not found")
+        _encode_utf8(member_id, "member", None)
         for item in state.offsets[:1]:
             scope = (item.topic, item.group, item.member, item.generation, item.registration_epoch)
             if scope != (topic, *member, group.epoch):
@@ -322,26 +340,26 @@ class Coordinator:
                     f"transaction {owner.id} already has offsets for topic={item.topic} "
                     f"group={item.group} member={item.member} generation={item.generation}",
                 )
-        found = {item.partition: item for item in state.offsets}
+        by_partition = {item.partition: item for item in state.offsets}
         for partition, offset in sorted(offsets.items()):
-            if partition in found and offset < found[partition].offset:
+            if partition in by_partition and offset < by_partition[partition].offset:
                 raise StoreError(
                     "offset_regression",
                     f"offset regression in transaction {owner.id} partition={partition}: "
-                    f"current={found[partition].offset} attempted={offset}",
+                    f"current={by_partition[partition].offset} attempted={offset}",
                 )
-            found[partition] = StagedOffset(topic, *member, partition, offset, group.epoch)
-        staged = list(found.values())
-        _require_room(0, self._index(state).size, staged)
-        self._take_room(state, tj.staged_size(staged) - tj.staged_size(state.offsets))
-        self._journal.add_measured(self._next(state, offsets=staged))
+            by_partition[partition] = StagedOffset(topic, *member, partition, offset, group.epoch)
+        staged = list(by_partition.values())
+        _check_limits(0, self._staged_index(state).size, staged)
+        self._reserve_bytes(state, tj.staged_size(staged) - tj.staged_size(state.offsets))
+        self._journal.add_prechecked(self._next_revision(state, offsets=staged))
 
     # -- ending ----------------------------------------------------------------------------
 
     def abort(self, owner: Owner) -> None:
         """Abort an open transaction. The logs have none of its records, so they need no marker."""
-        state = self._open(owner)
-        self._journal.add(self._next(state, state="aborted"))
+        state = self._require_open(owner)
+        self._journal.add(self._next_revision(state, state="aborted"))
         self._staged.pop(state.id, None)
         self._timeouts.pop(state.id, None)  # the write of an earlier abort has failed
 
@@ -350,9 +368,9 @@ class Coordinator:
 
         Call ``Transactions.finish`` in the same callback.
         """
-        state = self._next(self._open(owner), state="committing")
-        self._transactions.require_possible_now(state, checked=self._index(state).checked)
-        self._journal.add_measured(state)
+        state = self._next_revision(self._require_open(owner), state="committing")
+        self._transactions.require_possible_now(state, checked=self._staged_index(state).checked)
+        self._journal.add_prechecked(state)
         self._staged.pop(state.id, None)
 
     async def abort_overdue(self, timeout_ms: int) -> int:
@@ -381,25 +399,29 @@ class Coordinator:
         return len(overdue)
 
 
-def _require_room(records: int, record_bytes: int, offsets: Sequence[StagedOffset]) -> None:
+def _check_limits(records: int, record_bytes: int, offsets: Sequence[StagedOffset]) -> None:
     """Refuse contents that exceed a limit of one transaction."""
     if records > MAX_RECORDS:
-        what = f"{MAX_RECORDS} records"
+        limit = f"{MAX_RECORDS} records"
     elif len(offsets) > MAX_OFFSETS:
-        what = f"{MAX_OFFSETS} offsets"
+        limit = f"{MAX_OFFSETS} offsets"
     elif record_bytes + tj.staged_size(offsets) + _FRAME_RESERVE > tj.MAX_PAYLOAD_BYTES:
-        what = f"{tj.MAX_PAYLOAD_BYTES >> 20} MiB in the journal"
+        limit = f"{tj.MAX_PAYLOAD_BYTES >> 20} MiB in the journal"
     else:
         return
-    raise StoreError("transaction_limit_exceeded", f"{reasons.TRANSACTION_LIMIT} {what}")
+    raise StoreError("transaction_limit_exceeded", f"{reasons.TRANSACTION_LIMIT} {limit}")
 
 
-def _utf8(text: str, what: str, most: int | None) -> bytes:
+def _encode_utf8(text: str, field_name: str, max_bytes: int | None) -> bytes:
     """Encode a text. The journal is JSON, so it would change bytes that are not UTF-8."""
     try:
         data = text.encode("utf-8")
     except UnicodeEncodeError:
-        raise StoreError("transaction_text_invalid", f"the {what} {reasons.NOT_UTF8}") from None
-    if most is not None and len(data) > most:
-        raise StoreError("transaction_text_invalid", f"the {what} {reasons.TOO_LONG} {most} bytes")
+        raise StoreError(
+            "transaction_text_invalid", f"the {field_name} {reasons.NOT_UTF8}"
+        ) from None
+    if max_bytes is not None and len(data) > max_bytes:
+        raise StoreError(
+            "transaction_text_invalid", f"the {field_name} {reasons.TOO_LONG} {max_bytes} bytes"
+        )
     return data

@@ -1,11 +1,11 @@
-"""Transactions: their states in the journal, and the completion of decided commits.
+"""Complete the commits that ``transaction_coordinator`` has decided, and check them beforehand.
 
-In this version of the format (profile A), the journal contains the records of a transaction until
-its commit is decided. When the state ``committing`` is durable, the broker adds the records, the
-staged offsets and one commit marker per partition to their logs in one step. When all of them are
-durable, the broker adds the state ``committed`` to the journal. If the broker crashes in between,
-the next startup repeats the work. It recognises existing records by producer, epoch and sequence,
-and offsets never decrease.
+The transaction journal contains the records and offsets of a transaction (they are *staged*) until
+its commit is decided. The specification calls this version of the format profile A. When the state
+``committing`` is durable, the broker adds the records, the staged offsets and one commit marker per
+partition to their logs in one step. When all of them are durable, the broker adds the state
+``committed`` to the journal. If the broker crashes in between, the next startup repeats the work.
+It recognises existing records by producer, epoch and sequence, and offsets never decrease.
 
 Source: docs/spec/journal.md, sections 3.1 and 4; docs/spec/consumer-metadata.md, section 7.7;
 docs/spec/README.md, decisions 7 and 32.
@@ -22,7 +22,7 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.broker.coordinator.group_offsets import Groups
-from cursus.broker.enum_names import Names
+from cursus.broker.enum_names import NameResolver
 from cursus.broker.partition.partition import Accepted, Partition
 from cursus.broker.topics import Topics
 from cursus.findings import FormatError
@@ -43,12 +43,12 @@ from cursus.replay.changes.commit import (
 from cursus.replay.changes.storage_state import JournalState, LogState, StorageState
 from cursus.replay.checks.idempotence import Idempotence
 from cursus.replay.checks.transaction_records import TransactionIndex
-from cursus.storage.disk.executor import unaffected
+from cursus.storage.disk.executor import await_shielded
 from cursus.storage.errors import StoreError
 from cursus.storage.metadata.journal_log import Journal
 
 #: The highest epoch that fits into a marker.
-_LAST_EPOCH: Final = 2**31 - 1
+_MAX_EPOCH: Final = 2**31 - 1
 
 
 class Transactions:
@@ -66,7 +66,7 @@ class Transactions:
         epochs: Mapping[str, int],
     ) -> None:
         self.journal = journal
-        self.name = Names("transactional ID", lambda name: journal.latest(name) is not None)
+        self.name = NameResolver("transactional ID", lambda name: journal.latest(name) is not None)
         self._epochs = dict(epochs)
         self._topics = topics
         self._groups = groups
@@ -81,9 +81,9 @@ class Transactions:
         The logs can contain a higher epoch than the journal (docs/spec/README.md, decision 41).
         """
         transactional_id = self.name(transactional_id)
-        known = self.journal.latest(transactional_id)
+        latest = self.journal.latest(transactional_id)
         highest = self._epochs.get(transactional_id, -1)
-        return max(highest, known.epoch if known is not None else -1) + 1
+        return max(highest, latest.epoch if latest is not None else -1) + 1
 
     def require_possible_commit(self, values: Mapping[str, Any]) -> None:
         """Raise an error if this commit cannot be completed. Call this before the decision.
@@ -100,8 +100,11 @@ class Transactions:
 
     def _require_recoverable(self, state: Transaction) -> None:
         """Plan the commit as a startup would, with only the topics and groups that it needs."""
-        known, named = self._topics.definitions, {layout.INTERNAL_TOPIC, *state.topics()}
-        topics = {name: known[name] for name in named if name in known}
+        definitions, topic_names = (
+            self._topics.definitions,
+            {layout.INTERNAL_TOPIC, *state.topics()},
+        )
+        topics = {name: definitions[name] for name in topic_names if name in definitions}
         scopes = {(item.group, item.topic) for item in state.offsets}
         groups = {name: group for name, _ in scopes if (group := self._groups.get(name))}
         counts = {name: item.partitions for name, item in topics.items()}
@@ -110,15 +113,15 @@ class Transactions:
             raise StoreError("txn_reference_missing", f"it refers to {missing}")
         records = staged_records(state)
         internal = (self._groups.offsets_log(*scope).partition for scope in scopes)
-        places = {*records, *((layout.INTERNAL_TOPIC, at) for at in internal)}
-        found = {key: self._topics.partition(*key) for key in places}
-        logs = {key: LogState(*key, next_offset=item.log.next) for key, item in found.items()}
+        keys = {*records, *((layout.INTERNAL_TOPIC, number) for number in internal)}
+        partitions = {key: self._topics.partition(*key) for key in keys}
+        logs = {key: LogState(*key, next_offset=item.log.next) for key, item in partitions.items()}
         written = {
-            key: Written(TransactionIndex(*key), _known(found[key], staged))
+            key: Written(TransactionIndex(*key), _producer_entries(partitions[key], staged))
             for key, staged in records.items()
         }
-        there = StorageState(topics, logs, groups, {}, JournalState())
-        CommitPlanner(there, written, self._clock()).writes(state)
+        storage_state = StorageState(topics, logs, groups, {}, JournalState())
+        CommitPlanner(storage_state, written, self._clock()).writes(state)
 
     def require_possible_now(self, state: Transaction, *, checked: bool) -> None:
         """Raise an error unless a startup and this process can both complete a commit.
@@ -132,15 +135,15 @@ class Transactions:
         size = sum(len(item.message.payload) for item in state.messages)
         for key in state.partitions():
             partition = self._topics.partition(*key)
-            partition.log.require_room(size)
+            partition.log.require_free_space(size)
             self._require_unused_epoch(state, partition)
             checked &= partition.log.next + len(state.messages) < layout.MAX_OFFSET
-        first = [item for item in state.messages if not checked or item.message.sequence == 1]
-        self._require_recoverable(structs.replace(state, messages=first))
+        to_check = [item for item in state.messages if not checked or item.message.sequence == 1]
+        self._require_recoverable(structs.replace(state, messages=to_check))
         for (group, topic, _), offsets in staged_offsets(state).items():
             self._topics.refuse_if_marked(topic)
-            self._groups.checked(group, topic, offsets.items())
-            self._groups.offsets_log(group, topic).require_room(0)
+            self._groups.check_commit(group, topic, offsets.items())
+            self._groups.offsets_log(group, topic).require_free_space(0)
 
     def _require_unused_epoch(self, state: Transaction, partition: Partition) -> None:
         """Refuse a commit whose records or marker the partition would take for duplicates.
@@ -148,14 +151,14 @@ class Transactions:
         An ordinary publish can have used the producer ID, for example when a topic was copied.
         """
         for name in (state.producer, control_record.producer(state.id)):
-            held = partition.producers.state.get(name)
-            if held is not None and held.epoch >= state.epoch:
-                if held.epoch < _LAST_EPOCH:
-                    self._note_epoch(state.id, held.epoch)
+            entry = partition.producers.state.get(name)
+            if entry is not None and entry.epoch >= state.epoch:
+                if entry.epoch < _MAX_EPOCH:
+                    self._note_epoch(state.id, entry.epoch)
                 raise StoreError(
                     "stale_producer_epoch",
                     f'partition {partition.key[1]} of topic "{partition.key[0]}" already has '
-                    f"records of producer {name} with epoch {held.epoch}; abort this transaction "
+                    f"records of producer {name} with epoch {entry.epoch}; abort this transaction "
                     "and initialise the producer again",
                 )
 
@@ -167,7 +170,8 @@ class Transactions:
         """Add a new state of an ID to the journal. Fields that ``values`` omits are zero.
 
         Returns the new end of the journal. The state is durable when the journal is durable up to
-        this end. Raises an error if the state refers to a marked topic or group.
+        this end. Raises an error if the state refers to a topic or group that is being deleted or
+        truncated.
         """
         state = self._state_of(values)
         for topic in state.topics():
@@ -188,10 +192,10 @@ class Transactions:
         transactional_id = self.name(transactional_id)
         state = self.journal.latest(transactional_id)
         if state is None or state.expired or state.state != "committing":
-            found = state.state if state is not None else "not known"
+            actual = state.state if state is not None else "not known"
             raise StoreError(
                 "txn_state_invalid",
-                f'transaction "{transactional_id}" is {found}, not committing',
+                f'transaction "{transactional_id}" is {actual}, not committing',
                 transactional_id=transactional_id,
             )
         key = (transactional_id, state.epoch)
@@ -200,7 +204,7 @@ class Transactions:
             running = asyncio.get_running_loop().create_task(self._finish(transactional_id))
             self._running[key] = running
             running.add_done_callback(lambda _: self._running.pop(key, None))
-        return await unaffected(running)
+        return await await_shielded(running)
 
     async def _finish(self, transactional_id: str) -> Transaction:
         # Wait until the decision is on disk before adding any records to the logs.
@@ -214,35 +218,35 @@ class Transactions:
             await accepted.durable()
         # The clock may have gone backwards. A broker refuses to start if `updated_at` is before
         # `created_at`.
-        moment = max(self._clock(), state.updated_at)
-        values = {"state": "committed", "revision": state.revision + 1, "updated_at": moment}
-        done = structs.replace(state, **values)
-        await self.journal.until_durable(self.journal.add(done))
+        updated_at = max(self._clock(), state.updated_at)
+        values = {"state": "committed", "revision": state.revision + 1, "updated_at": updated_at}
+        committed = structs.replace(state, **values)
+        await self.journal.until_durable(self.journal.add(committed))
         for partition in partitions:
             partition.show_committed(state.id.encode("utf-8", "surrogateescape"), state.epoch)
-        return done
+        return committed
 
     def _carried_out(self, state: Transaction) -> list[Accepted]:
         """Check all records and offsets of a commit, and then add them, in one callback."""
         records = staged_records(state)
         partitions = {key: self._topics.partition(*key) for key in state.partitions()}
-        due: list[tuple[Partition, Sequence[Record], list[Record]]] = []
-        markers = []
+        data_writes: list[tuple[Partition, Sequence[Record], list[Record]]] = []
+        marker_writes = []
         for key, partition in partitions.items():
-            known = Idempotence(ChainMap({}, partition.producers.state))
+            idempotence = Idempotence(ChainMap({}, partition.producers.state))
             staged, marker = (
                 records.get(key, []),
                 control_record.commit(state.id, state.epoch, *key),
             )
-            missing = _due(staged, known)
-            there = _is_marked(partition, marker) and not missing
-            due.append((partition, staged, missing))
-            markers.append((partition, [marker], [] if there else [marker]))
+            missing = _missing_records(staged, idempotence)
+            has_marker = _has_marker(partition, marker) and not missing
+            data_writes.append((partition, staged, missing))
+            marker_writes.append((partition, [marker], [] if has_marker else [marker]))
         offsets = staged_offsets(state).items()
-        added = [_added(*item) for item in (*due, *markers)]
-        for (group, topic, epoch), given in offsets:
-            added.append(self._groups.commit_prepared(group, topic, given, epoch))
-        return added
+        accepted = [_added(*item) for item in (*data_writes, *marker_writes)]
+        for (group, topic, epoch), group_offsets in offsets:
+            accepted.append(self._groups.commit_prepared(group, topic, group_offsets, epoch))
+        return accepted
 
     def committing_offsets(self, group: str, topic: str, partition: int) -> list[str]:
         """Return the IDs whose commit is decided and may not have stored this offset yet."""
@@ -275,33 +279,34 @@ class Transactions:
             await asyncio.wait(list(self._running.values()))
 
 
-def _known(partition: Partition, staged: Sequence[Record]) -> dict[str, ProducerEntry]:
+def _producer_entries(partition: Partition, staged: Sequence[Record]) -> dict[str, ProducerEntry]:
     """Return the state of these records' producers in a partition."""
     names = {record.producer_id.decode("utf-8", "surrogateescape") for record in staged}
-    held = partition.producers.state
-    return {name: held[name] for name in names if name in held}
+    entries = partition.producers.state
+    return {name: entries[name] for name in names if name in entries}
 
 
-def _due(records: Sequence[Record], known: Idempotence) -> list[Record]:
+def _missing_records(records: Sequence[Record], idempotence: Idempotence) -> list[Record]:
+    """Return the records that the partition does not have yet."""
     try:
-        return due_records(records, known)
+        return due_records(records, idempotence)
     except FormatError as error:
         topic = records[0].topic.decode("utf-8", "surrogateescape")
         raise StoreError(error.code, error.message, path=topic) from error
 
 
-def _added(partition: Partition, staged: Sequence[Record], due: Sequence[Record]) -> Accepted:
+def _added(partition: Partition, staged: Sequence[Record], missing: Sequence[Record]) -> Accepted:
     """Add the missing records. Existing records may not be on disk yet."""
-    if due:
-        return partition.add_decided(due)
+    if missing:
+        return partition.add_decided(missing)
     return Accepted(partition.log, range(0), partition.producers.end_of(staged))
 
 
-def _is_marked(partition: Partition, marker: Record) -> bool:
+def _has_marker(partition: Partition, marker: Record) -> bool:
     """Does the partition have a marker with this transactional ID and epoch?
 
     The producer rules cannot answer this question, because a client of an older broker may have
     used the producer name of the markers (docs/spec/README.md, decision 60).
     """
-    held = partition.producers.state.get(marker.producer_id.decode("utf-8", "surrogateescape"))
-    return held is not None and held.epoch == marker.epoch
+    entry = partition.producers.state.get(marker.producer_id.decode("utf-8", "surrogateescape"))
+    return entry is not None and entry.epoch == marker.epoch

@@ -1,13 +1,18 @@
-"""Aggregates of an event-sourcing partition: versions, offsets of their events, and snapshots.
+"""Track the aggregates of an event-sourcing partition: versions, event offsets and snapshots.
+
+An *aggregate* is the series of events with one key, numbered by version from 1. A *snapshot* is its
+state at one version, saved by a client. ``Partition`` calls this module for each write, and the
+server calls it to read event streams.
 
 A table in memory contains the versions and offsets. It is built on first use, from the events that
 the startup check has found and the rest of the log, and then updated with every new event. A new
-event is checked against all accepted events. Readers get only the events below the high watermark,
-because these events are on disk. The index file is derived from the log. It is written with the
-checkpoints and when the partition closes.
+event is checked against all events in the log, even those that are not on disk yet. Readers get
+only the events below the high watermark, because these events are on disk. The index file is
+derived from the log. It is written with the checkpoints and when the partition closes.
 
-An embedded ``publish()`` returns offsets at once, so it cannot wait for the first use. Until then,
-it checks versions against an *early* table, which is built on the event loop and writes no file.
+``Storage.publish()`` returns offsets at once to a program that embeds the engine, so it cannot wait
+for this table. Until the table exists, it checks versions against an *early* table, which is built
+on the event loop and writes no file.
 
 If an event skips a version of its key, the log has a gap. The table is then dropped, and commands
 on these aggregates fail with an error that names the gap.
@@ -32,15 +37,15 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from cursus.broker.partition.event_index import EventTable
-from cursus.broker.partition.event_versions import EventBatch, content_of
+from cursus.broker.partition.event_versions import EventBatch, content_digest
 from cursus.formats.record import Record, decode
 from cursus.formats.segment.frames import RecordFrames
 from cursus.replay.checks.aggregates import FoundEvents
 from cursus.storage.disk.durable import FileSystem
-from cursus.storage.disk.executor import unaffected
+from cursus.storage.disk.executor import await_shielded
 from cursus.storage.disk.loop_affinity import require_owner
 from cursus.storage.errors import ReadError, StoreError
-from cursus.storage.log.partition_log import PartitionLog, Surroundings
+from cursus.storage.log.partition_log import LogContext, PartitionLog
 from cursus.storage.log.read import Extent, read
 from cursus.storage.log.read_raw import read_at
 from cursus.storage.log.segment_files import PartitionPaths
@@ -51,11 +56,11 @@ from cursus.storage.metadata.aggregate_store import (
     AggregateFiles,
     Event,
     IndexColumns,
-    Saved,
+    SavedSnapshot,
     Snapshot,
 )
 
-_PAGE: Final = 1 << 20
+_PAGE_BYTES: Final = 1 << 20
 
 
 class NotReadyError(Exception):
@@ -66,7 +71,7 @@ class NotReadyError(Exception):
 
 
 class Fetched(NamedTuple):
-    """The contents of events that were read for the check of a batch, by offset."""
+    """The digests of the stored events that the check of a batch needs, by offset."""
 
     source: PartitionAggregates | None = None
     contents: Mapping[int, bytes] = MappingProxyType({})
@@ -75,38 +80,44 @@ class Fetched(NamedTuple):
 class PartitionAggregates:
     """The aggregates of one open partition. Call :meth:`ready` first.
 
-    ``found`` contains the events of the log at startup, or is ``None`` if they must be read.
+    ``startup_events`` contains the events of the log at startup, or is ``None`` if they must be
+    read.
     """
 
     def __init__(
-        self, around: Surroundings, log: PartitionLog, found: FoundEvents | None = None
+        self, context: LogContext, log: PartitionLog, startup_events: FoundEvents | None = None
     ) -> None:
-        self._around, self._log = around, log
-        fs, log_dir = around.fs, around.log_dir
+        self._context, self._log = context, log
+        fs, log_dir = context.fs, context.log_dir
         self._fs, self._paths = fs, PartitionPaths(log_dir, log.topic, log.partition)
-        self._found = found if found is not None and found.end <= log.next else None
-        least = min(MIN_SUPERSEDED_BYTES, log.settings.log_segment_bytes)
-        self._files = AggregateFiles(fs, log_dir, log.topic, log.partition, least)
+        self._startup_events = (
+            startup_events
+            if startup_events is not None and startup_events.end <= log.next
+            else None
+        )
+        min_superseded = min(MIN_SUPERSEDED_BYTES, log.settings.log_segment_bytes)
+        self._files = AggregateFiles(fs, log_dir, log.topic, log.partition, min_superseded)
         self._table: EventTable | None = None
-        self._early: EventTable | None = None
+        self._early_table: EventTable | None = None
+        #: True if the early table cannot be built, because the log is damaged.
         self._unreadable = False
-        #: The log end and the high watermark when this object last heard of them.
-        self._next, self._hwm = log.next, log.hwm
+        #: The log end and the high watermark at the last update of this object.
+        self._log_end, self._hwm = log.next, log.hwm
         #: The batches with events that are not on disk yet, with their offsets.
         self._unsynced: deque[tuple[range, EventBatch]] = deque()
         self._loading: asyncio.Task[None] | None = None
         #: Events that are added while the table is being built.
-        self._since: list[Event] = []
+        self._added_during_load: list[Event] = []
         #: Events that the index file does not contain yet.
         self._unwritten: list[Event] = []
-        self._snapshots: dict[bytes, Saved] = {}
+        self._snapshots: dict[bytes, SavedSnapshot] = {}
         #: The last write of a snapshot of each key, while it runs.
-        self._storing: dict[bytes, asyncio.Task[None]] = {}
+        self._snapshot_writes: dict[bytes, asyncio.Task[None]] = {}
         #: The last write of snapshots, and its snapshots until it begins.
         self._last_write: asyncio.Task[None] | None = None
         self._gathered: list[Snapshot] = []
         #: Keys whose last snapshot is stale.
-        self._stale = set(self._found.stale if self._found is not None else ())
+        self._stale = set(self._startup_events.stale if self._startup_events is not None else ())
         #: The error about a missing version in the log, or ``None`` if none was found.
         self.gap: StoreError | None = None
 
@@ -129,144 +140,155 @@ class PartitionAggregates:
             if self.gap is not None:
                 raise self.gap.with_traceback(None)
             if self._loading is None:
-                require_owner(self._around.loop, self._around.door)
+                require_owner(self._context.loop, self._context.executor)
                 self._loading = asyncio.get_running_loop().create_task(self._load())
-            await unaffected(self._loading)
+            await await_shielded(self._loading)
 
     async def _load(self) -> None:
+        """Build the table and the index file from the log, and find the stale snapshots."""
         log = self._log
-        self._since = []
+        self._added_during_load = []
         try:
-            self._catch_up(end := log.next)
+            self._drop_tables_if_bypassed(end := log.next)
             await log.until_durable(end)
-            table, columns, at = await log.beside(partial(self._begin_table, self._found))
-            later = []
-            while at < end:
-                page = await log.read(at, end=end, max_bytes=_PAGE)
+            table, columns, next_offset = await log.run_concurrently(
+                partial(self._begin_table, self._startup_events)
+            )
+            later_events = []
+            while next_offset < end:
+                page = await log.read(next_offset, end=end, max_bytes=_PAGE_BYTES)
                 if not page:
                     break
-                later += table.add_all(_events(page))
-                at = page[-1].offset + 1
-            self._snapshots = await log.alone(partial(self._files.load, later, columns))
+                later_events += table.add_all(_extract_events(page))
+                next_offset = page[-1].offset + 1
+            self._snapshots = await log.alone(partial(self._files.load, later_events, columns))
             self._stale = {
                 key
                 for key, saved in self._snapshots.items()
                 if key and saved.version > table.version(key)
             }
-            self._unwritten = table.add_all(self._since)
-            self._table, self._early, self._found = table, None, None
+            self._unwritten = table.add_all(self._added_during_load)
+            self._table, self._early_table, self._startup_events = table, None, None
         except StoreError as error:
             if error.code == "stream_index_gap":
                 self._note_gap(error)
             raise
         finally:
-            self._loading, self._since = None, []
+            self._loading, self._added_during_load = None, []
 
     def _begin_table(
-        self, found: FoundEvents | None
+        self, startup_events: FoundEvents | None
     ) -> tuple[EventTable, IndexColumns | None, int]:
         """Return a table with the events of startup, their columns, and the next offset to read."""
         start = self._log.log_start
-        table = EventTable(self._files.shown, start)
-        if found is not None and found.start == start and (columns := table.adopt(found)):
-            return table, columns, found.end
+        table = EventTable(self._files.display_path, start)
+        if (
+            startup_events is not None
+            and startup_events.start == start
+            and (columns := table.adopt(startup_events))
+        ):
+            return table, columns, startup_events.end
         return table, None, start
 
-    def _early_table(self) -> EventTable | None:
+    def _build_early_table(self) -> EventTable | None:
         """Return the early table, or ``None`` if the log has a gap or is damaged."""
-        if self._early is not None or self._unreadable:
-            return self._early
+        if self._early_table is not None or self._unreadable:
+            return self._early_table
         log = self._log
-        table, _, at = self._begin_table(self._found)
-        next_page = partial(read, self._fs, self._paths, max_records=_PAGE, max_bytes=_PAGE)
+        table, _, next_offset = self._begin_table(self._startup_events)
+        read_page = partial(
+            read, self._fs, self._paths, max_records=_PAGE_BYTES, max_bytes=_PAGE_BYTES
+        )
         try:
-            while at < log.hwm and (page := next_page(log.extent, at, log.hwm)):
-                table.add_all(_events(frame.record for frame in page))
-                at = page[-1].record.offset + 1
+            while next_offset < log.hwm and (page := read_page(log.extent, next_offset, log.hwm)):
+                table.add_all(_extract_events(frame.record for frame in page))
+                next_offset = page[-1].record.offset + 1
             for offsets, batch in self._unsynced:
-                table.add_all((key, version, offsets[at]) for key, version, at in batch.events)
+                table.add_all(
+                    (key, version, offsets[index]) for key, version, index in batch.events
+                )
         except ReadError:
             self._unreadable = True
         except StoreError as error:
             self._note_gap(error)
         else:
-            self._early = table
-        return self._early
+            self._early_table = table
+        return self._early_table
 
     def _note_gap(self, error: StoreError) -> None:
         """Remember a gap, so that later requests do not read the log again."""
-        self.gap, self._early, self._found = error, None, None
+        self.gap, self._early_table, self._startup_events = error, None, None
 
-    def _held(self) -> EventTable:
+    def _require_table(self) -> EventTable:
         if self._table is None:  # the table was dropped after the caller had waited for it
             text = "the index of the aggregates is being rebuilt; send the request again"
-            raise StoreError("aggregate_write_failed", text, path=self._files.shown)
+            raise StoreError("aggregate_write_failed", text, path=self._files.display_path)
         return self._table
 
     # -- events ----------------------------------------------------------------------------
 
     def added(self, batch: EventBatch, offsets: range) -> None:
         """Update the table with a batch that was added to the log."""
-        self._catch_up(offsets.start)
-        self._next, first = offsets.stop, offsets.start
+        self._drop_tables_if_bypassed(offsets.start)
+        self._log_end, first = offsets.stop, offsets.start
         if not batch.has_events:
             return
         self._unsynced.append((offsets, batch))
-        if self._early is not None and self._loading is None and batch.is_all_new:
-            self._early.add_records(batch.records, first, batch.reached or {})
+        if self._early_table is not None and self._loading is None and batch.is_all_new:
+            self._early_table.add_records(batch.records, first, batch.last_versions or {})
             return
-        events = [(key, version, first + at) for key, version, at in batch.events]
+        events = [(key, version, first + index) for key, version, index in batch.events]
         if self._loading is not None:
-            self._since += events
+            self._added_during_load += events
         try:
-            if self._table is not None and batch.reached is not None:
-                self._table.add_new(events, batch.reached)
+            if self._table is not None and batch.last_versions is not None:
+                self._table.add_new(events, batch.last_versions)
                 self._unwritten += events
             elif self._table is not None:
                 self._unwritten += self._table.add_all(events)
-            elif self._early is not None:
-                self._early.add_all(events)
+            elif self._early_table is not None:
+                self._early_table.add_all(events)
         except StoreError:
             # The next request builds the table again, and reports the gap.
-            self._table = self._early = None
+            self._table = self._early_table = None
 
-    def _catch_up(self, end: int) -> None:
+    def _drop_tables_if_bypassed(self, end: int) -> None:
         """Drop the tables if records below ``end`` were added to the log directly."""
-        if end != self._next:
-            self._table, self._early, self._next = None, None, end
+        if end != self._log_end:
+            self._table, self._early_table, self._log_end = None, None, end
 
-    def settle(self, hwm: int) -> None:
+    def on_durable(self, hwm: int) -> None:
         """Note the high watermark. If it has gone back, the log was truncated."""
         if hwm < self._hwm:
-            self._table = self._early = self._found = self.gap = None
-            self._unwritten, self._next = [], hwm
+            self._table = self._early_table = self._startup_events = self.gap = None
+            self._unwritten, self._log_end = [], hwm
         self._hwm = hwm
         while self._unsynced and self._unsynced[0][0].stop <= hwm:
             self._unsynced.popleft()
 
     def check(self, key: bytes, version: int) -> None:
         """Raise ``version_conflict`` unless ``version`` is the next version of the key."""
-        current = self._held().version(key)
+        current = self._require_table().version(key)
         if version != current + 1:
-            raise self._held().conflict(current, version)
+            raise self._require_table().conflict(current, version)
         if not 0 < len(key) <= MAX_KEY_BYTES:
-            raise StoreError("aggregate_key_invalid", path=self._files.shown)
+            raise StoreError("aggregate_key_invalid", path=self._files.display_path)
 
     def check_batch(self, batch: EventBatch, fetched: Fetched | None) -> None:
-        """Raise ``version_conflict`` if a batch breaks the rule of ``event_batch``.
+        """Raise ``version_conflict`` if a batch breaks the rule of ``event_versions``.
 
         A log with a gap accepts any batch. Without ``fetched``, this reads what it needs at once.
         Otherwise it makes no system call, and raises :class:`NotReadyError` instead.
         """
         if not batch.has_events or self.gap is not None:
             return
-        self._catch_up(self._log.next)
+        self._drop_tables_if_bypassed(self._log.next)
         stale = self._stale and any(key in self._stale for key, _, _ in batch.events)
         if fetched is not None and (self._table is None or stale):
             raise NotReadyError(partial(self.prepare, batch))
-        table = self._table or self._early_table()
+        table = self._table or self._build_early_table()
         if table is not None:
-            batch.check(table, partial(self._contents, fetched))
+            batch.check(table, partial(self._get_digests, fetched))
 
     async def prepare(self, batch: EventBatch) -> Fetched:
         """Build the table, and withdraw the stale snapshots of the keys of a batch."""
@@ -275,23 +297,28 @@ class PartitionAggregates:
             await self.withdraw_snapshots(key for key, _, _ in batch.events)
         return Fetched()
 
-    def _contents(self, fetched: Fetched | None, offsets: list[int]) -> list[bytes]:
-        log = self._log
-        known = dict(fetched.contents) if fetched is not None and fetched.source is self else {}
-        missing = [offset for offset in offsets if offset not in known]
-        if fetched is not None and missing:
-            raise NotReadyError(partial(self._fetch, offsets))
-        wanted = set(missing)
-        for held, batch in self._unsynced:
-            for offset in wanted.intersection(held):
-                known[offset] = content_of(batch.records[offset - held.start])
-        durable = [offset for offset in missing if offset not in known]
-        known |= _read_contents(durable, self._fs, self._paths, log.extent, 0, log.hwm)
-        return [known[offset] for offset in offsets]
+    def _get_digests(self, fetched: Fetched | None, offsets: list[int]) -> list[bytes]:
+        """Return the digests of the events at ``offsets``.
 
-    async def _fetch(self, offsets: list[int]) -> Fetched:
+        With ``fetched``, this reads no file, and raises :class:`NotReadyError` if a digest is
+        missing.
+        """
+        log = self._log
+        digests = dict(fetched.contents) if fetched is not None and fetched.source is self else {}
+        missing = [offset for offset in offsets if offset not in digests]
+        if fetched is not None and missing:
+            raise NotReadyError(partial(self._fetch_digests, offsets))
+        wanted = set(missing)
+        for batch_offsets, batch in self._unsynced:
+            for offset in wanted.intersection(batch_offsets):
+                digests[offset] = content_digest(batch.records[offset - batch_offsets.start])
+        durable = [offset for offset in missing if offset not in digests]
+        digests |= _read_digests(durable, self._fs, self._paths, log.extent, 0, log.hwm)
+        return [digests[offset] for offset in offsets]
+
+    async def _fetch_digests(self, offsets: list[int]) -> Fetched:
         await self._log.until_durable(offsets[-1] + 1)
-        return Fetched(self, await self._log.look(partial(_read_contents, offsets), offsets[0]))
+        return Fetched(self, await self._log.run_read(partial(_read_digests, offsets), offsets[0]))
 
     def knows(self, key: bytes) -> bool:
         """Does the key have an event, even one that is not on disk yet?"""
@@ -299,22 +326,22 @@ class PartitionAggregates:
 
     def next_version(self, key: bytes) -> int:
         """Return the version that the next event of a key must have."""
-        return self._held().version(key) + 1
+        return self._require_table().version(key) + 1
 
     def end_of(self, key: bytes) -> int:
         """Return the offset after the last accepted event of a key, or 0 if it has none."""
-        return self._held().end_of(key)
+        return self._require_table().end_of(key)
 
     def version(self, key: bytes) -> int:
         """Return the durable version of a key, or 0 if the key is unknown."""
-        return self._held().version(key, self._log.hwm)
+        return self._require_table().version(key, self._log.hwm)
 
     def offsets(self, key: bytes, first_version: int) -> list[int]:
         """Return the log offsets of a key's durable events, starting at ``first_version``."""
-        return self._held().offsets(key, first_version, self._log.hwm)
+        return self._require_table().offsets(key, first_version, self._log.hwm)
 
     async def read(
-        self, saved: Saved | None, offsets: Sequence[int], max_bytes: int
+        self, saved: SavedSnapshot | None, offsets: Sequence[int], max_bytes: int
     ) -> tuple[bytes, list[RecordFrames]]:
         """Read the payload of a snapshot and the events at ``offsets`` in one file job.
 
@@ -330,37 +357,39 @@ class PartitionAggregates:
             payload = self._files.read_snapshot(saved) if saved is not None else b""
             return payload, read_at(fs, paths, extent, offsets, end, max_bytes=max_bytes)
 
-        return await self._log.look(job, offsets[0] if offsets else self._log.hwm)
+        return await self._log.run_read(job, offsets[0] if offsets else self._log.hwm)
 
     # -- snapshots -------------------------------------------------------------------------
 
     async def save_snapshot(self, key: bytes, version: int, payload: bytes) -> None:
         """Save the state of an aggregate at a version, and return when this state is on disk."""
-        await unaffected(self.accept_snapshot(key, version, payload))
+        await await_shielded(self.accept_snapshot(key, version, payload))
 
     def accept_snapshot(self, key: bytes, version: int, payload: bytes) -> asyncio.Task[None]:
         """Check a snapshot, and return the task that writes it, which must not be cancelled."""
         if version > (current := self.version(key)):
             code = "snapshot_version_exceeds_stream"
-            raise StoreError(code, path=self._files.shown, version=version, current=current)
+            raise StoreError(code, path=self._files.display_path, version=version, current=current)
         if not payload or len(payload) > MAX_PAYLOAD_BYTES or len(key) > MAX_KEY_BYTES:
-            raise StoreError("aggregate_snapshot_invalid", path=self._files.shown)
-        return self._store(key, version, payload)
+            raise StoreError("aggregate_snapshot_invalid", path=self._files.display_path)
+        return self._queue_snapshot(key, version, payload)
 
-    def _store(self, key: bytes, version: int, payload: bytes) -> asyncio.Task[None]:
-        require_owner(self._around.loop, self._around.door)
+    def _queue_snapshot(self, key: bytes, version: int, payload: bytes) -> asyncio.Task[None]:
+        """Add a snapshot to the next write, and return the task of this write."""
+        require_owner(self._context.loop, self._context.executor)
         if self._last_write is None or not self._gathered:
             # The table must match the file even if the client disconnects.
-            write = self._write_gathered(self._last_write)
+            write = self._write_queued_snapshots(self._last_write)
             self._last_write = asyncio.get_running_loop().create_task(write)
         self._gathered.append((key, version, payload))
-        self._storing[key] = self._last_write
+        self._snapshot_writes[key] = self._last_write
         return self._last_write
 
-    async def _write_gathered(self, earlier: asyncio.Task[None] | None) -> None:
-        if earlier is not None and not earlier.done():
-            await asyncio.wait([earlier])
-        del earlier  # or the traceback of each failed write would keep all earlier ones
+    async def _write_queued_snapshots(self, previous_write: asyncio.Task[None] | None) -> None:
+        """Wait for the previous write, then write all queued snapshots with one fsync."""
+        if previous_write is not None and not previous_write.done():
+            await asyncio.wait([previous_write])
+        del previous_write  # or the traceback of each failed write would keep all earlier ones
         snapshots, self._gathered = self._gathered, []
         keys, task = [key for key, _, _ in snapshots], asyncio.current_task()
         try:
@@ -369,8 +398,8 @@ class PartitionAggregates:
             self._stale.difference_update(keys)
         finally:
             for key in keys:
-                if self._storing.get(key) is task:
-                    del self._storing[key]
+                if self._snapshot_writes.get(key) is task:
+                    del self._snapshot_writes[key]
 
     def has_stale_snapshot(self, key: bytes) -> bool:
         """Must :meth:`withdraw_snapshots` be called before the next event of this key?"""
@@ -385,13 +414,13 @@ class PartitionAggregates:
         """Supersede the stale snapshots of these keys durably. Raises :class:`StoreError`."""
         for key in keys:
             while key in self._stale:
-                if key in self._storing:  # a withdrawal must not supersede a new snapshot
-                    await asyncio.wait([self._storing[key]])
+                if key in self._snapshot_writes:  # a withdrawal must not supersede a new snapshot
+                    await asyncio.wait([self._snapshot_writes[key]])
                 else:
-                    await unaffected(self._store(key, 0, b""))
+                    await await_shielded(self._queue_snapshot(key, 0, b""))
 
-    def usable_snapshot(self, key: bytes) -> Saved | None:
-        """Return the version and the place of the latest snapshot, unless it is stale."""
+    def usable_snapshot(self, key: bytes) -> SavedSnapshot | None:
+        """Return the version and the location of the latest snapshot, unless it is stale."""
         saved = self._snapshots.get(key)
         if saved is None or key in self._stale or not (saved.version or saved.length):
             return None
@@ -402,7 +431,9 @@ class PartitionAggregates:
         saved = self.usable_snapshot(key)
         if saved is None:
             return None
-        return saved.version, await self._log.beside(partial(self._files.read_snapshot, saved))
+        return saved.version, await self._log.run_concurrently(
+            partial(self._files.read_snapshot, saved)
+        )
 
     # -- the index file --------------------------------------------------------------------
 
@@ -414,11 +445,11 @@ class PartitionAggregates:
     def flush(self) -> Sequence[Event]:
         """Return the durable events that are missing from the index. :meth:`write` adds them."""
         end = self._log.hwm
-        due = [event for event in self._unwritten if event[2] < end]
-        self._unwritten = self._unwritten[len(due) :]
-        return due
+        durable = [event for event in self._unwritten if event[2] < end]
+        self._unwritten = self._unwritten[len(durable) :]
+        return durable
 
-    def give_up(self) -> None:
+    def drop_table(self) -> None:
         """Drop the table after a failed write of the index.
 
         The next request rebuilds the table and the index.
@@ -433,21 +464,21 @@ class PartitionAggregates:
         self._files.index(events)
 
 
-def _read_contents(
+def _read_digests(
     offsets: list[int], fs: FileSystem, paths: PartitionPaths, extent: Extent, _first: int, end: int
 ) -> dict[int, bytes]:
-    """Return :func:`content_of` for the durable records at these ascending offsets."""
-    found: dict[int, bytes] = {}
-    while len(found) < len(offsets):
-        for run in read_at(fs, paths, extent, offsets[len(found) :], end, max_bytes=_PAGE):
+    """Return :func:`content_digest` for the durable records at these ascending offsets."""
+    digests: dict[int, bytes] = {}
+    while len(digests) < len(offsets):
+        for run in read_at(fs, paths, extent, offsets[len(digests) :], end, max_bytes=_PAGE_BYTES):
             data = run.data.tobytes()
             for start, stop in pairwise(run.start.tolist()):
                 record = decode(data, start + 4, stop)
-                found[record.offset] = content_of(record)
-    return found
+                digests[record.offset] = content_digest(record)
+    return digests
 
 
-def _events(records: Iterable[Record]) -> list[Event]:
+def _extract_events(records: Iterable[Record]) -> list[Event]:
     """Return the events in ``records``."""
     return [
         (record.key, record.aggregate_version, record.offset)

@@ -1,4 +1,7 @@
-"""The rule for the versions of the events in a published batch.
+"""Check the versions of the events in a published batch, for ``aggregates``.
+
+An *event* is a record with a key and a version, and an *aggregate* is the series of events with one
+key.
 
 A version is *new* if it is the next one of its key, and *taken* if the log or the batch already has
 it. A record with a taken version is stored, but does not join its aggregate. A batch is refused
@@ -24,9 +27,9 @@ from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.storage.metadata.aggregate_store import Event
 from cursus.wire.columnar.stored_frames import PublishedBatch
 
-#: Returns :func:`content_of` for the records at these ascending offsets.
-Contents = Callable[[list[int]], list[bytes]]
-_RESTORE: Final = RESTORE_PRODUCER.encode()
+#: Returns :func:`content_digest` for the records at these ascending offsets.
+ReadDigests = Callable[[list[int]], list[bytes]]
+_RESTORE_PRODUCER_ID: Final = RESTORE_PRODUCER.encode()
 
 
 class EventBatch:
@@ -36,7 +39,7 @@ class EventBatch:
         # A caller may use its list again while these records wait for the disk.
         self._batch = batch if isinstance(batch, PublishedBatch) else tuple(batch)
         #: The last version of each key, if :meth:`check` has found only new versions.
-        self.reached: dict[bytes, int] | None = None
+        self.last_versions: dict[bytes, int] | None = None
         #: Has :meth:`check` found a new version in every one of the :attr:`records`?
         self.is_all_new = False
         self._records: Sequence[Record] | None = None
@@ -53,12 +56,12 @@ class EventBatch:
 
     @property
     def events(self) -> list[Event]:
-        """The key, the version and the place in the batch of each event."""
+        """The key, the version and the index in the batch of each event."""
         if isinstance(self._batch, PublishedBatch):
             return self._batch.events
         return [
-            (record.key, record.aggregate_version, place)
-            for place, record in enumerate(self._batch)
+            (record.key, record.aggregate_version, index)
+            for index, record in enumerate(self._batch)
             if record.aggregate_version and record.key
         ]
 
@@ -70,61 +73,74 @@ class EventBatch:
             self._records = batch.records() if isinstance(batch, PublishedBatch) else batch
         return self._records
 
-    def check(self, table: EventTable, contents: Contents) -> None:
-        """Raise ``version_conflict`` if the batch breaks the rule."""
+    def check(self, table: EventTable, read_digests: ReadDigests) -> None:
+        """Raise ``version_conflict`` if the batch breaks one of the rules of this module."""
         if not isinstance(self._batch, PublishedBatch):
-            self.reached = _reached_by(self._batch, table)
-            self.is_all_new = self.reached is not None
+            self.last_versions = _last_versions_if_all_new(self._batch, table)
+            self.is_all_new = self.last_versions is not None
             if self.is_all_new:
                 return
-        reached: dict[bytes, int] = {}
+        last_versions: dict[bytes, int] = {}
         taken: dict[bytes, list[Event]] = {}
-        followed: list[Event] = []
+        # Events with a taken version that are followed by a new version of their key.
+        to_compare: list[Event] = []
         versions = table.versions
         for event in self.events:
             key, version, _ = event
-            current = reached.get(key) or versions.get(key, 0)
+            current = last_versions.get(key) or versions.get(key, 0)
             if version != current + 1:
                 if version <= current:
                     taken.setdefault(key, []).append(event)
                     continue
-                if current or not table.may_begin_anywhere(key):
+                if current or not table.accepts_any_version(key):
                     raise table.conflict(current, version)
-            reached[key] = version
+            last_versions[key] = version
             if taken and key in taken:
-                followed += taken.pop(key)
-        if followed:
-            self._compare(followed, table, contents)
+                to_compare += taken.pop(key)
+        if to_compare:
+            self._require_duplicates(to_compare, table, read_digests)
         elif not taken:
-            self.reached = reached
+            self.last_versions = last_versions
 
-    def _compare(self, taken: list[Event], table: EventTable, contents: Contents) -> None:
+    def _require_duplicates(
+        self, taken: list[Event], table: EventTable, read_digests: ReadDigests
+    ) -> None:
         """Raise ``version_conflict`` unless each event repeats the one that has its version."""
         records = self.records
-        taken = [event for event in taken if records[event[2]].producer_id != _RESTORE]
+        taken = [
+            (key, version, index)
+            for key, version, index in taken
+            if records[index].producer_id != _RESTORE_PRODUCER_ID
+        ]
         offsets = [table.offset_of(key, version) for key, version, _ in taken]
         wanted = sorted({offset for offset in offsets if offset is not None})
-        stored = dict(zip(wanted, contents(wanted), strict=True))
-        first = {(key, version): place for key, version, place in reversed(self.events)}
-        for (key, version, place), offset in zip(taken, offsets, strict=True):
-            winner = content_of(records[first[key, version]]) if offset is None else stored[offset]
-            if content_of(records[place]) != winner:
+        stored = dict(zip(wanted, read_digests(wanted), strict=True))
+        first_index = {(key, version): index for key, version, index in reversed(self.events)}
+        for (key, version, index), offset in zip(taken, offsets, strict=True):
+            original = (
+                content_digest(records[first_index[key, version]])
+                if offset is None
+                else stored[offset]
+            )
+            if content_digest(records[index]) != original:
                 raise table.conflict(max(table.version(key), version), version)
 
 
-def _reached_by(records: Sequence[Record], table: EventTable) -> dict[bytes, int] | None:
+def _last_versions_if_all_new(
+    records: Sequence[Record], table: EventTable
+) -> dict[bytes, int] | None:
     """Return the last version of each key if all records have new ones, which is the usual case."""
-    reached: dict[bytes, int] = {}
+    last_versions: dict[bytes, int] = {}
     versions = table.versions
     for record in records:
         key, version = record.key, record.aggregate_version
-        if version - 1 != (reached[key] if key in reached else versions.get(key, 0)):
+        if version - 1 != (last_versions[key] if key in last_versions else versions.get(key, 0)):
             return None
-        reached[key] = version
-    return None if b"" in reached else reached
+        last_versions[key] = version
+    return None if b"" in last_versions else last_versions
 
 
-def content_of(record: Record) -> bytes:
+def content_digest(record: Record) -> bytes:
     """Return a digest of what a reader of the aggregate gets from an event."""
     # An append sets the schema version 1 by default, and a publish sets none.
     sizes = (record.schema_version or 1, len(record.event_type), len(record.metadata))

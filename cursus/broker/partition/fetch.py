@@ -1,7 +1,9 @@
-"""Fetch the records of a partition for a consumer.
+"""Fetch the records of a partition, for the server's consume and stream commands.
 
-The broker copies the frames of the log without decoding them. For a read-committed consumer, it
-decodes only the pages with transaction fields, because some of their records must be hidden.
+The broker copies the frames (stored records) of the log without decoding them. A *run* is a series
+of adjacent frames in one buffer, and a *row* is the index of a frame in its run. For a
+read-committed consumer, the broker decodes only the pages with transaction fields, because some of
+their records must be hidden.
 
 Source: docs/spec/journal.md, section 5; docs/spec/README.md, decisions 46 and 79.
 """
@@ -31,9 +33,9 @@ from cursus.storage.log.segment_files import PartitionPaths
 from cursus.wire.columnar.stored_frames import columns_of_frames
 
 #: A record without transaction fields ends with this many zero bytes.
-_TAIL: Final = 22
+_TAIL_BYTES: Final = 22
 #: Below this number of records with transaction fields, columns are slower than single records.
-FEWEST: Final = 64
+MIN_COLUMNAR_RECORDS: Final = 64
 
 #: The numbers of some frames of a run, in ascending order.
 _Rows = NDArray[np.intp]
@@ -76,35 +78,35 @@ async def fetch(
 
     ``committed`` hides uncommitted records and transaction markers. Raises ``ReadError`` with the
     code ``offset_out_of_range``, or with another code if the log is damaged. For ``strict``, see
-    ``read_raw``.
+    ``read_raw``. ``decide`` returns the state of a transaction in the journal.
     """
     log, visibility = partition.log, partition.visibility
     job = partial(read_raw, max_records=max_records, max_bytes=max_bytes, strict=strict)
     if not committed:
-        runs = await log.look(job, offset)
-        return Fetched(runs, _behind(runs, offset))
-    high = log.hwm
-    stable = max(visibility.stable(decide, log.log_start, high), log.log_start)
+        runs = await log.run_read(job, offset)
+        return Fetched(runs, _next_offset(runs, offset))
+    hwm = log.hwm
+    last_stable = max(visibility.stable(decide, log.log_start, hwm), log.log_start)
     while True:
-        found = await log.look(partial(_read, job), offset, stable)
-        offset = _behind([run for run, _, _ in found], offset)
-        shown = []
-        for run, rows, decoded in found:
+        decoded_runs = await log.run_read(partial(_read_and_decode, job), offset, last_stable)
+        offset = _next_offset([run for run, _, _ in decoded_runs], offset)
+        visible_runs = []
+        for run, rows, decoded in decoded_runs:
             if isinstance(decoded, list):
                 hidden = [
                     row
                     for row, record in zip(rows.tolist(), decoded, strict=True)
-                    if not visibility.shows(record, decide, high)
+                    if not visibility.shows(record, decide, hwm)
                 ]
             else:
-                hidden = _find_hidden(decoded, rows, visibility, decide, high)
+                hidden = _find_hidden(decoded, rows, visibility, decide, hwm)
             if len(hidden) < len(run):
-                shown.append(_without(run, hidden))
-        if shown or not found:
-            return Fetched(shown, offset)
+                visible_runs.append(_without_rows(run, hidden))
+        if visible_runs or not decoded_runs:
+            return Fetched(visible_runs, offset)
 
 
-def _read(
+def _read_and_decode(
     read: Callable[[FileSystem, PartitionPaths, Extent, int, int], list[RecordFrames]],
     fs: FileSystem,
     paths: PartitionPaths,
@@ -121,32 +123,39 @@ def _read(
 
 
 def _decode_transactional(run: RecordFrames) -> _Decoded:
-    tails = window(run.data, _TAIL)[run.start[1:] - _TAIL]
-    if tails.tobytes() == bytes(_TAIL * len(run)):
+    """Find the frames of a run that have transaction fields, and decode them."""
+    tails = window(run.data, _TAIL_BYTES)[run.start[1:] - _TAIL_BYTES]
+    if tails.tobytes() == bytes(_TAIL_BYTES * len(run)):
         return run, np.empty(0, np.intp), []
-    rows = np.flatnonzero(tails != np.void(bytes(_TAIL)))
-    if len(rows) >= FEWEST:
+    rows = np.flatnonzero(tails != np.void(bytes(_TAIL_BYTES)))
+    if len(rows) >= MIN_COLUMNAR_RECORDS:
         return run, rows, columns_of_frames(run)
     data, start = run.data.tobytes(), run.start.tolist()
     return run, rows, [decode(data, start[row] + 4, start[row + 1]) for row in rows.tolist()]
 
 
 def _find_hidden(
-    columns: RecordColumns, rows: _Rows, visibility: Visibility, decide: Decide, high: int
+    columns: RecordColumns, rows: _Rows, visibility: Visibility, decide: Decide, hwm: int
 ) -> list[int]:
-    """Return the ``rows`` that ``visibility`` does not show, without asking it about each one."""
+    """Return the ``rows`` that a read-committed consumer must not get.
+
+    Most rows are classified as columns. Only the doubtful ones are decoded and checked one by one.
+    """
     hidden = columns.transaction_marker.present[rows]
-    others = np.flatnonzero(~hidden)
+    non_markers = np.flatnonzero(~hidden)
     unsettled = visibility.unsettled(int(columns.offset[0]), int(columns.offset[-1]) + 1)
-    asked = ~columns.transaction_state.rows(rows[others]).equals(b"open")
-    asked |= columns.has_transaction_key(rows[others], unsettled)
-    records = columns.rows(rows[others[asked]]).records()
-    hidden[others[asked]] = [not visibility.shows(record, decide, high) for record in records]
-    found: list[int] = rows[hidden].tolist()
-    return found
+    needs_check = ~columns.transaction_state.rows(rows[non_markers]).equals(b"open")
+    needs_check |= columns.has_transaction_key(rows[non_markers], unsettled)
+    records = columns.rows(rows[non_markers[needs_check]]).records()
+    hidden[non_markers[needs_check]] = [
+        not visibility.shows(record, decide, hwm) for record in records
+    ]
+    hidden_rows: list[int] = rows[hidden].tolist()
+    return hidden_rows
 
 
-def _without(run: RecordFrames, hidden: list[int]) -> RecordFrames:
+def _without_rows(run: RecordFrames, hidden: list[int]) -> RecordFrames:
+    """Return a run without the ``hidden`` rows."""
     if not hidden:
         return run
     rows = np.array(hidden)
@@ -156,5 +165,6 @@ def _without(run: RecordFrames, hidden: list[int]) -> RecordFrames:
     return RecordFrames(np.frombuffer(data, np.uint8), np.append(0, sizes.cumsum()))
 
 
-def _behind(runs: list[RecordFrames], offset: int) -> int:
+def _next_offset(runs: list[RecordFrames], offset: int) -> int:
+    """Return the offset after the last frame, or ``offset`` if there are no frames."""
     return runs[-1].last_offset + 1 if runs else offset

@@ -1,7 +1,12 @@
-"""A partition: its log, and the state that is derived from the log.
+"""The write path of a partition: check and append records, and write its checkpoints.
+
+A :class:`Partition` combines the log with the state that is derived from it: the sequence numbers
+of producers, the visibility of transactions, and the versions of event streams (*aggregates*).
+``Storage`` and the coordinators call it. A record is *accepted* once it is added to the log, and
+*durable* once it is on disk.
 
 One callback of the event loop checks a request against the accepted state and adds its records. The
-sender gets its answer when the records are on disk. Producers and aggregates reflect the accepted
+sender gets its response when the records are on disk. Producers and aggregates reflect the accepted
 log, and their checkpoints reflect the durable log. Callbacks keep a reference to this object
 instead of looking up the topic by name. By the time a write completes, the name may belong to a new
 topic.
@@ -31,7 +36,7 @@ from cursus.storage.checkpoint_store import write_hwm, write_producers
 from cursus.storage.disk.write_queue import Told
 from cursus.storage.errors import StoreError, WriteRefusedError, reason
 from cursus.storage.log.compaction import CompactionResult
-from cursus.storage.log.partition_log import PartitionLog, Surroundings
+from cursus.storage.log.partition_log import LogContext, PartitionLog
 from cursus.storage.log_settings import LogSettings
 from cursus.wire.columnar.stored_frames import PublishedBatch
 
@@ -43,9 +48,9 @@ class Accepted(msgspec.Struct, frozen=True):
     """Records that were added to a log, but may not be on disk yet.
 
     ``offsets`` contains the offsets of the added records, without duplicates. Everything below
-    ``end`` must be durable before the sender gets its answer. ``failed`` converts a write error to
-    the error for the sender. ``last`` is the offset of the last record of the request, even if it
-    was a duplicate, or ``None`` if it is unknown.
+    ``end`` must be durable before the sender gets its response. ``failed`` converts a write error
+    to the error for the sender. ``last`` is the offset of the last record of the request, even if
+    it was a duplicate, or ``None`` if it is unknown.
     """
 
     log: PartitionLog
@@ -55,16 +60,16 @@ class Accepted(msgspec.Struct, frozen=True):
     last: int | None = None
 
     def when_durable(self, told: Told) -> None:
-        """Call ``told(None)`` when the records are on disk, or ``told(error)`` after a failure."""
+        """Call ``told`` with ``None`` when the records are on disk, or with the error."""
         if self.failed is None:
             self.log.when_durable(self.end, told)
             return
-        failed = self.failed
+        convert_error = self.failed
 
-        def translated(error: BaseException | None) -> None:
-            told(failed(error) if isinstance(error, StoreError) else error)
+        def on_durable(error: BaseException | None) -> None:
+            told(convert_error(error) if isinstance(error, StoreError) else error)
 
-        self.log.when_durable(self.end, translated)
+        self.log.when_durable(self.end, on_durable)
 
     async def durable(self) -> range:
         """Wait until the records are on disk, and return their offsets."""
@@ -82,41 +87,46 @@ class Partition:
 
     This object is no longer used after the topic is deleted or truncated.
 
-    ``found`` is the state of its log after startup, or an empty state. ``visibility`` contains its
-    transactions. ``moved`` is called when a checkpoint must be written. ``events`` are those that
-    the startup check has found.
+    ``log_state`` is the state of its log after startup, or an empty state. ``visibility`` contains
+    its transactions. ``on_dirty`` is called when a checkpoint must be written. ``startup_events``
+    are the events that the startup check has found.
     """
 
     def __init__(
         self,
-        around: Surroundings,
+        context: LogContext,
         definition: TopicDefinition,
         partition: int,
         settings: LogSettings,
-        found: LogState,
+        log_state: LogState,
+        *,
         visibility: Visibility,
-        ticks: MonotonicClock,
-        moved: Callable[[Partition], None],
-        events: FoundEvents | None = None,
+        monotonic_clock: MonotonicClock,
+        on_dirty: Callable[[Partition], None],
+        startup_events: FoundEvents | None = None,
     ) -> None:
         self.key: Key = (definition.name, partition)
         self.idempotent = definition.idempotent
-        self.log = PartitionLog(around, definition.name, partition, settings, found, self._durable)
-        self.producers = Producers(definition.name, ticks, found.producers, found.unlisted)
-        if found.unlisted:
-            self.log.before_removal = self._list_producers
+        self.log = PartitionLog(
+            context, definition.name, partition, settings, log_state, self._on_durable
+        )
+        self.producers = Producers(
+            definition.name, monotonic_clock, log_state.producers, log_state.unlisted
+        )
+        if log_state.unlisted:
+            self.log.before_removal = self._save_unlisted_producers
         self.visibility = visibility
         self.aggregates: PartitionAggregates | None = None
         if definition.event_sourcing:
-            self.aggregates = PartitionAggregates(around, self.log, events)
-        self._around = around
-        self._moved = moved
-        self._stored_hwm = found.hwm
+            self.aggregates = PartitionAggregates(context, self.log, startup_events)
+        self._context = context
+        self._on_dirty = on_dirty
+        self._stored_hwm = log_state.hwm
         #: The number of changes to the producers so far, and the number of changes that the last
         #: save included.
-        self._changes = self._saved = 0
+        self._producer_changes = self._saved_producer_changes = 0
         #: Startup may have found producers in the log that the checkpoint lacks.
-        self._saved_since_startup = not found.producers
+        self._saved_since_startup = not log_state.producers
         #: Functions to call when more records are durable, for waiting fetches and streams.
         self.watching: dict[Callable[[], None], None] = {}
         #: The reason why the last checkpoint could not be written, or ``None``.
@@ -139,19 +149,23 @@ class Partition:
         for name in producers:
             if name.startswith(control_record.PRODUCERS):
                 raise WriteRefusedError("invalid_producer_id", path=self.key[0])
-        first, due = self.log.next, records
+        first, new_records = self.log.next, records
         if self.idempotent or idempotent:
-            due = self.producers.due(records, active=self.idempotent, forced=idempotent)
-            if len(due) != len(records):
-                events = self._checked_events(due, fetched)
+            new_records = self.producers.filter_duplicates(
+                records, active=self.idempotent, forced=idempotent
+            )
+            if len(new_records) != len(records):
+                events = self._checked_events(new_records, fetched)
         # Even an empty request waits for the earlier records. Duplicates are handled below.
-        end = self.log.add(due) if due or not records else 0
+        end = self.log.add(new_records) if new_records or not records else 0
         if producers:
-            self.producers.added(due, first, active=self.idempotent or idempotent)
-        if len(due) == len(records):
-            return self._added(due, events, first, end)
+            self.producers.added(new_records, first, active=self.idempotent or idempotent)
+        if len(new_records) == len(records):
+            return self._finish_append(new_records, events, first, end)
         # The original records of the duplicates may not be on disk yet.
-        accepted = self._added(due, events, first, max(end, self.producers.end_of(records)))
+        accepted = self._finish_append(
+            new_records, events, first, max(end, self.producers.end_of(records))
+        )
         return msgspec.structs.replace(accepted, last=self.producers.offset_of(records[-1]))
 
     def accept_frames(
@@ -160,7 +174,8 @@ class Partition:
         """Add a batch whose frames are already encoded; see :meth:`accept`."""
         run, active = batch.sent, self.idempotent
         if not (
-            run.one_producer and self.producers.run_is_due(run, active=active, forced=idempotent)
+            run.one_producer
+            and self.producers.can_append_run(run, active=active, forced=idempotent)
         ):
             return self.accept(batch.records(), idempotent=idempotent, fetched=fetched)
         events = self._checked_events(batch, fetched)
@@ -168,11 +183,12 @@ class Partition:
         batch.frames.number(first)
         end = self.log.add_frames(batch.frames)
         self.producers.run_added(run, first, count, active=active or idempotent)
-        return self._added(batch, events, first, end)
+        return self._finish_append(batch, events, first, end)
 
     def _checked_events(
         self, records: Sequence[Record] | PublishedBatch, fetched: Fetched | None
     ) -> EventBatch | None:
+        """Check the event versions of a batch. Return ``None`` if the topic has no aggregates."""
         if self.aggregates is None:
             return None
         events = EventBatch(records)
@@ -187,20 +203,21 @@ class Partition:
         self.producers.added(records, first, active=True)
         self.visibility.forget_markers(self.log.log_start)
         self.visibility.added(records, first)
-        return self._added(records, None, first, end)
+        return self._finish_append(records, None, first, end)
 
     def show_committed(self, transactional_id: bytes, epoch: int) -> None:
         """Release the records of a transaction whose state ``committed`` is on disk."""
         self.visibility.committed(transactional_id, epoch)
-        self._tell_watching()
+        self._notify_watchers()
 
-    def _added(
+    def _finish_append(
         self,
         records: Sequence[Record] | PublishedBatch,
         events: EventBatch | None,
         first: int,
         end: int,
     ) -> Accepted:
+        """Update the aggregates with the records added at ``first``, and return the result."""
         offsets = range(first, first + len(records))
         if self.aggregates is not None:
             self.aggregates.added(events or EventBatch(records), offsets)
@@ -232,31 +249,32 @@ class Partition:
 
     # -- checkpoints -----------------------------------------------------------------------
 
-    def _durable(self, end: int) -> None:
-        if self.producers.settle(end):
-            self._changes += 1
+    def _on_durable(self, end: int) -> None:
+        """Update the derived state when the log is on disk up to ``end``, and wake the readers."""
+        if self.producers.on_durable(end):
+            self._producer_changes += 1
         if self.aggregates is not None:
-            self.aggregates.settle(end)
+            self.aggregates.on_durable(end)
         if self.dirty:
-            self._moved(self)
-        self._tell_watching()
+            self._on_dirty(self)
+        self._notify_watchers()
 
-    def _tell_watching(self) -> None:
-        for told in list(self.watching):
-            told()
+    def _notify_watchers(self) -> None:
+        for watcher in list(self.watching):
+            watcher()
 
     @property
     def dirty(self) -> bool:
         """Must a checkpoint be written?"""
         events = self.aggregates is not None and self.aggregates.dirty
         # An empty log needs no checkpoint.
-        saved = self._changes == self._saved
+        saved = self._producer_changes == self._saved_producer_changes
         return not saved or events or (self._stored_hwm or 0) != self.log.hwm
 
-    def write_producers_anew(self) -> None:
+    def mark_producers_dirty(self) -> None:
         """Write the producer checkpoint again, because it is outdated."""
-        self._changes += 1
-        self._moved(self)
+        self._producer_changes += 1
+        self._on_dirty(self)
 
     async def checkpoint(self) -> bool:
         """Write the changed checkpoints. Return False if a write failed.
@@ -272,29 +290,33 @@ class Partition:
         if not self.dirty:
             return True
         hwm = self.log.hwm if (self._stored_hwm or 0) != self.log.hwm else None
-        producers = self.producers.listed() if self._changes != self._saved else None
-        if not await self._write(hwm, producers):
+        producers = (
+            self.producers.checkpoint_entries()
+            if self._producer_changes != self._saved_producer_changes
+            else None
+        )
+        if not await self._write_checkpoints(hwm, producers):
             return False
         aggregates = self.aggregates
         if aggregates is not None and aggregates.dirty:
             try:
                 await self.log.alone(partial(aggregates.write, aggregates.flush()))
             except StoreError as error:
-                aggregates.give_up()
+                aggregates.drop_table()
                 self.warning = error.message
                 return False
         return True
 
     async def save_producers(self) -> bool:
         """Write the producer checkpoint, before retention removes records of the producers."""
-        if self._changes == self._saved:
+        if self._producer_changes == self._saved_producer_changes:
             return True
-        return await self._write(None, self.producers.listed())
+        return await self._write_checkpoints(None, self.producers.checkpoint_entries())
 
-    async def _list_producers(self, end: int) -> bool:
-        """Save the producers that only records below ``end`` prove, before these are removed."""
+    async def _save_unlisted_producers(self, end: int) -> bool:
+        """Save the producers known only from records below ``end``, before they are removed."""
         if self.producers.list_below(end):
-            self._changes += 1
+            self._producer_changes += 1
         return await self.save_producers()
 
     async def compact(self) -> CompactionResult:
@@ -305,32 +327,43 @@ class Partition:
         """
         *closed, active = self.log.extent.bases
         if closed and self.log.is_compacted:
-            current = self._saved_since_startup and self._changes == self._saved
-            if not current and not await self._write(None, self.producers.listed()):
+            is_saved = (
+                self._saved_since_startup and self._producer_changes == self._saved_producer_changes
+            )
+            if not is_saved and not await self._write_checkpoints(
+                None, self.producers.checkpoint_entries()
+            ):
                 return CompactionResult("checkpoint_not_written")
             return await self.log.compact(self.producers.known(), below=active)
         return await self.log.compact()
 
-    async def forget_producers(self, since: int, under_way: set[str]) -> int | None:
+    async def forget_producers(self, since: int, in_transaction: set[str]) -> int | None:
         """Forget producers that have been inactive since ``since``. Return how many were forgotten.
 
-        Producers in ``under_way`` remain. The checkpoint is written first. Otherwise, after a
+        Producers in ``in_transaction`` remain. The checkpoint is written first. Otherwise, after a
         crash, the broker could load an old sequence that is higher than the current sequence of a
         restarted producer. If the checkpoint cannot be written, this returns ``None`` and does not
         forget any producers.
         """
-        silent = self.producers.silent(since) - under_way
-        if not silent:
+        inactive = self.producers.silent(since) - in_transaction
+        if not inactive:
             return 0
-        saved = await self._write(None, self.producers.without(silent))
-        gone = self.producers.silent(since) & silent if saved else set()
-        self.producers.forget(gone)
-        if gone != silent:
-            self.write_producers_anew()
-        return len(gone) if saved else None
+        saved = await self._write_checkpoints(
+            None, self.producers.checkpoint_entries_without(inactive)
+        )
+        forgotten = self.producers.silent(since) & inactive if saved else set()
+        self.producers.forget(forgotten)
+        if forgotten != inactive:
+            self.mark_producers_dirty()
+        return len(forgotten) if saved else None
 
-    async def _write(self, hwm: int | None, producers: Mapping[str, ProducerEntry] | None) -> bool:
-        changes = self._changes
+    async def _write_checkpoints(
+        self, hwm: int | None, producers: Mapping[str, ProducerEntry] | None
+    ) -> bool:
+        """Write the checkpoints that are not ``None``. On failure, set the warning and return
+        False.
+        """
+        changes = self._producer_changes
         try:
             await self.log.alone(partial(self._write_files, hwm, producers))
         except Exception as error:  # catch all errors, because nothing else reports them
@@ -341,11 +374,11 @@ class Partition:
         if hwm is not None:
             self._stored_hwm = hwm
         if producers is not None:
-            self._saved, self._saved_since_startup = changes, True
+            self._saved_producer_changes, self._saved_since_startup = changes, True
         return True
 
     def _write_files(self, hwm: int | None, producers: Mapping[str, ProducerEntry] | None) -> None:
-        fs, log_dir = self._around.fs, self._around.log_dir
+        fs, log_dir = self._context.fs, self._context.log_dir
         if hwm is not None:
             write_hwm(fs, log_dir, *self.key, hwm)
         if producers is not None:
@@ -354,11 +387,11 @@ class Partition:
     async def close(self) -> None:
         """Write all added records, notify the waiting callers, then close the files."""
         await self.log.close()
-        self._tell_watching()
+        self._notify_watchers()
 
-    def close_if_resting(self) -> bool:
+    def close_if_idle(self) -> bool:
         """Close the partition at once if this needs no file job. Return False otherwise."""
-        closed = self.log.close_if_resting()
+        closed = self.log.close_if_idle()
         if closed:
-            self._tell_watching()
+            self._notify_watchers()
         return closed

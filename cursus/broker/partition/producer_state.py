@@ -1,12 +1,14 @@
-"""The producers of a partition, with their accepted and their durable state.
+"""Track the epoch and sequence of a partition's producers, so that ``Partition`` detects retries.
 
-The next request is checked against the accepted state (``state``). The checkpoint contains the
-durable state. If the checkpoint were ahead of the log, a retry could be dropped as a duplicate of a
-lost record. A retry of a record that is not on disk yet waits for the original write.
+The next request is checked against the *accepted* state (``state``), which includes records that
+are not on disk yet. The checkpoint contains the durable state. If the checkpoint were ahead of the
+log, a retry could be dropped as a duplicate of a lost record. A retry of a record that is not on
+disk yet waits for the original write.
 
-Startup cannot tell a forgotten producer from one that began just before a crash, because the
-checkpoint lacks both. So it knows both again. Those that were probably forgotten stay *unlisted*:
-the checkpoint omits them while the log still has their last record.
+The broker *forgets* a producer that has been inactive for a long time. Startup cannot tell a
+forgotten producer from one that began just before a crash, because the checkpoint lacks both. So it
+restores both from the log. Those that were probably forgotten stay *unlisted*: the checkpoint omits
+them while the log still has their last record.
 
 The cost of a batch does not depend on the number of producers, because a batch is checked with a
 small table of changes on top of the complete table.
@@ -41,7 +43,7 @@ class _Run(NamedTuple):
     last: int
     offset: int
 
-    def goes_on_with(self, run: _Run) -> bool:
+    def is_continued_by(self, run: _Run) -> bool:
         """Does ``run`` directly follow this run, both in sequences and in offsets?"""
         count = self.last - self.first + 1
         return (
@@ -51,7 +53,7 @@ class _Run(NamedTuple):
         )
 
 
-_NOTHING: Final[Mapping[str, ProducerEntry]] = {}
+_NO_PRODUCERS: Final[Mapping[str, ProducerEntry]] = {}
 
 
 class Producers(Idempotence):
@@ -65,60 +67,67 @@ class Producers(Idempotence):
         self,
         topic: str,
         clock: MonotonicClock,
-        known: Mapping[str, ProducerEntry] = _NOTHING,
+        known: Mapping[str, ProducerEntry] = _NO_PRODUCERS,
         unlisted: Iterable[str] = (),
     ) -> None:
         super().__init__(dict(known))
         self.durable = dict(known)
         #: The offset of the last record of each unlisted producer.
-        self._unlisted = {name: at for name in unlisted if (at := known[name].offset) is not None}
+        self._unlisted = {
+            name: offset for name in unlisted if (offset := known[name].offset) is not None
+        }
         self._topic = topic
         self._clock = clock
-        self._written: deque[tuple[int, str, ProducerEntry]] = deque()
+        #: The offset, producer and entry of each accepted record that is not on disk yet.
+        self._unsynced: deque[tuple[int, str, ProducerEntry]] = deque()
         #: Offsets of the latest sequences of each producer, as runs of consecutive sequence
         #: numbers. A deque would take 600 bytes for each producer, even for one run.
         self._runs: dict[str, list[_Run]] = {}
         #: Time of the last request of each producer. A producer without an entry has not
         #: sent a request since startup.
-        self._heard: dict[str, int] = {}
-        self._opened = clock()
+        self._last_seen: dict[str, int] = {}
+        self._started_ns = clock()
 
-    def due(self, records: Sequence[Record], *, active: bool, forced: bool = False) -> list[Record]:
+    def filter_duplicates(
+        self, records: Sequence[Record], *, active: bool, forced: bool = False
+    ) -> list[Record]:
         """Return the ``records`` that are not duplicates. This changes no state.
 
         ``active`` means that the topic is idempotent, and ``forced`` means that the request is
         idempotent. If a record breaks a rule, this raises :class:`WriteRefusedError` with the code
         of the rule. The caller must then not add any of the records.
         """
-        found: list[Record] = []
+        new_records: list[Record] = []
         # Each record is also checked against the earlier records of the same request. A temporary
         # table stores these records, so that this check changes no state.
-        above = self if len(records) == 1 else Idempotence(ChainMap({}, self.state))
+        overlay = self if len(records) == 1 else Idempotence(ChainMap({}, self.state))
         for record in records:
             name, epoch, sequence = producer_of(record)
-            result = above.check(name, epoch, sequence, active=active, force=forced)
+            result = overlay.check(name, epoch, sequence, active=active, force=forced)
             if rejected(result):
-                raise self._refused(result, name, epoch, sequence, above.state.get(name))
+                raise self._refusal(result, name, epoch, sequence, overlay.state.get(name))
             if result == "append":
-                found.append(record)
-                if above is not self:
-                    above.appended(name, epoch, sequence, active=active, force=forced)
+                new_records.append(record)
+                if overlay is not self:
+                    overlay.appended(name, epoch, sequence, active=active, force=forced)
             elif name in self.state:
-                self._heard[name] = self._clock()
-        return found
+                self._last_seen[name] = self._clock()
+        return new_records
 
-    def _refused(
-        self, code: str, name: str, epoch: int, sequence: int, held: ProducerEntry | None
+    def _refusal(
+        self, code: str, name: str, epoch: int, sequence: int, current: ProducerEntry | None
     ) -> WriteRefusedError:
         """Create a refusal with the text that existing clients search for.
 
         Source: docs/spec/README.md, decision 78.
         """
-        if code == "stale_producer_epoch" and held is not None:
-            text = f"{reasons.STALE_EPOCH} producer={name} current={held.epoch} got={epoch}"
-        elif code == "sequence_gap" and held is not None:
-            wanted = held.sequence + 1
-            text = f"{reasons.SEQUENCE_GAP} for producer {name}: expected {wanted}, got {sequence}"
+        if code == "stale_producer_epoch" and current is not None:
+            text = f"{reasons.STALE_EPOCH} producer={name} current={current.epoch} got={epoch}"
+        elif code == "sequence_gap" and current is not None:
+            expected = current.sequence + 1
+            text = (
+                f"{reasons.SEQUENCE_GAP} for producer {name}: expected {expected}, got {sequence}"
+            )
         elif code == "sequence_required":
             text = f"{reasons.SEQUENCE_ERROR}: a record of producer {name} has no seqNum"
         else:
@@ -128,11 +137,11 @@ class Producers(Idempotence):
             )
         return WriteRefusedError(code, text, path=self._topic, producer=name)
 
-    def run_is_due(self, run: Sent, *, active: bool, forced: bool) -> bool:
+    def can_append_run(self, run: Sent, *, active: bool, forced: bool) -> bool:
         """Can all records of a run be added? If not, each record must be checked separately.
 
         All records of a run have the same producer and epoch. Raises the same errors as
-        :meth:`due`. This changes no state.
+        :meth:`filter_duplicates`. This changes no state.
         """
         if not (active or forced) or not run.producer:
             return True
@@ -141,7 +150,7 @@ class Producers(Idempotence):
         name = run.producer.decode("utf-8", "surrogateescape")
         result = self.check(name, run.epoch, run.first, active=active, force=forced)
         if rejected(result):
-            raise self._refused(result, name, run.epoch, run.first, self.state.get(name))
+            raise self._refusal(result, name, run.epoch, run.first, self.state.get(name))
         return result == "append"
 
     def run_added(self, run: Sent, first: int, count: int, *, active: bool) -> None:
@@ -154,8 +163,8 @@ class Producers(Idempotence):
             self.state[name] = entry
         if run.runs_on and run.first:
             self._remember(name, _Run(run.epoch, run.first, run.last, first))
-        self._written.append((offset, name, entry))
-        self._heard[name] = self._clock()
+        self._unsynced.append((offset, name, entry))
+        self._last_seen[name] = self._clock()
 
     def added(self, records: Iterable[Record], first: int, *, active: bool) -> None:
         """Record that these records were added to the log from offset ``first`` onwards."""
@@ -168,8 +177,8 @@ class Producers(Idempotence):
                     self.state[name] = entry
                 if sequence:
                     self._remember(name, _Run(epoch, sequence, sequence, offset))
-                self._written.append((offset, name, entry))
-                self._heard[name] = now
+                self._unsynced.append((offset, name, entry))
+                self._last_seen[name] = now
 
     def _remember(self, name: str, run: _Run) -> None:
         """Store the offsets of these sequences for later retries."""
@@ -177,7 +186,7 @@ class Producers(Idempotence):
         if runs is None:
             runs = self._runs[name] = []
         latest = runs[-1] if runs else None
-        if latest is not None and latest.goes_on_with(run):
+        if latest is not None and latest.is_continued_by(run):
             runs[-1] = _Run(run.epoch, latest.first, run.last, latest.offset)
         else:
             runs.append(run)
@@ -192,9 +201,9 @@ class Producers(Idempotence):
         for run in reversed(self._runs.get(name, ())):
             if run.epoch == epoch and run.first <= sequence <= run.last:
                 return run.offset + sequence - run.first
-        held = self.state.get(name)
-        if held is not None and (held.epoch, held.sequence) == (epoch, sequence):
-            return held.offset
+        current = self.state.get(name)
+        if current is not None and (current.epoch, current.sequence) == (epoch, sequence):
+            return current.offset
         return None
 
     def end_of(self, records: Iterable[Record]) -> int:
@@ -202,40 +211,47 @@ class Producers(Idempotence):
 
         When the log is on disk up to this offset, all records of these producers are durable.
         """
-        found = 0
+        end = 0
         for record in records:
-            held = self.state.get(producer_of(record)[0])
-            if held is not None and held.offset is not None:
-                found = max(found, held.offset + 1)
-        return found
+            current = self.state.get(producer_of(record)[0])
+            if current is not None and current.offset is not None:
+                end = max(end, current.offset + 1)
+        return end
 
-    def settle(self, end: int) -> bool:
+    def on_durable(self, end: int) -> bool:
         """Record that everything below ``end`` is on disk.
 
         Return True if this changes the durable state of a producer.
         """
-        more = False
-        while self._written and self._written[0][0] < end:
-            _, name, entry = self._written.popleft()
-            more |= self._raise(name, entry)
-        return more
+        changed = False
+        while self._unsynced and self._unsynced[0][0] < end:
+            _, name, entry = self._unsynced.popleft()
+            changed |= self._advance_durable(name, entry)
+        return changed
 
-    def _raise(self, name: str, entry: ProducerEntry) -> bool:
-        held, was_unlisted = self.durable.get(name), self._unlisted.pop(name, None) is not None
-        if held is not None and (held.epoch, held.sequence) >= (entry.epoch, entry.sequence):
+    def _advance_durable(self, name: str, entry: ProducerEntry) -> bool:
+        """Advance the durable state of a producer. Return True if the checkpoint must change."""
+        current, was_unlisted = self.durable.get(name), self._unlisted.pop(name, None) is not None
+        if current is not None and (current.epoch, current.sequence) >= (
+            entry.epoch,
+            entry.sequence,
+        ):
             return was_unlisted
         self.durable[name] = entry
         return True
 
-    def listed(self) -> dict[str, ProducerEntry]:
+    def checkpoint_entries(self) -> dict[str, ProducerEntry]:
         """Return the contents of the checkpoint."""
-        found = dict(self.durable)
+        entries = dict(self.durable)
         for name in self._unlisted:
-            del found[name]
-        return found
+            del entries[name]
+        return entries
 
     def list_below(self, end: int) -> bool:
-        """List the producers whose last record is below ``end``. Return True if there are any."""
+        """Add the unlisted producers whose last record is below ``end`` to the checkpoint.
+
+        Return True if there are any.
+        """
         names = [name for name, offset in self._unlisted.items() if offset < end]
         for name in names:
             del self._unlisted[name]
@@ -245,7 +261,7 @@ class Producers(Idempotence):
 
     def known(self) -> frozenset[bytes]:
         """Return the IDs of all producers that are not forgotten, as records have them."""
-        names = {*self.state, *self.durable, *(name for _, name, _ in self._written)}
+        names = {*self.state, *self.durable, *(name for _, name, _ in self._unsynced)}
         return frozenset(name.encode("utf-8", "surrogateescape") for name in names)
 
     def silent(self, since: int) -> set[str]:
@@ -253,26 +269,26 @@ class Producers(Idempotence):
 
         This excludes producers with a record that is not on disk yet.
         """
-        waiting = {name for _, name, _ in self._written}
+        unsynced = {name for _, name, _ in self._unsynced}
         known = self.state.keys() | self.durable.keys()
-        return {name for name in known - waiting if self._last_heard(name) < since}
+        return {name for name in known - unsynced if self._last_seen_ns(name) < since}
 
-    def _last_heard(self, name: str) -> int:
-        return self._heard.get(name, self._opened)
+    def _last_seen_ns(self, name: str) -> int:
+        return self._last_seen.get(name, self._started_ns)
 
-    def without(self, names: set[str]) -> dict[str, ProducerEntry]:
+    def checkpoint_entries_without(self, names: set[str]) -> dict[str, ProducerEntry]:
         """Return all listed producers except ``names``.
 
         The checkpoint is written with this list before ``names`` are forgotten.
         """
-        return {name: item for name, item in self.listed().items() if name not in names}
+        return {name: item for name, item in self.checkpoint_entries().items() if name not in names}
 
     def forget(self, names: set[str]) -> None:
         """Forget these producers. Before this call, the checkpoint must be written without them."""
         for name in names:
             self.state.pop(name, None)
             self.durable.pop(name, None)
-            self._heard.pop(name, None)
+            self._last_seen.pop(name, None)
             self._runs.pop(name, None)
             self._unlisted.pop(name, None)
 

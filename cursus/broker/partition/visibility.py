@@ -1,4 +1,4 @@
-"""The visibility of transactions in a partition.
+"""Decide which records of a partition a read-committed consumer gets, for ``fetch``.
 
 The records of a transaction are added to a log only after its commit is decided. Read-committed
 consumers get these records when the journal contains the state ``committed`` and a marker follows
@@ -7,6 +7,9 @@ the records in the partition. A partition without transactions needs no extra wo
 This broker never writes a record that it aborts later. So it forgets a transaction as soon as the
 commit is complete, and keeps only the offset of its marker, in 8 bytes. Only the records that were
 in the log at startup are looked up, because another broker may have written them.
+
+A transaction's *key* is its ID and epoch. ``decide`` is a function that returns the state of a key
+in the journal, and ``high`` is the high watermark.
 
 Source: docs/spec/journal.md, section 5.
 """
@@ -46,9 +49,10 @@ class Visibility:
         #: The offset of the first record that a commit has added since startup.
         self._added_from: int | None = None
         self._marker_offsets = array("Q", index.marker_offsets().tobytes())
-        doubtful = list(_doubtful(index))
+        doubtful = list(_find_doubtful_ranges(index))
+        #: The transactions from before startup whose records may have to be hidden.
         self._doubtful_keys = frozenset(key for _, _, key in doubtful)
-        #: The first offset and the end of each range with records of these keys, in turns.
+        #: The ranges of offsets with records of these keys, as a flat list: first, end, first, …
         self._doubtful_bounds: list[int] = []
         for first, end, _ in sorted(doubtful):
             if self._doubtful_bounds and first <= self._doubtful_bounds[-1]:
@@ -86,7 +90,7 @@ class Visibility:
         del self._marker_offsets[: bisect_left(self._marker_offsets, log_start)]
 
     def stable(self, decide: Decide, log_start: int, high: int) -> int:
-        """Return the first offset that read-committed consumers cannot read yet."""
+        """Return the last stable offset, which read-committed consumers cannot read yet."""
         waiting = self._waiting
         for key, marker in list(waiting.markers.items()):
             first = waiting.open[key].first_offset if key in waiting.open else -1
@@ -95,14 +99,14 @@ class Visibility:
         return last_stable_offset(waiting, decide, first_offset=log_start, high=high)
 
     def unsettled(self, first: int, end: int) -> Collection[TransactionKey]:
-        """The keys for which :meth:`shows` may refuse more than markers in a range of offsets.
+        """Return the transactions whose records may be hidden in a range of offsets.
 
         The range excludes ``end``, which must not be above the last stable offset.
         """
         if self._added_from is not None:
             end = min(end, self._added_from)
-        at = bisect_right(self._doubtful_bounds, first)
-        overlaps = at % 2 or at < bisect_left(self._doubtful_bounds, end)
+        index = bisect_right(self._doubtful_bounds, first)
+        overlaps = index % 2 or index < bisect_left(self._doubtful_bounds, end)
         return self._doubtful_keys if first < end and overlaps else ()
 
     def shows(self, record: Record, decide: Decide, high: int) -> bool:
@@ -123,8 +127,8 @@ class Visibility:
         )
 
 
-def _doubtful(index: TransactionIndex) -> Iterator[tuple[int, int, TransactionKey]]:
-    """The first offset, the end and the key of all records that may be hidden.
+def _find_doubtful_ranges(index: TransactionIndex) -> Iterator[tuple[int, int, TransactionKey]]:
+    """Yield the first offset, the end and the key of each transaction that may be hidden.
 
     If a commit marker contradicts the journal, the last stable offset is before its records.
     """
@@ -136,12 +140,12 @@ def _doubtful(index: TransactionIndex) -> Iterator[tuple[int, int, TransactionKe
             yield records.first_offset, max(end, records.first_offset + 1), key
 
 
-def visible_after(plan: Plan) -> dict[Key, Visibility]:
+def visibility_after_startup(plan: Plan) -> dict[Key, Visibility]:
     """Return the transactions that each partition will have when startup is complete.
 
     ``plan`` describes this startup.
     """
-    found = {
+    by_partition = {
         key: Visibility(partition.transactions)
         for key, partition in plan.partitions.items()
         if not partition.transactions.is_empty
@@ -149,7 +153,7 @@ def visible_after(plan: Plan) -> dict[Key, Visibility]:
     for append in (item for commit in plan.commits for item in commit.appends):
         first = append.records[0]
         key = (first.topic.decode("utf-8", "surrogateescape"), first.partition)
-        if key not in found:
-            found[key] = Visibility(TransactionIndex(*key))
-        found[key].added(append.records, first.offset)
-    return found
+        if key not in by_partition:
+            by_partition[key] = Visibility(TransactionIndex(*key))
+        by_partition[key].added(append.records, first.offset)
+    return by_partition

@@ -1,4 +1,8 @@
-"""A cut: the files of a running broker as they were at one moment, for a backup.
+"""Give a backup a consistent *cut*: the files of a running broker as they were at one moment.
+
+``Storage.cut`` begins a :class:`Cut`, and the backup then lists and reads its files. Meanwhile, the
+engine runs its file jobs (functions that work on files, in a thread) through :class:`Cuts`, which
+tells the cut about each change in advance, as in a copy-on-write snapshot.
 
 The moment lies between two file jobs of every log. Jobs that began earlier belong to the cut, and
 all later jobs do not. A job depends only on jobs that have ended, so the files of a cut agree, and
@@ -36,8 +40,9 @@ from cursus.storage.errors import reason
 #: A replaced file of at most this size is kept in memory. Checkpoints are replaced four times a
 #: second, and there can be more of them than descriptors.
 _SMALL: Final = 64 << 10
-_MEMORY: Final = 64 << 20
+_MAX_MEMORY_BYTES: Final = 64 << 20
 
+#: What a job will change: only the status of a file, its name, or its size to this number.
 Change = Literal["status", "name"] | int
 Opener = Callable[[str], ReadableFile]
 
@@ -76,13 +81,15 @@ class Cut:
         self._open = opener or files.open_read
         self._running = running
         self._descriptors = self._free_descriptors = descriptors
-        self._free_memory = _MEMORY
+        self._free_memory = _MAX_MEMORY_BYTES
         self._lock = Lock()
         #: The status of each path at the moment of the cut, or ``None`` if it did not exist.
         self._statuses: dict[str, FileStatus | None] = {}
-        self._kept: dict[str, ReadableFile | bytes] = {}
-        self._waiting: dict[str, None] = {}
-        #: For each file that was handed out: is it safe from later changes?
+        #: The old content of files that jobs have replaced, removed or truncated.
+        self._preserved: dict[str, ReadableFile | bytes] = {}
+        #: The files that :meth:`take` has not returned yet, as an ordered set.
+        self._remaining: dict[str, None] = {}
+        #: For each file that :meth:`take` has returned: is it safe from later changes?
         self._taken: dict[str, bool] = {}
         #: Directories of deleted topics that could not be removed.
         self.leftover: Collection[str] = ()
@@ -101,61 +108,67 @@ class Cut:
 
     def _end(self, why: str) -> None:
         self.ended = self.ended or why
-        while self._kept:
-            content = self._kept.popitem()[1]
+        while self._preserved:
+            content = self._preserved.popitem()[1]
             if not isinstance(content, bytes):
                 content.close()
 
     # -- for the broker --------------------------------------------------------------------
 
-    def before(self, whole_path: str, change: Change) -> None:
+    def before(self, full_path: str, change: Change) -> None:
         """Save what a change would destroy. A number is the new size. This never raises."""
-        path = whole_path.removeprefix(self._root)
+        path = full_path.removeprefix(self._root)
         with self._lock:
             if self.ended is not None or self._taken.get(path):
                 return
             try:
-                status = self._note(path)
-                if status is None or status.type != "file" or path in self._kept:
+                status = self._record_status(path)
+                if status is None or status.type != "file" or path in self._preserved:
                     return
                 if change == "name" and path in self._taken:
                     self._taken[path] = True  # the reader has it open, and no job can reach it now
                 elif change == "name":
-                    self._keep(path, status.size, in_place=False)
+                    self._preserve(path, status.size, in_place=False)
                 elif isinstance(change, int) and change < status.size:
-                    self._keep(path, status.size, in_place=True)
+                    self._preserve(path, status.size, in_place=True)
             except OSError as error:
                 self._end(f"the broker could not keep {path}: {reason(error)}")
 
-    def _note(self, path: str) -> FileStatus | None:
+    def _record_status(self, path: str) -> FileStatus | None:
+        """Return the status of a path in the cut. The first call records it."""
         if path not in self._statuses:
-            wanted = self._is_wanted(path)
-            status = self._files.status(self._root + path) if wanted else None
+            is_included = self._is_included(path)
+            status = self._files.status(self._root + path) if is_included else None
             # Such a file vanishes when the broker closes it. A topic can have the same name.
-            passing = self._running and os.path.basename(path).startswith(layout.DELETED_WHILE_OPEN)
-            self._statuses[path] = None if passing and status and status.type == "file" else status
+            is_transient = self._running and os.path.basename(path).startswith(
+                layout.DELETED_WHILE_OPEN
+            )
+            self._statuses[path] = (
+                None if is_transient and status and status.type == "file" else status
+            )
         return self._statuses[path]
 
-    def _is_wanted(self, path: str) -> bool:
+    def _is_included(self, path: str) -> bool:
         parts = tuple(path.split("/"))
         kind = layout.classify(parts, directory=False).kind
         if kind is FileKind.CHECKSUM_LIST or parts[0] in self.leftover:
             return False
-        what = layout.file_class(kind)
+        file_class = layout.file_class(kind)
         # The temporary lifecycle marker is the intent of a truncation, which startup continues.
-        if what is FileClass.TEMPORARY and kind is not FileKind.LIFECYCLE_EPOCH_TEMP:
+        if file_class is FileClass.TEMPORARY and kind is not FileKind.LIFECYCLE_EPOCH_TEMP:
             return not self._running
-        return what is not FileClass.LOCK
+        return file_class is not FileClass.LOCK
 
-    def _keep(self, path: str, size: int, *, in_place: bool) -> None:
+    def _preserve(self, path: str, size: int, *, in_place: bool) -> None:
+        """Preserve the content of a file in memory or with a descriptor, or else end the cut."""
         if (in_place or size <= _SMALL) and size <= self._free_memory and path not in self._taken:
             with self._open(self._root + path) as file:
-                self._kept[path] = content = file.pread(size, 0)
+                self._preserved[path] = content = file.pread(size, 0)
             self._free_memory -= len(content)
         elif in_place:
             self._end(f"the broker shortened {path}")
         elif self._free_descriptors:
-            self._kept[path] = self._open(self._root + path)
+            self._preserved[path] = self._open(self._root + path)
             self._free_descriptors -= 1
         else:
             self._end(
@@ -174,33 +187,35 @@ class Cut:
         while directories:
             directories += self._walk(directories.pop())
         with self._lock:
-            self._require_whole()
-            found = {path: item for path, item in self._statuses.items() if item is not None}
-        parents = {os.path.dirname(path) for path in found}
-        found = {p: found[p] for p in sorted(found) if p in parents or not _is_litter(p)}
-        self._waiting = {path: None for path in reversed(found) if found[path].type == "file"}
-        return found
+            self._require_not_lost()
+            statuses = {path: item for path, item in self._statuses.items() if item is not None}
+        parents = {os.path.dirname(path) for path in statuses}
+        statuses = {p: statuses[p] for p in sorted(statuses) if p in parents or not _is_ignored(p)}
+        self._remaining = {
+            path: None for path in reversed(statuses) if statuses[path].type == "file"
+        }
+        return statuses
 
     def _walk(self, directory: str) -> list[str]:
-        """Note the entries of a directory, and return those that are directories.
+        """Record the entries of a directory, and return those that are directories.
 
-        If the walk misses an entry, a job has noted it and then removed it.
+        If the walk misses an entry, a job has recorded it and then removed it.
         """
         try:
             names = self._files.list_directory(self._root + directory)
         except (FileNotFoundError, PermissionError) as error:
-            if isinstance(error, PermissionError) and not _is_litter(directory):
+            if isinstance(error, PermissionError) and not _is_ignored(directory):
                 raise
             names = []
-        if _is_litter(directory) and not any(map(layout.persisted_partition, names)):
+        if _is_ignored(directory) and not any(map(layout.persisted_partition, names)):
             return []  # lost+found or the snapshots of a file system, and not a topic of that name
-        below = []
+        subdirectories = []
         for path in (os.path.join(directory, name) for name in names):
             with self._lock:
-                status = self._note(path)
+                status = self._record_status(path)
             if status is not None and status.type == "directory":
-                below.append(path)
-        return below
+                subdirectories.append(path)
+        return subdirectories
 
     def take(self) -> CutFile | None:
         """Hand out the next file, or ``None`` after the last one. The caller closes the file.
@@ -209,20 +224,20 @@ class Cut:
         :class:`CutLostError`.
         """
         with self._lock:
-            self._require_whole()
-            if not self._waiting:
+            self._require_not_lost()
+            if not self._remaining:
                 return None
             content: ReadableFile | bytes
-            kept = bool(self._kept)
+            kept = bool(self._preserved)
             if kept:
-                path, content = self._kept.popitem()
-                del self._waiting[path]
+                path, content = self._preserved.popitem()
+                del self._remaining[path]
                 if isinstance(content, bytes):
                     self._free_memory += len(content)
                 else:
                     self._free_descriptors += 1
             else:
-                path = self._waiting.popitem()[0]
+                path = self._remaining.popitem()[0]
                 content = self._open(self._root + path)
             # Memory and removed files cannot change, so later changes of the name do not matter.
             self._taken[path] = kept
@@ -233,19 +248,20 @@ class Cut:
     def copied(self, paths: Collection[str]) -> None:
         """Confirm that these files were intact until now. Raises :class:`CutLostError`."""
         with self._lock:
-            self._require_whole()
+            self._require_not_lost()
             self._taken.update((path, True) for path in paths if path in self._taken)
 
-    def _require_whole(self) -> None:
+    def _require_not_lost(self) -> None:
         if self.ended is not None:
             raise CutLostError(self.ended)
 
 
-def _is_litter(path: str) -> bool:
+def _is_ignored(path: str) -> bool:
+    """Is this a directory that the broker ignores, such as ``lost+found``?"""
     return layout.is_litter(path, directory=True)
 
 
-class _Job(local):
+class _CurrentJob(local):
     """The cuts that were open when the job of this thread began."""
 
     cuts: tuple[Cut, ...] = ()
@@ -259,11 +275,11 @@ class _Job(local):
 
 
 class Cuts:
-    """The open cuts of a broker. The engine uses :attr:`files` and :meth:`door` for all jobs."""
+    """The open cuts of a broker. All file jobs use :attr:`files` and :meth:`submit`."""
 
-    def __init__(self, files: FileSystem, door: Door) -> None:
-        self._door = door
-        self._job = _Job()
+    def __init__(self, files: FileSystem, executor: Door) -> None:
+        self._executor = executor
+        self._job = _CurrentJob()
         self._open: tuple[Cut, ...] = ()
         self.files: FileSystem = _WatchedFiles(files, self._job)
 
@@ -277,17 +293,17 @@ class Cuts:
         return any(cut.crowded for cut in self._open)
 
     def door(self, job: Job, done: Done) -> None:
-        """Run a job that belongs to none of the open cuts."""
+        """Pass a job to the executor. The job reports its changes to all cuts that are open now."""
         if self._open:
             self._open = tuple(cut for cut in self._open if cut.ended is None)
             job = partial(self._job.run, self._open, job)
-        self._door(job, done)
+        self._executor(job, done)
 
 
 class _WatchedFiles:
     """A file system that announces each change to the cuts of the running job."""
 
-    def __init__(self, files: FileSystem, job: _Job) -> None:
+    def __init__(self, files: FileSystem, job: _CurrentJob) -> None:
         self._files = files
         self._job = job
 

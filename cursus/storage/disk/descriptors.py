@@ -1,7 +1,7 @@
 """Divide the file descriptors of the process between clients, logs and everything else.
 
-Each part has its own share, so that clients cannot take the descriptors that the storage or the
-health pages need.
+The server and ``open_logs`` take their limits from here. Each part has its own share, so that
+clients cannot take the descriptors that the storage or the health pages need.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ HTTP_CONNECTIONS: Final = 16
 RESERVE: Final = 2 * HTTP_CONNECTIONS + 16 * 5 + 32
 #: Maximum number of descriptors for one log: the log file, the index, the lock, and a new file that
 #: is opened before an old file is closed.
-_EACH_LOG: Final = 4
+_DESCRIPTORS_PER_LOG: Final = 4
 _UNLIMITED: Final = 1 << 20
 
 
@@ -35,9 +35,9 @@ def limit() -> int:
 
 def shares(descriptors: int, wanted_clients: int) -> Shares:
     """Divide ``descriptors``. Clients get at most three quarters of what the reserve leaves."""
-    rest = descriptors - RESERVE
-    clients = min(wanted_clients, max(rest * 3 // 4, 8))
-    return Shares(clients, max((rest - clients) // _EACH_LOG, 4))
+    available = descriptors - RESERVE
+    clients = min(wanted_clients, max(available * 3 // 4, 8))
+    return Shares(clients, max((available - clients) // _DESCRIPTORS_PER_LOG, 4))
 
 
 def needed_for(clients: int) -> int:

@@ -205,7 +205,7 @@ def discard(files: FileSystem, path: str) -> None:
             files.unlink(path)
 
 
-def _nobody(_operation: Operation) -> None:
+def _no_observer(_operation: Operation) -> None:
     """The default observer, which does nothing."""
 
 
@@ -235,13 +235,13 @@ class AppendFile:
         torn tail, and a torn tail in ``__consumer_offsets`` prevents the next startup.
         """
         position = self.size
-        self._begin("write", position, data)
+        self._before_operation("write", position, data)
         try:
             self._write(position, data)
         except BaseException as error:
             self._failed = True
             if isinstance(error, OSError):
-                self._take_back(position)
+                self._remove_partial_write(position)
             raise
         self.size += len(data)
         return position
@@ -254,7 +254,7 @@ class AppendFile:
         """
         if position < 0 or position + len(data) > self.size:
             raise ValueError(f"{self.path}: {len(data)} bytes at {position} extend past the end")
-        self._begin("write", position, data)
+        self._before_operation("write", position, data)
         try:
             self._write(position, data)
         except BaseException:
@@ -263,7 +263,7 @@ class AppendFile:
 
     def truncate(self, size: int) -> None:
         """Set the size in bytes. New bytes are zeros. Raises ``OSError``."""
-        self._begin("truncate", size)
+        self._before_operation("truncate", size)
         try:
             os.ftruncate(self._descriptor, size)
         except BaseException:
@@ -278,7 +278,7 @@ class AppendFile:
         Raises ``OSError``, and never repeats a failed fsync.
         """
         size = self.size
-        self._begin("fsync")
+        self._before_operation("fsync")
         try:
             sync_to_disk(self._descriptor)
         except BaseException:
@@ -304,19 +304,20 @@ class AppendFile:
             written = os.pwrite(self._descriptor, view, position + len(data) - len(view))
             view = view[written:]
 
-    def _take_back(self, size: int) -> None:
+    def _remove_partial_write(self, size: int) -> None:
         """Remove the remains of a failed write. Bytes after ``size`` were never acknowledged."""
         with suppress(OSError):
             if os.fstat(self._descriptor).st_size > size:
                 self._observer(Operation("truncate", self.path, size))
                 os.ftruncate(self._descriptor, size)
 
-    def _begin(
+    def _before_operation(
         self, kind: Kind, position: int | None = None, data: bytes | memoryview = b""
     ) -> None:
+        """Refuse the operation if an earlier one has failed. Otherwise notify the observer."""
         if self._failed:
             raise WriteUnavailableError(self.path)
-        if self._observer is not _nobody:
+        if self._observer is not _no_observer:
             try:
                 self._observer(Operation(kind, self.path, position, bytes(data)))
             except BaseException:
@@ -356,7 +357,7 @@ class Durable:
     followed.
     """
 
-    def __init__(self, observer: Observer = _nobody) -> None:
+    def __init__(self, observer: Observer = _no_observer) -> None:
         self._observer = observer
 
     def create(self, path: str) -> WritableFile:
@@ -454,16 +455,16 @@ class Durable:
     def status(self, path: str) -> FileStatus | None:
         """Return the status of a path, or ``None`` if it does not exist."""
         try:
-            found = os.lstat(path)
+            status = os.lstat(path)
         except FileNotFoundError:
             return None
         return FileStatus(
-            _TYPES.get(stat.S_IFMT(found.st_mode), "other"),
-            found.st_size,
-            found.st_mtime_ns,
-            stat.S_IMODE(found.st_mode),
-            found.st_dev,
-            found.st_ino,
+            _TYPES.get(stat.S_IFMT(status.st_mode), "other"),
+            status.st_size,
+            status.st_mtime_ns,
+            stat.S_IMODE(status.st_mode),
+            status.st_dev,
+            status.st_ino,
             read_birth_ns(path),
         )
 
@@ -482,6 +483,6 @@ class Durable:
         return AppendFile(path, os.open(path, flags, FILE_MODE), self._observer)
 
 
-def real_file_system(observer: Observer = _nobody) -> FileSystem:
+def real_file_system(observer: Observer = _no_observer) -> FileSystem:
     """Return the real file system. It first passes each durable change to ``observer``."""
     return Durable(observer)

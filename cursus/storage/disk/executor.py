@@ -1,10 +1,11 @@
 """Run file jobs that may block, and return their results to the event loop.
 
-A door is a function that takes a job (a function that works on files) and a callback. The broker's
-door runs jobs in a pool of threads, and callbacks on the event loop. For scripts, the job runs
-immediately on the caller's thread. In simulations, jobs take virtual time.
+A *job* is a function without arguments that works on files. An *executor* takes a job and a
+callback for its result. The broker's executor runs jobs in a pool of threads, and callbacks on the
+event loop. For scripts, the job runs immediately on the caller's thread. In simulations, jobs take
+virtual time.
 
-The owner of a file starts one job at a time, so jobs need no locks (``log_queue``).
+The owner of a file starts one job at a time, so jobs need no locks (``write_queue``).
 
 Source: docs/design.md, principle 12.
 """
@@ -23,9 +24,10 @@ from cursus.storage.disk.loop_affinity import require_owner
 T = TypeVar("T")
 #: Number of threads that wait for disks. Each file has at most one fsync in progress.
 WORKERS: Final = 16
-#: A thread that is older ends instead of waiting for the next job. glibc keeps some freed blocks
-#: for each thread until it ends. They split the free parts of the heap, which would grow for hours.
-_LIFE_SECONDS: Final = 10
+#: A worker thread older than this many seconds ends instead of waiting for the next job. glibc
+#: keeps some freed blocks for each thread until it ends. They split the free parts of the heap,
+#: which would grow for hours.
+_MAX_THREAD_AGE_SECONDS: Final = 10
 
 Job = Callable[[], Any]
 #: Called on the event loop with the result of a job, or with its error.
@@ -59,32 +61,32 @@ class ThreadDoor:
 
     A job goes to the thread that became idle last, and wakes no other thread. The threads of
     a ``ThreadPoolExecutor`` take turns and compete for the interpreter lock, which delays a client
-    that waits for each answer.
+    that waits for each response.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, workers: int = WORKERS) -> None:
         self._loop = loop
-        self._most = workers
+        self._max_workers = workers
         self._threads: list[Thread] = []
-        self._guard = Lock()
+        self._lock = Lock()
         self._jobs: deque[tuple[Job, Done]] = deque()
         #: The locks on which the idle threads wait.
         self._idle: list[Lock] = []
         self._closed = False
 
     def __call__(self, job: Job, done: Done) -> None:
-        with self._guard:
+        with self._lock:
             if self._closed:
                 raise RuntimeError("the door is closed")
-            if not self._idle and len(self._threads) < self._most:
+            if not self._idle and len(self._threads) < self._max_workers:
                 self._start_thread()
             self._jobs.append((job, done))
             if self._idle:
                 self._idle.pop().release()
 
     def _start_thread(self) -> None:
-        # A door that was not closed must not keep the program from ending.
-        thread = Thread(target=self._work, name="storage", daemon=True)
+        # An executor that was not closed must not keep the program from ending.
+        thread = Thread(target=self._run_worker, name="storage", daemon=True)
         try:
             thread.start()
         except RuntimeError:  # the system permits no more threads, so the job waits for a busy one
@@ -93,23 +95,24 @@ class ThreadDoor:
         else:
             self._threads.append(thread)
 
-    def _work(self) -> None:
-        wake, old_at = Lock(), time.monotonic() + _LIFE_SECONDS
-        wake.acquire()
+    def _run_worker(self) -> None:
+        """Run jobs in a worker thread, until the executor closes or the thread is too old."""
+        wakeup, retire_at = Lock(), time.monotonic() + _MAX_THREAD_AGE_SECONDS
+        wakeup.acquire()
         while True:
-            with self._guard:
-                found = self._jobs.popleft() if self._jobs else None
-                if found is None:
+            with self._lock:
+                next_job = self._jobs.popleft() if self._jobs else None
+                if next_job is None:
                     if self._closed:
                         return
-                    if time.monotonic() >= old_at and len(self._threads) > 1:
+                    if time.monotonic() >= retire_at and len(self._threads) > 1:
                         self._threads.remove(current_thread())
                         return
-                    self._idle.append(wake)
-            if found is None:
-                wake.acquire()
+                    self._idle.append(wakeup)
+            if next_job is None:
+                wakeup.acquire()
             else:
-                self._run(*found)
+                self._run(*next_job)
 
     def _run(self, job: Job, done: Done) -> None:
         result, failure = None, None
@@ -124,7 +127,7 @@ class ThreadDoor:
 
     def close(self) -> None:
         """Wait for all submitted jobs, then stop the threads."""
-        with self._guard:
+        with self._lock:
             self._closed = True
             while self._idle:
                 self._idle.pop().release()
@@ -132,25 +135,25 @@ class ThreadDoor:
             thread.join()
 
 
-async def through(door: Door, loop: asyncio.AbstractEventLoop, job: Job) -> Any:
-    """Run a job through a door, and return its result."""
-    require_owner(loop, door)
-    answer: asyncio.Future[Any] = loop.create_future()
-    door(job, lambda result, error: settle(answer, result, error))
-    return await answer
+async def through(executor: Door, loop: asyncio.AbstractEventLoop, job: Job) -> Any:
+    """Run a job in an executor, and return its result."""
+    require_owner(loop, executor)
+    future: asyncio.Future[Any] = loop.create_future()
+    executor(job, lambda result, error: resolve_future(future, result, error))
+    return await future
 
 
-async def unaffected(task: asyncio.Future[T]) -> T:
+async def await_shielded(task: asyncio.Future[T]) -> T:
     """Wait for a task that continues if the caller is cancelled. Its error is then ignored."""
     task.add_done_callback(lambda done: done.cancelled() or done.exception())
     return await asyncio.shield(task)
 
 
-def settle(answer: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
+def resolve_future(future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
     """Set the result or the error of a future, unless the future was cancelled."""
-    if answer.done():
+    if future.done():
         return
     if error is None:
-        answer.set_result(result)
+        future.set_result(result)
     else:
-        answer.set_exception(error)
+        future.set_exception(error)

@@ -15,12 +15,13 @@ from typing import Final
 from cursus.formats.timestamps import UnixClock
 from cursus.host.room import reserve_bytes
 from cursus.storage.disk.durable import FileSystem
-from cursus.storage.disk.log_once import Episode
+from cursus.storage.disk.log_once import LoggedFailure
 from cursus.storage.errors import WriteRefusedError, reason
 
 _SECOND_NS: Final = 1_000_000_000
-#: If a write of this size in bytes still fits, the refusal of a larger one is no shortage.
-_USUAL_WRITE: Final = 1 << 20
+#: If a write of this size in bytes still fits, the disk is not reported as full, even though a
+#: larger write was refused.
+_TYPICAL_WRITE_BYTES: Final = 1 << 20
 
 
 class FreeSpaceGuard:
@@ -43,15 +44,16 @@ class FreeSpaceGuard:
         self._clock = clock
         self._min_bytes = min_bytes
         self._min_percent = min_percent
-        self._on = min_bytes > 0 or min_percent > 0
-        self._asked_ns: int | None = None
+        self._enabled = min_bytes > 0 or min_percent > 0
+        self._last_read_ns: int | None = None
         #: Number of bytes that must remain free, and number of bytes that can be written before the
         #: free space is read again.
-        self._minimum = self._room = 0
+        self._minimum = self._available = 0
+        #: Number of permitted bytes that are not on disk yet.
         self._unwritten = 0
-        self._episode = Episode()
-        #: The size of the largest refused write of the episode. The episode ends when it would fit.
-        self._refused = 0
+        self._failure = LoggedFailure()
+        #: The size of the largest write refused during a shortage, which ends when it would fit.
+        self._largest_refused = 0
 
     def grant(self, required: int) -> None:
         """Permit a write of ``required`` bytes. Raises :class:`WriteRefusedError`.
@@ -60,7 +62,7 @@ class FreeSpaceGuard:
         """
         if not self.may_use_reserve:
             self.require(required)
-        self._room -= required
+        self._available -= required
         self._unwritten += required
 
     def written(self, size: int) -> None:
@@ -69,21 +71,21 @@ class FreeSpaceGuard:
 
     def require(self, required: int) -> None:
         """Raise :class:`WriteRefusedError` if a write of ``required`` bytes is not permitted."""
-        if not self._on:
+        if not self._enabled:
             return
         try:
             now = self._clock()
-            if self._asked_ns is None or not 0 <= now - self._asked_ns < _SECOND_NS:
-                self._ask(now)
+            if self._last_read_ns is None or not 0 <= now - self._last_read_ns < _SECOND_NS:
+                self._read_free_space(now)
         except OSError as error:
             self.refusals += 1
-            text = self._unreadable(error)
+            text = self._report_unreadable(error)
             raise WriteRefusedError("insufficient_disk_space", text, path=self._log_dir) from error
-        if required > self._room:
+        if required > self._available:
             self.refusals += 1
-            self._refused = max(self._refused, required)
-            self._begin_episode()
-            free, minimum = self._room + self._minimum, self._minimum
+            self._largest_refused = max(self._largest_refused, required)
+            self._log_shortage()
+            free, minimum = self._available + self._minimum, self._minimum
             left = max(free - required, 0)
             raise WriteRefusedError(
                 "insufficient_disk_space",
@@ -102,33 +104,35 @@ class FreeSpaceGuard:
     def shortage(self) -> str | None:
         """Read the free space. Return the reason why usual writes are refused, or ``None``."""
         try:
-            self._ask(self._clock())
+            self._read_free_space(self._clock())
         except OSError as error:
-            return self._unreadable(error)
-        if not self._on or self._room >= min(self._refused, _USUAL_WRITE):
+            return self._report_unreadable(error)
+        if not self._enabled or self._available >= min(self._largest_refused, _TYPICAL_WRITE_BYTES):
             return None
-        self._begin_episode()
-        free = self._room + self._minimum
-        required = self._minimum + min(self._refused, _USUAL_WRITE)
+        self._log_shortage()
+        free = self._available + self._minimum
+        required = self._minimum + min(self._largest_refused, _TYPICAL_WRITE_BYTES)
         return f"insufficient filesystem headroom: free={free} required={required}"
 
-    def _begin_episode(self) -> None:
-        self._episode.begin(
+    def _log_shortage(self) -> None:
+        self._failure.begin(
             f"writes are refused, because the disk of {self._log_dir} has "
-            f"{self._room + self._minimum:,} free bytes and {self._minimum:,} must stay free; "
+            f"{self._available + self._minimum:,} free bytes and {self._minimum:,} must stay free; "
             "they resume when there is more space"
         )
 
-    def _unreadable(self, error: OSError) -> str:
-        self._asked_ns = None
+    def _report_unreadable(self, error: OSError) -> str:
+        """Log that the free space cannot be read, and return the reason."""
+        self._last_read_ns = None
         text = f"the free space cannot be read: {reason(error)}"
-        self._episode.begin(f"writes to {self._log_dir} are refused, because {text}")
+        self._failure.begin(f"writes to {self._log_dir} are refused, because {text}")
         return text
 
-    def _ask(self, now: int) -> None:
+    def _read_free_space(self, now: int) -> None:
+        """Read the free space from the file system, and compute how much can still be written."""
         free = self._fs.free_bytes(self._log_dir)
-        self._asked_ns, self._minimum = now, self.reserve()
-        self._room = free - self._minimum - self._unwritten
-        if self._room >= self._refused:
-            self._refused = 0
-            self._episode.end(f"the disk of {self._log_dir} has enough free space again")
+        self._last_read_ns, self._minimum = now, self.reserve()
+        self._available = free - self._minimum - self._unwritten
+        if self._available >= self._largest_refused:
+            self._largest_refused = 0
+            self._failure.end(f"the disk of {self._log_dir} has enough free space again")

@@ -1,4 +1,6 @@
-"""Locks of a store: ``flock`` on files that are never written and never removed.
+"""File locks that keep two processes from writing to the same log directory or partition.
+
+The engine takes them with ``flock``, on files that are never written and never removed.
 
 The existence of a lock file does not mean that it is locked. The kernel holds the lock, and
 releases it when the process ends. The broker does not use POSIX record locks, because a process
@@ -52,13 +54,13 @@ class FileLock:
     :class:`StorageLockedError` immediately if this or another process holds the lock. Raises
     ``OSError`` if the file cannot be opened or is not a regular file.
 
-    Forked processes share the lock, and it ends when the last of them closes it. With ``alone``, it
-    ends when the process that took it closes it.
+    Forked processes share the lock, and it ends when the last of them closes it. With
+    ``ends_with_owner``, it ends when the process that took it closes it.
     """
 
-    def __init__(self, path: str, *, alone: bool = False) -> None:
+    def __init__(self, path: str, *, ends_with_owner: bool = False) -> None:
         self.path = path
-        self._taker: int | None = None
+        self._owner_pid: int | None = None
         flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         self._descriptor = os.open(path, flags, 0o600)
         try:
@@ -71,13 +73,13 @@ class FileLock:
         except BaseException:
             self.close()
             raise
-        self._taker = os.getpid() if alone else None
+        self._owner_pid = os.getpid() if ends_with_owner else None
 
     def close(self) -> None:
         """Release the lock. The file remains. You can call this twice."""
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
-            if self._taker == os.getpid():
+            if self._owner_pid == os.getpid():
                 with suppress(OSError):
                     fcntl.flock(descriptor, fcntl.LOCK_UN)
             os.close(descriptor)
@@ -102,29 +104,36 @@ def lock_log_directory(log_dir: str) -> FileLock:
 def lock_partition(log_dir: str, topic: str, partition: int) -> FileLock:
     """Take the lock of one partition.
 
-    A log releases it when it rests. An idle forked child must not keep it from taking it again.
+    An idle log closes its files and releases this lock. A forked child that has inherited the
+    descriptor must not prevent the log from taking the lock again.
     """
     name = layout.topic_file(topic, layout.partition_lock(partition))
-    return FileLock(os.path.join(log_dir, name), alone=True)
+    return FileLock(os.path.join(log_dir, name), ends_with_owner=True)
 
 
-class Writer(NamedTuple):
-    """The process that wrote last. ``depth`` counts the forks between the start and itself."""
+class LastWriter(NamedTuple):
+    """The process that wrote last.
+
+    ``calls`` counts the writing calls of all processes so far. ``depth`` counts the forks between
+    the process that started the engine and this process.
+    """
 
     calls: int
     pid: int
     depth: int
 
 
-class TurnRecord:
-    """A file without a name that forked processes share (``turns``). ``with`` locks it.
+class LastWriterRecord:
+    """An anonymous file that tells forked copies of a blocking engine which process wrote last.
 
-    This uses POSIX record locks, because a child does not inherit them. The first byte is the lock
-    of a call. A writer also locks the byte at its process ID, until it closes the file or ends.
+    ``blocking_lock`` uses it, and ``with`` locks it. These are POSIX record locks, because a child
+    does not inherit them. The first byte is locked during a call. A writer also locks the byte at
+    its process ID until it closes the file or ends, which shows the others that it is alive.
 
-    The process that created the record cannot see a fork from C. So until a child calls
-    :meth:`end_solo`, it takes no lock, and counts its calls in shared memory (:meth:`count_solo`).
-    Each side first stores its own word and then loads the other's, so at least one sees the other.
+    The process that created the record cannot see a fork from C. So it begins in *solo* mode, in
+    which it takes no lock and counts its calls in shared memory (:meth:`count_solo`), until a child
+    calls :meth:`end_solo`. Each side first stores its own value and then loads the other's, so at
+    least one of them notices the other.
     """
 
     _FORMAT: Final = struct.Struct("qqq")
@@ -137,7 +146,7 @@ class TurnRecord:
             os.unlink(name)
         self.close = weakref.finalize(self, os.close, self._descriptor)
         self.close.atexit = False  # a program can close its engine in an exit handler
-        self._announced = 0
+        self._locked_pid = 0
         #: The number of solo calls, and whether a child has ended them.
         self._solo = memoryview(mmap.mmap(-1, 16)).cast("q")
         #: The number of solo calls whose results this process has.
@@ -167,19 +176,19 @@ class TurnRecord:
         seen, self._solo_calls = self._solo_calls, -1
         return seen in {-1, solo[0]}
 
-    def read(self) -> Writer:
+    def read(self) -> LastWriter:
         """Return the last writer."""
-        return Writer(*self._FORMAT.unpack(os.pread(self._descriptor, self._FORMAT.size, 0)))
+        return LastWriter(*self._FORMAT.unpack(os.pread(self._descriptor, self._FORMAT.size, 0)))
 
     def write(self, calls: int, depth: int) -> None:
         """Make this process the last writer."""
         pid = os.getpid()
-        if self._announced != pid:
+        if self._locked_pid != pid:
             fcntl.lockf(self._descriptor, fcntl.LOCK_EX, 1, pid)
-            self._announced = pid
+            self._locked_pid = pid
         os.pwrite(self._descriptor, self._FORMAT.pack(calls, pid, depth), 0)
 
-    def is_other_alive(self, writer: Writer) -> bool:
+    def is_other_alive(self, writer: LastWriter) -> bool:
         """Is ``writer`` another process that has neither closed the file nor ended?"""
         if writer.pid == os.getpid():
             return False

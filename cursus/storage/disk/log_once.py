@@ -1,4 +1,8 @@
-"""Log a lasting problem once when it begins, and once when it ends."""
+"""Log a lasting failure once when it begins, and once when it ends.
+
+The stores use this for conditions such as a full disk, which would otherwise fill the log with one
+line for each request.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +11,8 @@ import logging
 log = logging.getLogger("cursus.storage.episode")
 
 
-class Episode:
-    """A problem that many requests can meet. ``problem`` describes it while it lasts."""
+class LoggedFailure:
+    """A failure that can affect many requests. ``problem`` describes it while it lasts."""
 
     __slots__ = ("problem",)
 
@@ -16,13 +20,13 @@ class Episode:
         self.problem: str | None = None
 
     def begin(self, problem: str) -> None:
-        """Log an error, unless the episode has already begun."""
+        """Log an error, unless this failure is already logged."""
         if self.problem is None:
             self.problem = problem
             log.error("%s", problem)
 
     def end(self, text: str) -> None:
-        """Log ``text`` if the episode has begun."""
+        """End the failure, and log ``text``. Do nothing if there is no failure."""
         if self.problem is not None:
             self.problem = None
             log.info("%s", text)

@@ -1,8 +1,9 @@
 """Refuse a call from outside the engine's event loop or process, before it changes anything.
 
 The engine has no locks, so a second thread would give two records one offset. Everything that
-writes passes the queue of a log, a lifecycle step or a door, and these call :func:`require_owner`.
-For the blocking engine, see ``turns``.
+writes goes through the queue of a log, a lifecycle step (a change of a topic or group) or the
+executor of file jobs, and these call :func:`require_owner`. In the blocking engine, the thread that
+holds the engine lock counts as the loop's thread (``blocking_lock``).
 
 Source: docs/design.md, principle 12.
 """
@@ -18,59 +19,63 @@ from typing import Any
 from cursus.storage.errors import StoreError
 from cursus.system import SAME_PROCESS, call_after_fork, detect_fork
 
-_forks = 0
+_fork_count = 0
 
 
 def _count_fork() -> None:
-    global _forks  # noqa: PLW0603
-    _forks += 1
+    global _fork_count  # noqa: PLW0603
+    _fork_count += 1
 
 
 call_after_fork(_count_fork)
 
 
-class ProcessDoor:
-    """A door that works only in the process that made it, because a fork copies no threads."""
+class ProcessBoundExecutor:
+    """An executor that works only in the process that made it, because a fork copies no threads."""
 
-    def __init__(self, door: Callable[[Any, Any], None]) -> None:
+    def __init__(self, executor: Callable[[Any, Any], None]) -> None:
         detect_fork()
-        self._door = door
-        self.forks = _forks
+        self._executor = executor
+        self.fork_count = _fork_count
 
     def __call__(self, job: Callable[[], Any], done: Callable[[Any, Exception], None]) -> None:
         if is_inherited(self):
             done(None, forked_error())
         else:
-            self._door(job, done)
+            self._executor(job, done)
 
 
-def is_inherited(door: object) -> bool:
-    """Does this door belong to the process from which this one was forked?"""
+def is_inherited(executor: object) -> bool:
+    """Does this executor belong to the process from which this one was forked?"""
     detect_fork()
-    return type(door) is ProcessDoor and door.forks != _forks
+    return type(executor) is ProcessBoundExecutor and executor.fork_count != _fork_count
 
 
-def is_on_loop(loop: Any, door: object) -> bool:
-    """Does the calling thread run ``loop``, or have its turn, in the process of ``door``?"""
+def is_on_loop(loop: Any, executor: object) -> bool:
+    """Does this thread run ``loop`` or hold its engine lock, in the process of ``executor``?"""
     if not SAME_PROCESS:
         detect_fork()
-    if type(door) is ProcessDoor and door.forks != _forks:
+    if type(executor) is ProcessBoundExecutor and executor.fork_count != _fork_count:
         return False
     # Up to Python 3.11, asking for the running loop is a system call. Only uvloop needs that.
     if getattr(loop, "_thread_id", None) == get_ident():
         return True
-    turns = getattr(loop, "turns", None)
-    return bool(turns.is_mine()) if turns is not None else _get_running_loop() is loop
+    engine_lock = getattr(loop, "engine_lock", None)
+    return (
+        bool(engine_lock.is_held_by_caller())
+        if engine_lock is not None
+        else _get_running_loop() is loop
+    )
 
 
-def require_owner(loop: asyncio.AbstractEventLoop, door: object) -> None:
+def require_owner(loop: asyncio.AbstractEventLoop, executor: object) -> None:
     """Raise ``storage_not_owned`` unless the caller may use the engine on ``loop`` now.
 
     While no loop runs, a call can prepare work that ``loop`` does when it runs again.
     """
-    if is_on_loop(loop, door):
+    if is_on_loop(loop, executor):
         return
-    if is_inherited(door):
+    if is_inherited(executor):
         raise forked_error()
     if _get_running_loop() is not None or loop.is_running():
         raise StoreError(

@@ -2,7 +2,8 @@
 
 A broker can have more partitions than file descriptors. A log opens its files for the first write.
 When too many logs have open files, the least recently used log closes its files. Logs that have
-been unused for a while also close their files.
+been unused for a while also close their files. Each ``PartitionLog`` reports its use to the one
+:class:`OpenLogs` of the broker.
 """
 
 from __future__ import annotations
@@ -14,10 +15,10 @@ from typing import Final, Protocol
 from cursus.storage.disk import descriptors
 
 #: Descriptors that are left to a program that embeds the storage.
-_OF_THE_PROGRAM: Final = 128
+_EMBEDDING_PROGRAM_DESCRIPTORS: Final = 128
 
 
-class Resting(Protocol):
+class EvictableLog(Protocol):
     """A log that can close its files temporarily."""
 
     @property
@@ -32,46 +33,49 @@ class OpenLogs:
     def __init__(self, loop: asyncio.AbstractEventLoop, limit: int | None = None) -> None:
         self._loop = loop
         if limit is None:
-            limit = descriptors.shares(descriptors.limit(), _OF_THE_PROGRAM).logs
+            limit = descriptors.shares(descriptors.limit(), _EMBEDDING_PROGRAM_DESCRIPTORS).logs
         self.limit = limit
-        self._used: OrderedDict[Resting, float] = OrderedDict()
+        self._last_used: OrderedDict[EvictableLog, float] = OrderedDict()
         self._tasks: set[asyncio.Task[None]] = set()
         #: The partitions that have open files now. Jobs change this set in their own threads,
         #: because many jobs can end before the event loop is notified.
         self.holding: set[object] = set()
 
     @property
-    def crowded(self) -> bool:
-        """Must a job close the files that it has opened?"""
+    def is_over_limit(self) -> bool:
+        """Are more logs open than the limit permits? A job then closes the files that it opened."""
         return len(self.holding) > self.limit
 
     def __len__(self) -> int:
-        return len(self._used)
+        return len(self._last_used)
 
-    def use(self, log: Resting) -> None:
+    def mark_used(self, log: EvictableLog) -> None:
         """Record that this log has open files and was just used."""
-        self._used[log] = self._loop.time()
-        self._used.move_to_end(log)
-        if len(self._used) > self.limit:
-            self._rest(next((other for other in self._used if other.idle), None))
+        self._last_used[log] = self._loop.time()
+        self._last_used.move_to_end(log)
+        if len(self._last_used) > self.limit:
+            self._evict(next((other for other in self._last_used if other.idle), None))
 
-    def gone(self, log: Resting) -> None:
+    def mark_closed(self, log: EvictableLog) -> None:
         """Record that this log has closed its files."""
-        self._used.pop(log, None)
+        self._last_used.pop(log, None)
 
-    def rest_since(self, moment: float) -> None:
-        """Close the files of logs that were last used at ``moment`` or earlier."""
-        for log in [log for log, used in self._used.items() if used <= moment and log.idle]:
-            self._rest(log)
+    def evict_unused_since(self, timestamp: float) -> None:
+        """Close the files of logs that were last used at ``timestamp`` or earlier."""
+        for log in [
+            log for log, last_used in self._last_used.items() if last_used <= timestamp and log.idle
+        ]:
+            self._evict(log)
 
-    def _rest(self, log: Resting | None) -> None:
+    def _evict(self, log: EvictableLog | None) -> None:
+        """Start a task that closes the files of ``log``."""
         if log is not None:
-            self.gone(log)
+            self.mark_closed(log)
             task = self._loop.create_task(log.rest())
             self._tasks.add(task)
-            task.add_done_callback(self._rested)
+            task.add_done_callback(self._on_evicted)
 
-    def _rested(self, task: asyncio.Task[None]) -> None:
+    def _on_evicted(self, task: asyncio.Task[None]) -> None:
         """Ignore the error of a log that could not close its files.
 
         The next caller that uses the log gets the error.

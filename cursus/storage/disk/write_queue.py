@@ -1,4 +1,7 @@
-"""The queue of a log: file jobs run one at a time, and writes share an fsync.
+"""Group commit for one log: run its file jobs one at a time, and let writes share an fsync.
+
+The partition logs and the transaction journal each have a :class:`LogQueue`. A *job* is a function
+that works on files, and that an executor runs outside the event loop.
 
 :meth:`LogQueue.add` collects data without a system call. A write job writes everything that was
 collected before it starts, so that all waiting requests share one write and one fsync.
@@ -16,8 +19,8 @@ The write therefore remains in the queue and is tried again after a pause. Until
 log is *stalled*: the requests of this write wait, and all other work is refused.
 
 On a slow disk, clients would split into two groups, and each fsync would serve only one of the
-groups. To prevent this, a write waits briefly for new requests from the clients that were just
-answered. It waits for at most half the duration of the last write.
+groups. To prevent this, a write waits briefly for new requests from the clients that have just got
+their responses. It waits for at most half the duration of the last write.
 
 Source: docs/spec/segments.md, sections 6 and 8.
 """
@@ -30,7 +33,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
-from cursus.storage.disk.executor import Done, Door, Job, settle
+from cursus.storage.disk.executor import Done, Door, Job, resolve_future
 from cursus.storage.disk.loop_affinity import is_on_loop, require_owner
 from cursus.storage.errors import OpenFailedError, WriteRefusedError
 
@@ -39,35 +42,37 @@ Item = TypeVar("Item")
 Told = Callable[[BaseException | None], None]
 
 #: If a write takes less time than this, in seconds, the next write does not wait for clients.
-_QUICK: Final = 0.0008
-_LONGEST_WAIT: Final = 0.003
+_FAST_WRITE_SECONDS: Final = 0.0008
+#: The longest time that a write waits for clients, in seconds.
+_MAX_LINGER_SECONDS: Final = 0.003
 #: Seconds between two attempts of a stalled write.
 _RETRY_SECONDS: Final = 0.25
 
 
 class _Entry:
-    """A job of the queue.
+    """A queued job that is not a write. ``future`` gets its result.
 
-    If ``lasting`` is true and the job fails, the log accepts no more writes. If ``closes`` is true,
-    the job also runs after a failure. ``cuts`` is the new end of the log if the job truncates it.
+    If ``fatal`` is true and the job fails, the log accepts no more writes. If ``closes`` is true,
+    the job also runs after a failure. ``truncates_to`` is the new end of the log if the job
+    truncates it.
     """
 
-    __slots__ = ("answer", "closes", "cuts", "job", "lasting")
+    __slots__ = ("closes", "future", "job", "lasting", "truncates_to")
 
     def __init__(
         self,
         job: Job,
-        answer: asyncio.Future[Any],
+        future: asyncio.Future[Any],
         *,
         lasting: bool = False,
         closes: bool = False,
-        cuts: int | None = None,
+        truncates_to: int | None = None,
     ) -> None:
         self.job = job
-        self.answer = answer
+        self.future = future
         self.lasting = lasting
         self.closes = closes
-        self.cuts = cuts
+        self.truncates_to = truncates_to
 
 
 class _Write(Generic[Item]):
@@ -88,21 +93,21 @@ class LogQueue(Generic[Item]):
 
     ``write`` writes a list of items, and returns when they are durable. ``unavailable`` converts
     the error of a job to the error for callers. Its second argument is ``True`` if nothing was
-    written. ``between`` is called between two jobs, before callers are notified, so that the event
-    loop can read the state of the files. ``confirmed`` is False if the end of the log may not be on
-    disk, because the previous process may have been killed. The first write then makes it durable,
-    even if the write is empty. If ``retries`` is False, a write fails instead of stalling.
+    written. ``after_job`` is called between two jobs, before callers are notified, so that the
+    event loop can read the state of the files. ``confirmed`` is False if the end of the log may not
+    be on disk, because the previous process may have been killed. The first write then makes it
+    durable, even if the write is empty. If ``retries`` is False, a write fails instead of stalling.
     """
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        door: Door,
+        executor: Door,
         write: Callable[[Sequence[Item]], Any],
         end: int,
         *,
         unavailable: Callable[[BaseException | None, bool], Exception],
-        between: Callable[[], None],
+        after_job: Callable[[], None],
         recovers: bool = False,
         confirmed: bool = True,
         retries: bool = False,
@@ -114,21 +119,25 @@ class LogQueue(Generic[Item]):
         self.closed = False
         self._retries = retries
         self._loop = loop
-        self._door = door
+        self._door = executor
         self._write = write
         self._unavailable = unavailable
-        self._between = between
+        self._between = after_job
         self._recovers = recovers
         self.confirmed = confirmed
         self._entries: deque[_Entry | _Write[Item]] = deque()
-        self._gathering: _Write[Item] | None = None
+        #: The queued write that still accepts items.
+        self._open_write: _Write[Item] | None = None
+        #: Callbacks in ascending order, each with the end up to which the log must be durable.
         self._waiting: deque[tuple[int, Told]] = deque()
-        self._watching: list[asyncio.Future[None]] = []
+        #: Futures that are done when the running job ends.
+        self._job_waiters: list[asyncio.Future[None]] = []
         self._busy = False
-        self._cutting = False
-        self._begun = 0.0
-        self._held_until = 0.0
-        self._expected = 0
+        self._truncating = False
+        self._write_started_at = 0.0
+        #: The next write waits until this time, unless it already has ``_expected_items`` items.
+        self._linger_until = 0.0
+        self._expected_items = 0
         self._timer: asyncio.TimerHandle | None = None
 
     @property
@@ -141,34 +150,34 @@ class LogQueue(Generic[Item]):
         if not self._busy:
             return None
         require_owner(self._loop, self._door)
-        answer: asyncio.Future[None] = self._loop.create_future()
-        self._watching.append(answer)
-        return answer
+        future: asyncio.Future[None] = self._loop.create_future()
+        self._job_waiters.append(future)
+        return future
 
     # -- requests from callers -----------------------------------------------------------
 
     def refuse_if_unavailable(self) -> None:
-        """Raise an error if the log accepts no more writes, or none of this caller."""
+        """Raise an error if the log accepts no writes now, or if the caller is on another loop."""
         if not is_on_loop(self._loop, self._door):
             require_owner(self._loop, self._door)
-        if self.failure is not None or self.closed or self._cutting:
+        if self.failure is not None or self.closed or self._truncating:
             raise self._unavailable(self.failure, True)
         if self.stalled is not None:
-            raise _again(self.stalled)
+            raise _copy_error(self.stalled)
 
     def add(self, item: Item, count: int = 1) -> int:
         """Collect an item, advance the end by ``count``, and return the new end.
 
         Call :meth:`refuse_if_unavailable` first, in the same callback.
         """
-        write = self._gathering
+        write = self._open_write
         if write is None:
             write = self._begin_write()
         write.items.append(item)
         self.next += count
         write.end = self.next
-        if self._timer is not None and len(write.items) >= self._expected:
-            self._stop_waiting()
+        if self._timer is not None and len(write.items) >= self._expected_items:
+            self._cancel_timer()
             self._loop.call_soon(self._begin)
         return self.next
 
@@ -178,53 +187,53 @@ class LogQueue(Generic[Item]):
         Returns False if it is too late, because the write or a later job has been queued.
         """
         require_owner(self._loop, self._door)
-        write = self._gathering
+        write = self._open_write
         if write is None or end <= write.end - len(write.items):
             return False
         write.items[end - write.end - 1] = item
         return True
 
     def _begin_write(self) -> _Write[Item]:
-        write = self._gathering = _Write(self.next)
+        write = self._open_write = _Write(self.next)
         self._put(write)
         return write
 
-    def when_durable(self, end: int, told: Told) -> None:
-        """Call ``told`` when everything below ``end`` is on disk.
+    def when_durable(self, end: int, callback: Told) -> None:
+        """Call ``callback`` when everything below ``end`` is on disk.
 
         Callbacks run in ascending order of ``end``, and never before this method returns.
         """
         if not is_on_loop(self._loop, self._door):
             require_owner(self._loop, self._door)
         if end <= self.durable and self.confirmed:
-            self._loop.call_soon(told, None)
+            self._loop.call_soon(callback, None)
             return
         if self.failure is not None:
-            self._loop.call_soon(told, self._unavailable(self.failure, False))
+            self._loop.call_soon(callback, self._unavailable(self.failure, False))
             return
         if end <= self.durable and self.stalled is not None:
-            self._loop.call_soon(told, _again(self.stalled))
+            self._loop.call_soon(callback, _copy_error(self.stalled))
             return
-        if end <= self.durable and self._gathering is None:
+        if end <= self.durable and self._open_write is None:
             self._begin_write()
         if not self._waiting or self._waiting[-1][0] <= end:
-            self._waiting.append((end, told))
+            self._waiting.append((end, callback))
         else:  # a repeated request waits until earlier data is on disk
-            at = len(self._waiting)
-            while at and self._waiting[at - 1][0] > end:
-                at -= 1
-            self._waiting.insert(at, (end, told))
+            index = len(self._waiting)
+            while index and self._waiting[index - 1][0] > end:
+                index -= 1
+            self._waiting.insert(index, (end, callback))
 
     async def until_durable(self, end: int) -> None:
         """Wait until everything below ``end`` is on disk. Raises an error if the write fails."""
-        answer: asyncio.Future[None] = self._loop.create_future()
-        self.when_durable(end, lambda error: settle(answer, None, error))
-        await answer
+        future: asyncio.Future[None] = self._loop.create_future()
+        self.when_durable(end, lambda error: resolve_future(future, None, error))
+        await future
 
     async def alone(self, job: Job, *, lasting: bool = False) -> Any:
         """Run a job after all work that was added earlier. No other job runs at the same time.
 
-        If ``lasting`` is true and the job fails, the log accepts no more writes.
+        If ``fatal`` is true and the job fails, the log accepts no more writes.
         """
         self.refuse_if_unavailable()
         return await self._entered(_Entry(job, self._loop.create_future(), lasting=lasting))
@@ -234,11 +243,11 @@ class LogQueue(Generic[Item]):
         while (job := self.running_job()) is not None:
             await job
 
-    async def cut(self, job: Job, end: int) -> None:
+    async def truncate(self, job: Job, end: int) -> None:
         """Run a job that truncates the log to ``end``. No data can be added until the job ends."""
         self.refuse_if_unavailable()
-        self._cutting = True
-        await self._entered(_Entry(job, self._loop.create_future(), cuts=end))
+        self._truncating = True
+        await self._entered(_Entry(job, self._loop.create_future(), truncates_to=end))
 
     async def close(self, job: Job) -> None:
         """Refuse new work, write everything that was added, and then run ``job``.
@@ -251,9 +260,10 @@ class LogQueue(Generic[Item]):
             await self._entered(_Entry(job, self._loop.create_future(), closes=True))
 
     async def _entered(self, entry: _Entry) -> Any:
-        self._gathering = None
+        """Queue a job, and wait for its result. Later items go into a new write."""
+        self._open_write = None
         self._put(entry)
-        return await entry.answer
+        return await entry.future
 
     # -- one job at a time -----------------------------------------------------------------
 
@@ -268,40 +278,44 @@ class LogQueue(Generic[Item]):
             return
         entry = self._entries[0]
         if isinstance(entry, _Write):
-            if self._expected > len(entry.items) and len(self._entries) == 1:
-                pause = self._held_until - self._loop.time()
+            if self._expected_items > len(entry.items) and len(self._entries) == 1:
+                pause = self._linger_until - self._loop.time()
                 if pause > 0:
-                    self._timer = self._loop.call_later(pause, self._go_on)
+                    self._timer = self._loop.call_later(pause, self._resume)
                     return
-            if entry is self._gathering:
-                self._gathering = None
-            self._begun = self._loop.time()
+            if entry is self._open_write:
+                self._open_write = None
+            self._write_started_at = self._loop.time()
             job: Job = partial(self._write, entry.items)
-            done: Done = partial(self._written, entry)
+            done: Done = partial(self._on_write_done, entry)
         else:
-            job, done = entry.job, partial(self._ended, entry)
+            job, done = entry.job, partial(self._on_job_done, entry)
         self._entries.popleft()
         self._busy = True
         self._door(job, done)
 
-    def _stop_waiting(self) -> None:
+    def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _go_on(self) -> None:
-        self._stop_waiting()
-        self._expected = 0
+    def _resume(self) -> None:
+        """Start the write that has waited for more items or for a retry."""
+        self._cancel_timer()
+        self._expected_items = 0
         self._begin()
 
-    def _idle(self) -> None:
+    def _mark_idle(self) -> None:
         self._busy = False
-        watching, self._watching = self._watching, []
-        for answer in watching:
-            settle(answer, None, None)
+        watching, self._job_waiters = self._job_waiters, []
+        for future in watching:
+            resolve_future(future, None, None)
 
-    def _written(self, write: _Write[Item], _result: Any, error: BaseException | None) -> None:
-        self._idle()
+    def _on_write_done(
+        self, write: _Write[Item], _result: Any, error: BaseException | None
+    ) -> None:
+        """Handle the end of a write job, and decide how long the next write waits for clients."""
+        self._mark_idle()
         self.stalled = None
         if isinstance(error, OpenFailedError) and self._retries and not self.closed:
             self._stall(write, error)
@@ -309,12 +323,14 @@ class LogQueue(Generic[Item]):
             self._fail(error)
         else:
             now = self._loop.time()
-            spent = now - self._begun
+            duration = now - self._write_started_at
             self._advance(write.end)
-            waiting = self._entries[0] if self._entries else None
-            held = len(waiting.items) if isinstance(waiting, _Write) else 0
-            self._expected = len(write.items) + held if spent > _QUICK else 0
-            self._held_until = now + min(spent / 2, _LONGEST_WAIT)
+            next_entry = self._entries[0] if self._entries else None
+            queued_items = len(next_entry.items) if isinstance(next_entry, _Write) else 0
+            self._expected_items = (
+                len(write.items) + queued_items if duration > _FAST_WRITE_SECONDS else 0
+            )
+            self._linger_until = now + min(duration / 2, _MAX_LINGER_SECONDS)
         if self._entries:
             self._loop.call_soon(self._begin)
 
@@ -323,29 +339,31 @@ class LogQueue(Generic[Item]):
         jobs = [entry for entry in self._entries if isinstance(entry, _Entry) and not entry.closes]
         for job in jobs:
             self._entries.remove(job)
-            settle(job.answer, None, _again(error))
-        self._cutting = False
+            resolve_future(job.future, None, _copy_error(error))
+        self._truncating = False
         if write.items:  # an empty write only confirms the log, and the next reader repeats it
             self.stalled = error
             self._entries.appendleft(write)
-            self._timer = self._loop.call_later(_RETRY_SECONDS, self._go_on)
+            self._timer = self._loop.call_later(_RETRY_SECONDS, self._resume)
         self._between()
         while self._waiting and self._waiting[0][0] <= self.durable:
-            self._tell(self._waiting.popleft()[1], _again(error))
+            self._tell(self._waiting.popleft()[1], _copy_error(error))
 
     def _advance(self, end: int) -> None:
+        """Record that everything below ``end`` is on disk, and notify the waiting callers."""
         self.durable = end
         self.confirmed = True
         self._between()
         while self._waiting and self._waiting[0][0] <= end:
             self._tell(self._waiting.popleft()[1], None)
 
-    def _ended(self, entry: _Entry, result: Any, error: BaseException | None) -> None:
-        self._idle()
-        if entry.cuts is not None:
-            self._cutting = False
+    def _on_job_done(self, entry: _Entry, result: Any, error: BaseException | None) -> None:
+        """Handle the end of a job that is not a write."""
+        self._mark_idle()
+        if entry.truncates_to is not None:
+            self._truncating = False
             if error is None:
-                self.next = self.durable = entry.cuts
+                self.next = self.durable = entry.truncates_to
             elif not isinstance(error, WriteRefusedError):
                 entry.lasting = True
         repeatable = self._retries and isinstance(error, OpenFailedError)
@@ -354,7 +372,7 @@ class LogQueue(Generic[Item]):
             error = self._unavailable(error, False)
         else:
             self._between()
-        settle(entry.answer, result, error)
+        resolve_future(entry.future, result, error)
         if self._entries:
             self._loop.call_soon(self._begin)
 
@@ -370,28 +388,28 @@ class LogQueue(Generic[Item]):
         else:
             self.failure = error
         self._between()
-        self._gathering = None
-        self._stop_waiting()
+        self._open_write = None
+        self._cancel_timer()
         waiting, self._waiting = self._waiting, deque()
         entries, self._entries = self._entries, deque()
         for entry in entries:
             if isinstance(entry, _Entry) and entry.closes:
                 self._entries.append(entry)
-        for _, told in waiting:
-            self._tell(told, self._unavailable(error, False))
+        for _, callback in waiting:
+            self._tell(callback, self._unavailable(error, False))
         for entry in entries:
             if isinstance(entry, _Entry) and not entry.closes:
-                settle(entry.answer, None, self._unavailable(error, False))
+                resolve_future(entry.future, None, self._unavailable(error, False))
 
-    def _tell(self, told: Told, error: Exception | None) -> None:
+    def _tell(self, callback: Told, error: Exception | None) -> None:
         """Notify a caller. An exception in its callback must not stop the log."""
         try:
-            told(error)
-        except Exception as raised:
+            callback(error)
+        except Exception as callback_error:
             message = "a caller of the storage raised when it was answered"
-            self._loop.call_exception_handler({"message": message, "exception": raised})
+            self._loop.call_exception_handler({"message": message, "exception": callback_error})
 
 
-def _again(error: OpenFailedError) -> OpenFailedError:
+def _copy_error(error: OpenFailedError) -> OpenFailedError:
     """Copy an error. Raising the same object again and again would extend its traceback."""
     return OpenFailedError(error.code, error.message, path=error.path)

@@ -1,9 +1,12 @@
 """Compaction: remove records from closed segments if their key has a newer value.
 
-    survey    read every closed segment once, and find the superseded records and their size
+``PartitionLog.compact`` runs these steps outside the event loop. A *frame* is a stored record with
+its length, and a segment is identified by its *base* offset.
+
+    scan      read every closed segment once, and find the superseded records and their size
     rewrite   copy each segment that has superseded records to a new file, without these records
     replace   rename the marker, then the log, then the index to their final names
-    tidy      remove the segments that have become empty, and outdated markers
+    clean up  remove the segments that have become empty, and outdated markers
 
 The remaining records keep their offsets, so a rewritten log has gaps. A marker with the exact size
 of the log permits these gaps. It is durable before the new log replaces the old one. An empty
@@ -32,12 +35,14 @@ from cursus.storage.log.segment_reader import Frame
 from cursus.storage.log_settings import LogSettings, dirty_ratio
 
 #: The remaining records are written in pieces of about this size, in bytes.
-_PIECE: Final = 1 << 20
+_CHUNK_BYTES: Final = 1 << 20
 
 #: Returns the frames of the closed segment with this base offset.
-Read = Callable[[int], Iterable[Frame]]
+ReadSegment = Callable[[int], Iterable[Frame]]
 #: The IDs of the producers that the broker knows, or ``None`` if it has forgotten none.
-Known = frozenset[bytes] | None
+KnownProducers = frozenset[bytes] | None
+#: The offset of a record, the base offset of its segment, and the size of its frame.
+_Location = tuple[int, int, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,17 +71,21 @@ class CompactionResult:
     held_bytes: Mapping[str, int] = field(default_factory=dict, compare=False, repr=False)
 
 
-def repeat_skip(
-    last: CompactionResult, settings: LogSettings, known: Known
+def result_if_still_skipped(
+    last_result: CompactionResult, settings: LogSettings, known_producers: KnownProducers
 ) -> CompactionResult | None:
-    """Return the result of another pass over the segments that ``last`` has skipped.
+    """Return the result of another pass over the segments that ``last_result`` has skipped.
 
     The result is ``None`` if so many producers were forgotten since that there may be work.
     """
-    held = last.held_bytes.items() if known is not None else ()
-    released = sum(size for name, size in held if bytes.fromhex(name) not in (known or ()))
-    reason = _reason_to_skip(last.removable_bytes + released, last.bytes_before, settings)
-    return replace(last, skipped_reason=reason) if reason else None
+    held = last_result.held_bytes.items() if known_producers is not None else ()
+    released = sum(
+        size for name, size in held if bytes.fromhex(name) not in (known_producers or ())
+    )
+    reason = _reason_to_skip(
+        last_result.removable_bytes + released, last_result.bytes_before, settings
+    )
+    return replace(last_result, skipped_reason=reason) if reason else None
 
 
 def _reason_to_skip(removable: int, size: int, settings: LogSettings) -> str:
@@ -87,7 +96,7 @@ def _reason_to_skip(removable: int, size: int, settings: LogSettings) -> str:
 
 
 @dataclass(slots=True)
-class _Latest:
+class _LatestRecord:
     """The latest record of a producer.
 
     ``key`` is ``None`` unless this is an ordinary record with a key.
@@ -100,20 +109,22 @@ class _Latest:
 
 
 @dataclass(slots=True)
-class Survey:
+class CompactionScan:
     """The result of reading the closed segments.
 
     ``size`` is the size of all frames, and ``removable`` contains the number of superseded bytes in
-    each segment. ``held`` has the superseded bytes that stay for each known producer.
+    each segment, by base offset. ``held`` has the superseded bytes that stay for each known
+    producer.
     """
 
-    known: Known = None
+    known: KnownProducers = None
     records: int = 0
     size: int = 0
     removable: dict[int, int] = field(default_factory=dict)
     held: dict[bytes, int] = field(default_factory=dict)
-    _keys: dict[bytes, tuple[int, int, int]] = field(default_factory=dict)
-    _producers: dict[bytes, _Latest] = field(default_factory=dict)
+    #: The latest record of each key.
+    _keys: dict[bytes, _Location] = field(default_factory=dict)
+    _producers: dict[bytes, _LatestRecord] = field(default_factory=dict)
 
     def add(self, base: int, frame: Frame) -> None:
         """Add the next record. Records must be added in the order of the log."""
@@ -122,20 +133,21 @@ class Survey:
         self.size += size
         key = record.key if is_ordinary_keyed(record) else None
         if key is not None:
-            before = self._keys.get(key)
-            if before is None or record.offset > before[0]:
-                self._supersede(before)
+            previous = self._keys.get(key)
+            if previous is None or record.offset > previous[0]:
+                self._supersede(previous)
                 self._keys[key] = (record.offset, base, size)
             else:  # if segments overlap, the record with the higher offset is newer
                 self._supersede((record.offset, base, size))
         if record.producer_id and (self.known is None or record.producer_id in self.known):
             latest = self._producers.get(record.producer_id)
             if latest is None or record.offset > latest.offset:
-                self._producers[record.producer_id] = _Latest(record.offset, base, size, key)
+                self._producers[record.producer_id] = _LatestRecord(record.offset, base, size, key)
 
-    def _supersede(self, place: tuple[int, int, int] | None) -> None:
-        if place is not None:
-            self.removable[place[1]] = self.removable.get(place[1], 0) + place[2]
+    def _supersede(self, location: _Location | None) -> None:
+        if location is not None:
+            _, base, size = location
+            self.removable[base] = self.removable.get(base, 0) + size
 
     def finish(self) -> None:
         """Mark superseded records as removable, except the latest one of each known producer."""
@@ -174,19 +186,25 @@ def is_ordinary_keyed(record: Record) -> bool:
     )
 
 
-def survey(bases: Sequence[int], read: Read, known: Known = None) -> Survey:
+def scan_segments(
+    bases: Sequence[int], read: ReadSegment, known_producers: KnownProducers = None
+) -> CompactionScan:
     """Read all closed segments once, in ascending order. Raises ``ReadError`` and ``OSError``."""
-    found = Survey(known)
+    scan = CompactionScan(known_producers)
     for base in bases:
         for frame in read(base):
-            found.add(base, frame)
-    found.finish()
-    return found
+            scan.add(base, frame)
+    scan.finish()
+    return scan
 
 
 @dataclass(frozen=True, slots=True)
-class Rewritten:
-    """A complete and durable copy of a segment under temporary names."""
+class RewrittenSegment:
+    """A complete and durable copy of a segment under temporary names.
+
+    ``size`` is the size of the new log, ``removed`` the number of records that it omits, and
+    ``mode`` the permissions of the old log.
+    """
 
     base: int
     size: int
@@ -194,7 +212,8 @@ class Rewritten:
     mode: int
 
 
-def _temporaries(paths: PartitionPaths, base: int, size: int) -> tuple[str, str, str]:
+def _temporary_paths(paths: PartitionPaths, base: int, size: int) -> tuple[str, str, str]:
+    """Return the temporary paths of a segment's new log, index and marker."""
     return (
         layout.compacting(paths.log(base)),
         layout.compacting(paths.index(base)),
@@ -207,61 +226,61 @@ def rewrite(
     paths: PartitionPaths,
     base: int,
     frames: Iterable[Frame],
-    found: Survey,
+    scan: CompactionScan,
     sizes: IndexSizes,
-) -> Rewritten:
+) -> RewrittenSegment:
     """Copy the remaining records of a segment to a new file (steps 1 to 4 of the specification)."""
     status = fs.status(paths.log(base))
     if status is None:
         raise FileNotFoundError(paths.log(base))
     remove_temporaries(fs, paths, base)
-    log_path, index_path, _ = _temporaries(paths, base, 0)
+    log_path, index_path, _ = _temporary_paths(paths, base, 0)
     with fs.create(log_path) as log, fs.create(index_path) as index:
-        removed = _copy(log, index, frames, found, sizes)
+        removed = _copy_live_records(log, index, frames, scan, sizes)
         log.fsync()
         index.fsync()
         size = log.size
     fs.set_modified(log_path, status.mtime_ns)
-    with fs.create(_temporaries(paths, base, size)[2]) as marker:
+    with fs.create(_temporary_paths(paths, base, size)[2]) as marker:
         marker.append(compaction_marker.encode())
         marker.fsync()
-    return Rewritten(base, size, removed, status.mode)
+    return RewrittenSegment(base, size, removed, status.mode)
 
 
-def _copy(
+def _copy_live_records(
     log: WritableFile,
     index: WritableFile,
     frames: Iterable[Frame],
-    found: Survey,
+    scan: CompactionScan,
     sizes: IndexSizes,
 ) -> int:
     """Write the remaining records and their index entries. Return the number of removed records."""
-    removed = position = last = 0
-    piece: list[bytes] = []
-    waiting = 0
+    removed = position = last_indexed = 0
+    chunk: list[bytes] = []
+    chunk_bytes = 0
     entries: list[tuple[int, int]] = []
     for frame in frames:
-        if found.is_removable(frame.record):
+        if scan.is_removable(frame.record):
             removed += 1
             continue
-        if position - last >= sizes.step:
+        if position - last_indexed >= sizes.step:
             entries.append((frame.record.offset, position))
-            last = position
-        piece.append(frame.data)
+            last_indexed = position
+        chunk.append(frame.data)
         position += len(frame.data)
-        waiting += len(frame.data)
-        if waiting >= _PIECE:
-            log.append(b"".join(piece))
-            piece, waiting = [], 0
-    if piece:
-        log.append(b"".join(piece))
+        chunk_bytes += len(frame.data)
+        if chunk_bytes >= _CHUNK_BYTES:
+            log.append(b"".join(chunk))
+            chunk, chunk_bytes = [], 0
+    if chunk:
+        log.append(b"".join(chunk))
     if entries:
         index.append(offset_index.encode(entries))
     return removed
 
 
 #: Called regularly while records are copied. Returns True if the copying must stop.
-Stopped = Callable[[], bool]
+ShouldStop = Callable[[], bool]
 
 
 class CompactionStoppedError(Exception):
@@ -273,9 +292,9 @@ def compact_copies(
     paths: PartitionPaths,
     extent: Extent,
     settings: LogSettings,
-    stopped: Stopped = lambda: False,
-    known: Known = None,
-) -> tuple[CompactionResult, list[Rewritten]]:
+    should_stop: ShouldStop = lambda: False,
+    known_producers: KnownProducers = None,
+) -> tuple[CompactionResult, list[RewrittenSegment]]:
     """Copy each closed segment of ``extent`` that has superseded records to a new file.
 
     Returns the copies, and the result to report after the copies have replaced the segments. Raises
@@ -283,46 +302,48 @@ def compact_copies(
     and :class:`CompactionStoppedError`. After an error, no copy remains.
     """
     missing = {base for base in extent.bases[:-1] if fs.status(paths.log(base)) is None}
-    closed = [base for base in extent.bases[:-1] if base not in missing]
+    closed_bases = [base for base in extent.bases[:-1] if base not in missing]
 
     def read(base: int) -> Iterable[Frame]:
         for frame in segment_frames(fs, paths, extent, base, base):
-            if stopped():
+            if should_stop():
                 raise CompactionStoppedError
             yield frame
 
-    found = survey(closed, read, known)
-    for before, base in pairwise(extent.bases):
+    scan = scan_segments(closed_bases, read, known_producers)
+    for previous, base in pairwise(extent.bases):
         if base in missing:  # a marker before a deleted segment would make its loss look intended
-            found.removable.pop(before, None)
-    same = CompactionResult(
-        segments_scanned=len(closed),
-        records_scanned=found.records,
-        bytes_before=found.size,
-        bytes_after=found.size,
+            scan.removable.pop(previous, None)
+    unchanged = CompactionResult(
+        segments_scanned=len(closed_bases),
+        records_scanned=scan.records,
+        bytes_before=scan.size,
+        bytes_after=scan.size,
     )
-    superseded = sum(found.removable.values())
-    if reason := _reason_to_skip(superseded, found.size, settings):
-        held = {name.hex(): size for name, size in found.held.items()}
-        return replace(same, skipped_reason=reason, removable_bytes=superseded, held_bytes=held), []
-    copies: list[Rewritten] = []
+    superseded = sum(scan.removable.values())
+    if reason := _reason_to_skip(superseded, scan.size, settings):
+        held = {name.hex(): size for name, size in scan.held.items()}
+        return replace(
+            unchanged, skipped_reason=reason, removable_bytes=superseded, held_bytes=held
+        ), []
+    copies: list[RewrittenSegment] = []
     sizes = IndexSizes(settings.log_index_size_bytes, settings.log_index_interval_bytes)
     try:
-        for base in sorted(found.removable):
-            copies.append(rewrite(fs, paths, base, read(base), found, sizes))
+        for base in sorted(scan.removable):
+            copies.append(rewrite(fs, paths, base, read(base), scan, sizes))
     except BaseException:
-        remove_copies(fs, paths, found.removable)
+        remove_copies(fs, paths, scan.removable)
         raise
     for copy in copies:
         if not copy.removed:  # if segments overlap, there may be nothing to remove after all
             remove_temporaries(fs, paths, copy.base)
     copies = [copy for copy in copies if copy.removed]
-    removed = sum(found.removable[copy.base] for copy in copies)
+    removed = sum(scan.removable[copy.base] for copy in copies)
     result = replace(
-        same,
+        unchanged,
         segments_rewritten=len(copies),
         records_removed=sum(copy.removed for copy in copies),
-        bytes_after=found.size - removed,
+        bytes_after=scan.size - removed,
     )
     return result, copies
 
@@ -338,25 +359,28 @@ def remove_copies(fs: FileSystem, paths: PartitionPaths, bases: Iterable[int]) -
 
 
 def replace_segment(
-    fs: FileSystem, paths: PartitionPaths, new: Rewritten, replaced: Callable[[], None]
+    fs: FileSystem,
+    paths: PartitionPaths,
+    rewritten: RewrittenSegment,
+    on_replaced: Callable[[], None],
 ) -> str | None:
     """Replace a segment with its copy (steps 6 to 9 of the specification).
 
-    ``replaced`` is called when the new log has replaced the old one. Returns a warning if the
+    ``on_replaced`` is called when the new log has replaced the old one. Returns a warning if the
     directory could not be synced at the end.
     """
-    log, index = paths.log(new.base), paths.index(new.base)
-    new_log, new_index, new_marker = _temporaries(paths, new.base, new.size)
-    fs.rename(new_marker, paths.marker(new.base, new.size))
+    log, index = paths.log(rewritten.base), paths.index(rewritten.base)
+    new_log, new_index, new_marker = _temporary_paths(paths, rewritten.base, rewritten.size)
+    fs.rename(new_marker, paths.marker(rewritten.base, rewritten.size))
     fs.sync_directory(paths.directory)
     for path in (log, index):
         if fs.status(path) is not None:
             fs.change_mode(path, FILE_MODE)
     fs.rename(new_log, log)
-    replaced()
+    on_replaced()
     fs.rename(new_index, index)
     for path in (log, index):
-        fs.change_mode(path, new.mode)
+        fs.change_mode(path, rewritten.mode)
     try:
         fs.sync_directory(paths.directory)
     except OSError as error:
@@ -364,26 +388,28 @@ def replace_segment(
     return None
 
 
-def remove_remains(
-    fs: FileSystem, paths: PartitionPaths, extent: Extent, removed: Callable[[int], None]
+def remove_empty_segments(
+    fs: FileSystem, paths: PartitionPaths, extent: Extent, on_removed: Callable[[int], None]
 ) -> None:
     """Remove emptied segments and outdated markers, which would otherwise grow with every roll.
 
     An empty segment goes only after a compacted one, whose marker then explains its offsets. So the
-    first segment stays, and shows that the log has not lost its beginning. ``removed`` is called
+    first segment stays, and shows that the log has not lost its beginning. ``on_removed`` is called
     with the base offset of each removed segment. Raises ``OSError``.
     """
     # After a failed sync, a crash could restore a log that needs its outdated marker.
     fs.sync_directory(paths.directory)
-    sizes = {base: it.size for base in extent.gaps if (it := fs.status(paths.log(base)))}
+    sizes = {base: status.size for base in extent.gaps if (status := fs.status(paths.log(base)))}
     emptied = [
-        base for before, base in pairwise(extent.bases) if before in sizes and sizes.get(base) == 0
+        base
+        for previous, base in pairwise(extent.bases)
+        if previous in sizes and sizes.get(base) == 0
     ]
     # Each step is durable before the next, because an index needs its log, and a log its marker.
     _remove_files(fs, paths, [paths.index(base) for base in emptied])
     for base in emptied:
         fs.unlink(paths.log(base))
-        removed(base)
+        on_removed(base)
         del sizes[base]
     if emptied:
         fs.sync_directory(paths.directory)
@@ -391,14 +417,16 @@ def remove_remains(
     outdated = []
     for name in fs.list_directory(paths.directory):
         file = layout.classify((paths.topic, name), directory=False)
-        ours = file.kind is FileKind.COMPACTION_MARKER and file.partition == paths.partition
-        if ours and file.base in compacted and sizes.get(file.base or 0) != file.number:
+        is_own_marker = (
+            file.kind is FileKind.COMPACTION_MARKER and file.partition == paths.partition
+        )
+        if is_own_marker and file.base in compacted and sizes.get(file.base or 0) != file.number:
             outdated.append(paths.file(name))
     _remove_files(fs, paths, outdated)
 
 
 def _remove_files(fs: FileSystem, paths: PartitionPaths, files: Sequence[str]) -> None:
-    present = [path for path in files if (it := fs.status(path)) and it.type == "file"]
+    present = [path for path in files if (status := fs.status(path)) and status.type == "file"]
     for path in present:
         fs.unlink(path)
     if present:

@@ -1,8 +1,9 @@
-"""The files of one partition. Methods are synchronous and run one at a time.
+"""File operations of one partition's log: append, roll, retention, truncation and closing.
 
-The queue of the log (:mod:`cursus.storage.log.partition_log`) owns this object. It calls one method
-after another, on any thread, so no locks are necessary, and no file is closed or replaced during a
-write. Between two jobs, the event loop reads an immutable :class:`Extent`.
+The queue of the log (:mod:`cursus.storage.log.partition_log`) owns this object. It calls one
+synchronous method after another, each as a *job* that can run on any thread, so no locks are
+necessary, and no file is closed or replaced during a write. Between two jobs, the event loop reads
+an :class:`Extent`, which is an immutable list of the segments.
 
 The first job that needs the files opens them, and :meth:`PartitionFiles.rest` closes them again,
 because a broker can have more partitions than file descriptors. If a file cannot be opened or
@@ -29,18 +30,18 @@ from cursus.storage.disk.locks import HeldLock, StorageLockedError, TakeLock
 from cursus.storage.disk.open_logs import OpenLogs
 from cursus.storage.errors import OpenFailedError, RefusedError, WriteRefusedError, reason
 from cursus.storage.log.compaction import (
-    Rewritten,
-    remove_remains,
+    RewrittenSegment,
+    remove_empty_segments,
     remove_temporaries,
     replace_segment,
 )
-from cursus.storage.log.read import Extent, end_before
+from cursus.storage.log.read import Extent, size_below_offset
 from cursus.storage.log.retention import RetentionResult, read_segment, read_segments, retain
 from cursus.storage.log.segment_files import (
     ActiveSegment,
-    Frames,
     IndexSizes,
     PartitionPaths,
+    PendingFrames,
     create_segment,
     open_segment,
 )
@@ -48,9 +49,14 @@ from cursus.storage.log.truncation import drop_tail, make_writable
 from cursus.storage.log_settings import LogSettings
 
 #: Errors that come only from opening a file, and never from a write or an fsync.
-_NO_DESCRIPTOR: Final = frozenset({errno.EMFILE, errno.ENFILE})
+_DESCRIPTOR_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE})
 #: Errors of opening or creating a file whose cause an operator can remove.
-_NOT_NOW: Final = _NO_DESCRIPTOR | {errno.EACCES, errno.ENOMEM, errno.ENOSPC, errno.EDQUOT}
+_RETRYABLE_ERRORS: Final = _DESCRIPTOR_ERRORS | {
+    errno.EACCES,
+    errno.ENOMEM,
+    errno.ENOSPC,
+    errno.EDQUOT,
+}
 
 
 def index_sizes(settings: LogSettings) -> IndexSizes:
@@ -72,7 +78,7 @@ def take_lock(take: TakeLock, log_dir: str, topic: str, partition: int) -> HeldL
 class PartitionFiles:
     """The files of one partition. Every method raises ``OSError`` if the disk fails.
 
-    ``found`` is the state of the log after startup, or ``None`` for a new log. ``lock`` is the
+    ``state`` is the state of the log after startup, or ``None`` for a new log. ``lock`` is the
     function that locks the partition, or ``None`` if no other process can use these files.
     ``settings`` can be replaced at any time.
     """
@@ -84,7 +90,7 @@ class PartitionFiles:
         settings: LogSettings,
         clock: UnixClock,
         lock: TakeLock | None,
-        found: LogState | None,
+        state: LogState | None,
         open_logs: OpenLogs,
     ) -> None:
         self.settings = settings
@@ -95,17 +101,17 @@ class PartitionFiles:
         self._open_logs = open_logs
         self.sizes = index_sizes(settings)
         self._internal = paths.topic == layout.INTERNAL_TOPIC
-        #: ``_new`` is true if startup found no log. ``_settled`` is true if the log has been synced
-        #: since startup.
-        self._new, self._settled = found is None, False
+        #: Did startup find no log, and has the log been synced since startup?
+        self._is_new, self._synced_since_startup = state is None, False
         self._active: ActiveSegment | None = None
-        self._held: HeldLock | None = None
+        self._lock: HeldLock | None = None
+        #: True if an operation has failed halfway, so that nothing more may be written.
         self._broken = False
         #: True if a new segment may exist in part. It must be completed before the next write.
         self._rolling = False
-        found = found or LogState(paths.topic, paths.partition)
-        self._bases, self._gaps = found.bases, found.gaps
-        self._next, self._size = found.next_offset, found.size
+        state = state or LogState(paths.topic, paths.partition)
+        self._bases, self._gaps = state.bases, state.gaps
+        self._next, self._size = state.next_offset, state.size
         #: When the active segment began, or ``None`` until it is first opened. A file system may
         #: not know this time, so it is kept while the files are closed.
         self._began_ns: int | None = None
@@ -126,21 +132,21 @@ class PartitionFiles:
     def began_ns(self) -> int:
         """Return the time from which the age of the active segment is measured.
 
-        This method does not open any files, and can run beside a job.
+        This method does not open any files, and can run while a job runs.
         """
-        known = self._began_ns
-        if known is not None and self._active is not None:
-            return known
-        shown = self._segment(self._bases[-1]).began_ns
-        return shown if known is None else min(known, shown)
+        remembered_ns = self._began_ns
+        if remembered_ns is not None and self._active is not None:
+            return remembered_ns
+        file_time_ns = self._stat_segment(self._bases[-1]).began_ns
+        return file_time_ns if remembered_ns is None else min(remembered_ns, file_time_ns)
 
-    def first_kept(self) -> int:
-        """Return the log start that retention would leave now. This can run beside a job."""
+    def log_start_after_retention(self) -> int:
+        """Return the log start that retention would leave now. This can run while a job runs."""
         bases = self._bases
         segments = read_segments(self.fs, self.paths, bases, self._clock())
         return bases[count_expired(self.settings, self.paths.topic, segments, self._clock())]
 
-    def _segment(self, base: int) -> Segment:
+    def _stat_segment(self, base: int) -> Segment:
         return read_segment(self.fs, self.paths.log(base), self._clock())
 
     def open(self) -> None:
@@ -151,47 +157,48 @@ class PartitionFiles:
         if self._active is None:
             self._open()
         if self._rolling:
-            with self._whole():
+            with self._broken_on_error():
                 self._roll(self._next)
 
     def _open(self) -> None:
         try:
-            with self._retryable(_NOT_NOW):
-                if self._new and self.fs.status(self.paths.directory) is None:
+            with self._retryable(_RETRYABLE_ERRORS):
+                if self._is_new and self.fs.status(self.paths.directory) is None:
                     self.fs.make_directory(self.paths.directory)
                 if self._take_lock is not None:
                     paths = self.paths
-                    self._held = take_lock(
+                    self._lock = take_lock(
                         self._take_lock, paths.log_dir, paths.topic, paths.partition
                     )
-                self._active = self._opened()
-            if not self._settled:
-                with self._retryable(_NO_DESCRIPTOR):
-                    self._settle(self._active)
+                self._active = self._open_or_create_active()
+            if not self._synced_since_startup:
+                with self._retryable(_DESCRIPTOR_ERRORS):
+                    self._sync_after_startup(self._active)
         except BaseException:
             active, self._active = self._active, None
             if active is not None:
                 active.close()
-            self._release()
+            self._release_lock()
             raise
         self._open_logs.holding.add(self)
 
     @contextmanager
-    def _retryable(self, numbers: Collection[int]) -> Iterator[None]:
+    def _retryable(self, error_numbers: Collection[int]) -> Iterator[None]:
         """Turn an ``OSError`` with one of these numbers into :class:`OpenFailedError`."""
         try:
             yield
         except OSError as error:
-            if error.errno not in numbers:
+            if error.errno not in error_numbers:
                 raise
             topic, partition = self.paths.topic, self.paths.partition
             text = f"cannot open the files of topic {topic}, partition {partition}: {reason(error)}"
             raise OpenFailedError("partition_open_failed", text, path=topic) from error
 
-    def _opened(self) -> ActiveSegment:
+    def _open_or_create_active(self) -> ActiveSegment:
+        """Create the active segment of a new log, or open it if it has the expected size."""
         base = self._bases[-1]
         status = self.fs.status(self.paths.log(base))
-        if status is None and self._new:
+        if status is None and self._is_new:
             self._began_ns = self._clock()
             return create_segment(self.fs, self.paths, base, self.sizes)
         if status is None or status.size != self._size:
@@ -204,9 +211,9 @@ class PartitionFiles:
             )
         make_writable(self.fs, self.paths.log(base))
         make_writable(self.fs, self.paths.index(base))
-        return self._reopened(base)
+        return self._reopen_segment(base)
 
-    def _settle(self, active: ActiveSegment) -> None:
+    def _sync_after_startup(self, active: ActiveSegment) -> None:
         """Sync the active log.
 
         If the previous process was killed, its last writes may not be on disk. A power loss could
@@ -215,70 +222,70 @@ class PartitionFiles:
         active.log.fsync()
         self.fs.sync_directory(self.paths.directory)
         self.fs.sync_directory(self.paths.log_dir)
-        self._settled = True
+        self._synced_since_startup = True
 
-    def _reopened(self, base: int) -> ActiveSegment:
+    def _reopen_segment(self, base: int) -> ActiveSegment:
         self._began_ns = self.began_ns()
         return open_segment(self.fs, self.paths, base, self.sizes)
 
-    def _release(self) -> None:
+    def _release_lock(self) -> None:
         self._open_logs.holding.discard(self)
-        held, self._held = self._held, None
-        if held is not None:
-            held.close()
+        lock, self._lock = self._lock, None
+        if lock is not None:
+            lock.close()
 
     def rest(self) -> None:
         """Sync everything and close the files. The next job opens them again."""
         active = self._active
         if active is None:
-            self._release()
+            self._release_lock()
             return
         try:
             if not self._broken:
-                with self._whole():
+                with self._broken_on_error():
                     self.extent()
                     active.sync_index()
         finally:
             self._active = None
             active.close()
-            self._release()
+            self._release_lock()
 
     close = rest
 
-    def forsake(self) -> None:
+    def abandon_without_writing(self) -> None:
         """Close the files without a write or a sync, because another process owns them."""
         self._broken = True
         self.rest()
 
     # -- writing ---------------------------------------------------------------------------
 
-    def write(self, units: Sequence[Frames]) -> None:
+    def write(self, batches: Sequence[PendingFrames]) -> None:
         """Write frames and sync them. If frames do not fit, begin a new segment first."""
         self.open()
-        if not units:  # opening the files has already synced the existing records
+        if not batches:  # opening the files has already synced the existing records
             return
-        with self._whole():
+        with self._broken_on_error():
             assert self._active is not None
             limit = self.settings.log_segment_bytes
-            for unit in units:
-                if unit.first < self._next:
+            for batch in batches:
+                if batch.first < self._next:
                     continue  # an earlier attempt has synced it, and then failed to roll
-                if self._active.is_full_for(unit, limit):
-                    self._roll(unit.first)
-                self._active.add(unit)
-                self._next = unit.first + unit.count
+                if self._active.is_full_for(batch, limit):
+                    self._roll(batch.first)
+                self._active.add(batch)
+                self._next = batch.first + batch.count
             self._active.sync_log()
             # If the clock was set back, the age counts from now instead of from the future.
             self._began_ns = min(self.began_ns(), self._clock())
             if self._internal:
                 self._active.sync_index()
-        if self._open_logs.crowded:
+        if self._open_logs.is_over_limit:
             self.rest()
 
     def roll(self) -> None:
         """Begin a new segment, unless the active one is empty."""
         self.open()
-        with self._whole():
+        with self._broken_on_error():
             assert self._active is not None
             if not self._active.is_empty and self._next <= layout.MAX_OFFSET:
                 self._roll(self._next)
@@ -295,10 +302,10 @@ class PartitionFiles:
         if self._rolling:
             discard(self.fs, self.paths.log(base))
         self._rolling = True
-        with self._retryable(_NOT_NOW):
+        with self._retryable(_RETRYABLE_ERRORS):
             new = create_segment(self.fs, self.paths, base, self.sizes)
         try:
-            with self._retryable(_NO_DESCRIPTOR):
+            with self._retryable(_DESCRIPTOR_ERRORS):
                 self.fs.sync_directory(self.paths.directory)
         except BaseException:
             new.close()
@@ -325,24 +332,27 @@ class PartitionFiles:
             self._bases,
             self.settings,
             self._clock(),
-            self._dropped,
+            self._forget_segment,
             below=below,
         )
 
-    def replace(self, new: Rewritten) -> str | None:
+    def replace(self, rewritten: RewrittenSegment) -> str | None:
         """Replace a closed segment with its compacted copy. Return a warning, or ``None``."""
         self.open()
-        if new.base not in self._bases[:-1]:  # retention has removed the segment
-            remove_temporaries(self.fs, self.paths, new.base)
+        if rewritten.base not in self._bases[:-1]:  # retention has removed the segment
+            remove_temporaries(self.fs, self.paths, rewritten.base)
             return None
-        return replace_segment(self.fs, self.paths, new, partial(self._holes, new.base))
+        return replace_segment(
+            self.fs, self.paths, rewritten, partial(self._mark_compacted, rewritten.base)
+        )
 
-    def remove_remains(self) -> None:
+    def remove_empty_segments(self) -> None:
         """Remove the segments that compaction has emptied, and its outdated markers."""
         self.open()
-        remove_remains(self.fs, self.paths, self.extent(), self._dropped)
+        remove_empty_segments(self.fs, self.paths, self.extent(), self._forget_segment)
 
-    def _holes(self, base: int) -> None:
+    def _mark_compacted(self, base: int) -> None:
+        """Record that a segment was compacted, so that its offsets can have gaps."""
         self._gaps |= {base}
 
     def truncate(self, offset: int) -> None:
@@ -353,9 +363,9 @@ class PartitionFiles:
         In this case, nothing has changed.
         """
         self.open()
-        at = bisect_right(self._bases, offset) - 1
-        target, above = self._bases[at], self._bases[at + 1 :]
-        for base in (target, *above):
+        index = bisect_right(self._bases, offset) - 1
+        target, later_bases = self._bases[index], self._bases[index + 1 :]
+        for base in (target, *later_bases):
             if base in self._gaps:
                 name = layout.segment_log(self.paths.partition, base)
                 raise WriteRefusedError(
@@ -365,30 +375,33 @@ class PartitionFiles:
                 )
         active = self._active
         assert active is not None
-        size = end_before(self.fs, self.paths, self.extent(), target, offset)
-        with self._whole():
+        size = size_below_offset(self.fs, self.paths, self.extent(), target, offset)
+        with self._broken_on_error():
             active.sync_log()
             active.index.fsync()
             self._active = None
             active.close()
             try:
-                drop_tail(self.fs, self.paths, list(above), target, size, self._dropped)
-                self._active = self._reopened(target)
+                drop_tail(
+                    self.fs, self.paths, list(later_bases), target, size, self._forget_segment
+                )
+                self._active = self._reopen_segment(target)
                 self.fs.sync_directory(self.paths.directory)
             finally:  # the remaining segments can still be read after an error
                 status = self.fs.status(self.paths.log(self._bases[-1]))
                 self._size = status.size if status is not None else 0
             self._next = offset
 
-    def _dropped(self, base: int) -> None:
-        self._bases = tuple(held for held in self._bases if held != base)
+    def _forget_segment(self, base: int) -> None:
+        """Record that a segment no longer belongs to the log."""
+        self._bases = tuple(other for other in self._bases if other != base)
         self._gaps -= {base}
 
-    def _whole(self) -> _Whole:
-        return _Whole(self)
+    def _broken_on_error(self) -> _BrokenOnError:
+        return _BrokenOnError(self)
 
 
-class _Whole:
+class _BrokenOnError:
     """Marks the state of the files as unknown if the ``with`` block raises an exception."""
 
     __slots__ = ("_files",)

@@ -1,9 +1,12 @@
-"""The log of one partition, on the event loop.
+"""The log of one partition on the event loop, for the engine and for ``BlockingLog``.
 
-    add            encode and collect records, without a system call
-    when_durable   call a function after the fsync, in the order of offsets
-    read           read durable records in a thread
-    alone          roll, truncate, apply retention, replace a compacted segment, close
+    add             encode and collect records, without a system call
+    when_durable    call a function after the fsync, in the order of offsets
+    read            read durable records in a thread
+    run_exclusive   roll, truncate, apply retention, replace a compacted segment, close
+
+All work on files runs as *jobs* outside the event loop. Jobs that write go through the log's queue,
+one at a time. ``extent`` lists the segments as they were after the last of these jobs.
 
 A log has three offsets, in this order: ``log_start <= hwm <= next``. All records below ``hwm`` are
 on disk, so a consumer never gets a record that a crash could remove. ``next`` is the offset that
@@ -37,7 +40,7 @@ from cursus.storage.disk.durable import FileSystem
 from cursus.storage.disk.executor import Door, Job, inline_door, through
 from cursus.storage.disk.free_space import FreeSpaceGuard
 from cursus.storage.disk.locks import TakeLock
-from cursus.storage.disk.log_once import Episode
+from cursus.storage.disk.log_once import LoggedFailure
 from cursus.storage.disk.open_logs import OpenLogs
 from cursus.storage.disk.write_queue import LogQueue, Told
 from cursus.storage.errors import (
@@ -51,23 +54,23 @@ from cursus.storage.errors import (
 from cursus.storage.log.compaction import (
     CompactionResult,
     CompactionStoppedError,
-    Known,
-    Rewritten,
-    Stopped,
+    KnownProducers,
+    RewrittenSegment,
+    ShouldStop,
     remove_copies,
-    repeat_skip,
+    result_if_still_skipped,
 )
 from cursus.storage.log.partition_files import PartitionFiles
 from cursus.storage.log.read import Extent, out_of_range, read
 from cursus.storage.log.retention import RetentionResult
-from cursus.storage.log.segment_files import Frames, PartitionPaths
+from cursus.storage.log.segment_files import PartitionPaths, PendingFrames
 from cursus.storage.log.segment_reader import Frame
 from cursus.storage.log_settings import COMPACT, LogSettings
 
 _logger = logging.getLogger("cursus.storage.partition_log")
-Result = TypeVar("Result")
-_EVERYTHING = 1 << 30
-_PAGE = 1 << 20
+T = TypeVar("T")
+_NO_RECORD_LIMIT = 1 << 30
+_PAGE_BYTES = 1 << 20
 
 
 class Compactor(Protocol):
@@ -79,17 +82,17 @@ class Compactor(Protocol):
         paths: PartitionPaths,
         extent: Extent,
         settings: LogSettings,
-        stopped: Stopped,
-        known: Known,
-    ) -> tuple[CompactionResult, Sequence[Rewritten]]: ...
+        should_stop: ShouldStop,
+        known_producers: KnownProducers,
+    ) -> tuple[CompactionResult, Sequence[RewrittenSegment]]: ...
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class LogContext:
     """Objects that all logs of a broker share. Without ``space``, each log has its own guard."""
 
     loop: asyncio.AbstractEventLoop
-    door: Door
+    executor: Door
     fs: FileSystem
     log_dir: str
     clock: UnixClock
@@ -100,7 +103,7 @@ class Surroundings:
 
 
 class PartitionLog:
-    """The log of one partition. ``found`` is its state after startup, or ``None`` if it is new.
+    """The log of one partition. ``state`` is from the startup check, or ``None`` for a new log.
 
     The log calls ``on_durable`` with each new high watermark, before it notifies the callers that
     are waiting.
@@ -108,60 +111,61 @@ class PartitionLog:
 
     def __init__(
         self,
-        around: Surroundings,
+        context: LogContext,
         topic: str,
         partition: int,
         settings: LogSettings,
-        found: LogState | None = None,
+        state: LogState | None = None,
         on_durable: Callable[[int], None] | None = None,
     ) -> None:
         self.topic = topic
         self.partition = partition
-        self._around = around
+        self._context = context
         self._settings = settings
-        paths = PartitionPaths(around.log_dir, topic, partition)
+        paths = PartitionPaths(context.log_dir, topic, partition)
         self._files = PartitionFiles(
-            around.fs, paths, settings, around.clock, around.lock, found, around.open_logs
+            context.fs, paths, settings, context.clock, context.lock, state, context.open_logs
         )
         self.extent = self._files.extent()
         self._encoder = FrameEncoder(topic.encode("utf-8", "surrogateescape"), partition)
-        self._told = on_durable
+        self._on_durable = on_durable
         self._readers = 0
         #: A future that is done when the last read ends, or ``None`` if no caller needs it.
         self._last_read: asyncio.Future[None] | None = None
+        #: While a compaction copies segments, a future that is done when it has finished.
         self._copying: asyncio.Future[None] | None = None
-        self._ending = False
+        self._closing = False
         #: The input and the result of the last compaction pass that had nothing to do.
-        self._surveyed: tuple[Extent, LogSettings, CompactionResult] | None = None
-        #: The value of ``compacted`` when the remains of compaction were last removed.
-        self._tidied: int | None = None
+        self._last_skipped_compaction: tuple[Extent, LogSettings, CompactionResult] | None = None
+        #: The value of ``compacted`` when emptied segments were last removed.
+        self._compacted_at_cleanup: int | None = None
         #: Called before retention or compaction removes records, which are all below the offset
         #: that it gets. If it returns False, they stay.
         self.before_removal: Callable[[int], Awaitable[bool]] | None = None
         #: Number of segments that compaction has replaced.
         self.compacted = 0
-        self._stall, self._failed = Episode(), Episode()
+        self._stall, self._failed = LoggedFailure(), LoggedFailure()
         #: The paths of the deleted logs that were reported.
         self._missing: set[str] = set()
         #: The end and the size of each permitted write that is not on disk yet.
         self._granted: deque[tuple[int, int]] = deque()
-        self._space = around.space or FreeSpaceGuard(
-            around.fs,
-            around.log_dir,
-            around.clock,
+        self._space = context.space or FreeSpaceGuard(
+            context.fs,
+            context.log_dir,
+            context.clock,
             settings.min_free_bytes,
             settings.min_free_percent,
         )
-        self._queue: LogQueue[Frames] = LogQueue(
-            around.loop,
-            around.door,
+        self._queue: LogQueue[PendingFrames] = LogQueue(
+            context.loop,
+            context.executor,
             self._files.write,
-            found.next_offset if found is not None else 0,
+            state.next_offset if state is not None else 0,
             unavailable=self._unavailable,
-            between=self._look,
-            confirmed=found is None or not found.size,
+            after_job=self._after_job,
+            confirmed=state is None or not state.size,
             # A script would wait for ever, because nothing else runs that could free a descriptor.
-            retries=around.door is not inline_door,
+            retries=context.executor is not inline_door,
         )
 
     # -- offsets -----------------------------------------------------------------------------
@@ -235,20 +239,20 @@ class PartitionLog:
         if not count:
             return first
         if first + count > layout.MAX_OFFSET:
-            raise self._past_the_end(count)
+            raise self._offsets_exhausted_error(count)
         data = self._encoder.frames(records, first)
         size = len(data[0]) if count == 1 else sum(map(len, data))
-        return self._gather(Frames(data, first, count, size, batch))
+        return self._enqueue(PendingFrames(data, first, count, size, batch))
 
     def add_frames(self, frames: RecordFrames) -> int:
         """Collect encoded frames, whose offsets begin at ``next``. See :meth:`add`."""
         self._queue.refuse_if_unavailable()
         first, count = self._queue.next, len(frames)
         if first + count > layout.MAX_OFFSET:
-            raise self._past_the_end(count)
-        return self._gather(Frames(frames, first, count, len(frames.data), True))
+            raise self._offsets_exhausted_error(count)
+        return self._enqueue(PendingFrames(frames, first, count, len(frames.data), True))
 
-    def require_room(self, size: int) -> None:
+    def require_free_space(self, size: int) -> None:
         """Raise the error that :meth:`add` would raise now for records of ``size`` bytes."""
         self._queue.refuse_if_unavailable()
         self._space.require(size)
@@ -262,42 +266,43 @@ class PartitionLog:
         finally:
             self._space.may_use_reserve = False
 
-    def _gather(self, frames: Frames) -> int:
+    def _enqueue(self, frames: PendingFrames) -> int:
+        """Reserve disk space for frames and their index entries, and add them to the queue."""
         entries = frames.size // self._files.sizes.step + 1 if frames.batch else 1
         size = frames.size + ENTRY_BYTES * entries
         self._space.grant(size)
         self._granted.append((frames.first + frames.count, size))
         return self._queue.add(frames, frames.count)
 
-    def _past_the_end(self, count: int) -> WriteRefusedError:
+    def _offsets_exhausted_error(self, count: int) -> WriteRefusedError:
         """Return the error for records that would exceed the maximum log end offset."""
         text = f"{count} records from offset {self.next} on would pass the last offset"
         return WriteRefusedError("offset_space_exhausted", text, path=self.topic)
 
-    def when_durable(self, end: int, told: Told) -> None:
-        """Call ``told`` when every record below ``end`` is on disk; see ``LogQueue``."""
-        self._queue.when_durable(end, told)
+    def when_durable(self, end: int, callback: Told) -> None:
+        """Call ``callback`` when every record below ``end`` is on disk; see ``LogQueue``."""
+        self._queue.when_durable(end, callback)
 
     async def until_durable(self, end: int) -> None:
         """Wait until every record below ``end`` is on disk."""
         await self._queue.until_durable(end)
 
-    def _look(self) -> None:
+    def _after_job(self) -> None:
         """Update the extent. The queue calls this method between two jobs."""
         self.extent = self._files.extent()
         if self._files.is_open:
-            self._around.open_logs.use(self)
+            self._context.open_logs.mark_used(self)
         else:
-            self._around.open_logs.gone(self)
+            self._context.open_logs.mark_closed(self)
         queue, granted = self._queue, self._granted
         while granted and (granted[0][0] <= queue.durable or queue.failure is not None):
             self._space.written(granted.popleft()[1])
         if queue.failure or queue.stalled or self._stall.problem:
-            self._report()
-        if self._told is not None:
-            self._told(queue.durable)
+            self._log_write_state()
+        if self._on_durable is not None:
+            self._on_durable(queue.durable)
 
-    def _report(self) -> None:
+    def _log_write_state(self) -> None:
         """Log a stall or a failure, and the end of a stall."""
         queue, name = self._queue, f"topic {self.topic}, partition {self.partition}"
         if queue.stalled is not None:
@@ -309,15 +314,15 @@ class PartitionLog:
 
     def _report_missing(self, paths: Sequence[str]) -> None:
         """Log once for each log file that another program has removed."""
-        new = [path for path in paths if path not in self._missing]
-        if new and not (self._ending or self.closed):
-            self._missing.update(new)
-            more = f" and {counted(len(new) - 1, 'later segment')}" * (len(new) > 1)
+        unreported = [path for path in paths if path not in self._missing]
+        if unreported and not (self._closing or self.closed):
+            self._missing.update(unreported)
+            more = f" and {counted(len(unreported) - 1, 'later segment')}" * (len(unreported) > 1)
             _logger.error(
                 "another program has deleted %s%s, so consumers that need these records fail. "
                 "Stop the broker, and run `inspect-db verdict` with --config, and with "
                 "--fill-from for each backup",
-                new[0],
+                unreported[0],
                 more,
             )
 
@@ -327,8 +332,8 @@ class PartitionLog:
         self,
         offset: int,
         *,
-        max_records: int = _EVERYTHING,
-        max_bytes: int = _PAGE,
+        max_records: int = _NO_RECORD_LIMIT,
+        max_bytes: int = _PAGE_BYTES,
         end: int | None = None,
     ) -> list[Record]:
         """Read records from ``offset`` onwards, below both ``end`` and the high watermark.
@@ -338,29 +343,29 @@ class PartitionLog:
         and the details ``requested``, ``earliest`` and ``latest``. Also raises :class:`ReadError`
         if the log is damaged. The error code then says what is wrong.
         """
-        found = await self.read_frames(
+        frames = await self.read_frames(
             offset, max_records=max_records, max_bytes=max_bytes, end=end
         )
-        return [frame.record for frame in found]
+        return [frame.record for frame in frames]
 
     async def read_frames(
         self,
         offset: int,
         *,
-        max_records: int = _EVERYTHING,
-        max_bytes: int = _PAGE,
+        max_records: int = _NO_RECORD_LIMIT,
+        max_bytes: int = _PAGE_BYTES,
         end: int | None = None,
     ) -> list[Frame]:
         """Read records with the bytes of each frame; see :meth:`read`."""
         job = partial(read, max_records=max_records, max_bytes=max_bytes)
-        return await self.look(job, offset, end)
+        return await self.run_read(job, offset, end)
 
-    async def look(
+    async def run_read(
         self,
-        job: Callable[[FileSystem, PartitionPaths, Extent, int, int], Result],
+        job: Callable[[FileSystem, PartitionPaths, Extent, int, int], T],
         offset: int,
         end: int | None = None,
-    ) -> Result:
+    ) -> T:
         """Run ``job``, which reads from ``offset`` onwards.
 
         ``job`` reads only below ``end`` and the high watermark. If retention or compaction removes
@@ -376,13 +381,13 @@ class PartitionLog:
                 if not self.log_start <= offset <= self.next:
                     raise out_of_range(offset, self.log_start, self.next)
                 extent = self.extent
-                work = partial(job, self._around.fs, self._files.paths, extent, offset, limit)
+                work = partial(job, self._context.fs, self._files.paths, extent, offset, limit)
                 try:
-                    found: Result = await self.beside(work)
-                    return found
+                    result: T = await self.run_concurrently(work)
+                    return result
                 except (ReadError, OSError) as error:
                     await self._queue.between_jobs()
-                    if self._same_closed_segments(extent):
+                    if self._has_same_closed_segments(extent):
                         if isinstance(error, FileNotFoundError) and error.filename:
                             self._report_missing([error.filename])
                         raise
@@ -393,9 +398,9 @@ class PartitionLog:
                 self._last_read.set_result(None)
                 self._last_read = None
 
-    def _same_closed_segments(self, extent: Extent) -> bool:
-        now = self.extent
-        return now.bases[: len(extent.bases)] == extent.bases and now.gaps == extent.gaps
+    def _has_same_closed_segments(self, extent: Extent) -> bool:
+        current = self.extent
+        return current.bases[: len(extent.bases)] == extent.bases and current.gaps == extent.gaps
 
     async def confirm(self) -> None:
         """Sync the records that are in the log, before a consumer reads any of them.
@@ -405,14 +410,14 @@ class PartitionLog:
         if not self._queue.confirmed:
             await self._queue.until_durable(self.hwm)
 
-    async def beside(self, job: Job) -> Any:
+    async def run_concurrently(self, job: Job) -> Any:
         """Run a job outside the queue, because it reads only files that never change."""
-        return await through(self._around.door, self._around.loop, job)
+        return await through(self._context.executor, self._context.loop, job)
 
     # -- jobs of the queue -------------------------------------------------------------------
 
     def running_job(self) -> asyncio.Future[None] | None:
-        """Return the end of the running job; see ``LogQueue``."""
+        """Return a future that is done when the running job ends, or ``None`` if no job runs."""
         return self._queue.running_job()
 
     async def open(self) -> None:
@@ -445,8 +450,8 @@ class PartitionLog:
         """Begin a new segment if the active one is old enough."""
         if not (self.extent.active_bytes and self.writable):
             return False
-        began: int = await self.beside(self._files.began_ns)
-        size, age = self.extent.active_bytes, self._around.clock() - began
+        began_ns: int = await self.run_concurrently(self._files.began_ns)
+        size, age = self.extent.active_bytes, self._context.clock() - began_ns
         return has_to_close(self._settings, size, age) and await self.roll()
 
     async def retain(self, below: int | None = None) -> RetentionResult:
@@ -456,7 +461,7 @@ class PartitionLog:
         """
         end = layout.MAX_OFFSET if below is None else below
         if self.before_removal is not None:
-            end = min(end, await self.beside(self._files.first_kept))
+            end = min(end, await self.run_concurrently(self._files.log_start_after_retention))
             if not await self.before_removal(end):
                 return RetentionResult(skipped_reason="checkpoint_not_written")
 
@@ -464,9 +469,10 @@ class PartitionLog:
             result = self._files.retain(end)
             return result, [] if result.failure else self._files.list_missing()
 
-        done: tuple[RetentionResult, list[str]] = await self._queue.alone(job)
-        self._report_missing(done[1])
-        return done[0]
+        result: RetentionResult
+        result, missing = await self._queue.alone(job)
+        self._report_missing(missing)
+        return result
 
     @property
     def is_compacted(self) -> bool:
@@ -474,67 +480,81 @@ class PartitionLog:
         policies = {COMPACT} if self.topic == layout.INTERNAL_TOPIC else self._settings.policies
         return COMPACT in policies and not self._settings.event_sourcing
 
-    async def compact(self, known: Known = None, below: int | None = None) -> CompactionResult:
+    async def compact(
+        self, known_producers: KnownProducers = None, below: int | None = None
+    ) -> CompactionResult:
         """Run one compaction pass: copy the closed segments, then replace them one by one.
 
-        The last record of each producer in ``known`` remains. ``below`` is the base offset of a
-        segment, which is left alone like all later ones.
+        The last record of each producer in ``known_producers`` remains. ``below`` is the base
+        offset of a segment, which is left alone like all later ones.
 
         Raises :class:`ReadError` if a closed segment is damaged, and ``OSError`` if a file cannot
         be read or written. After an error, each segment is either completely replaced or unchanged.
         """
         if not self.is_compacted:
             return CompactionResult("policy_disabled")
-        if self._copying is not None or self._ending:
+        if self._copying is not None or self._closing:
             return CompactionResult("active_readers")
         bases = tuple(base for base in self.extent.bases if below is None or base <= below)
         if len(bases) < 2:
             return CompactionResult("no_closed_segments")
         extent = replace(self.extent, bases=bases)
-        looked_at = (replace(extent, active_bytes=0), self._settings)
-        last = self._surveyed
-        if last and last[:2] == looked_at and (same := repeat_skip(last[2], last[1], known)):
-            return same
-        self._copying = self._around.loop.create_future()
+        inputs = (replace(extent, active_bytes=0), self._settings)
+        if self._last_skipped_compaction is not None:
+            last_extent, last_settings, last_result = self._last_skipped_compaction
+            if (last_extent, last_settings) == inputs and (
+                skipped := result_if_still_skipped(last_result, last_settings, known_producers)
+            ):
+                return skipped
+        self._copying = self._context.loop.create_future()
         try:
-            result, copies = await self._copies(extent, known)
+            result, copies = await self._write_compacted_copies(extent, known_producers)
         except CompactionStoppedError:
             return CompactionResult("active_readers")
         finally:
             copying, self._copying = self._copying, None
             copying.set_result(None)
-        self._surveyed = (*looked_at, result) if result.skipped_reason else None
+        self._last_skipped_compaction = (*inputs, result) if result.skipped_reason else None
         for copy in copies:
             warning = await self._queue.alone(partial(self._files.replace, copy))
             self.compacted += 1
             result = replace(result, warning=warning or result.warning)
         return result
 
-    async def _copies(
-        self, extent: Extent, known: Known
-    ) -> tuple[CompactionResult, Sequence[Rewritten]]:
-        around, paths = self._around, self._files.paths
+    async def _write_compacted_copies(
+        self, extent: Extent, known_producers: KnownProducers
+    ) -> tuple[CompactionResult, Sequence[RewrittenSegment]]:
+        """Write the compacted copies of the closed segments, without replacing any segment yet."""
+        context, paths = self._context, self._files.paths
         job = partial(
-            around.compact, around.fs, paths, extent, self._settings, lambda: self._ending, known
+            context.compact,
+            context.fs,
+            paths,
+            extent,
+            self._settings,
+            lambda: self._closing,
+            known_producers,
         )
-        found: tuple[CompactionResult, Sequence[Rewritten]] = await self.beside(job)
-        changed = [copy.base for copy in found[1]]
+        result: CompactionResult
+        copies: Sequence[RewrittenSegment]
+        result, copies = await self.run_concurrently(job)
+        changed = [copy.base for copy in copies]
         if changed and self.before_removal is not None:
             end = extent.bases[extent.bases.index(max(changed)) + 1]
             if not await self.before_removal(end):
-                await self.beside(partial(remove_copies, around.fs, paths, changed))
+                await self.run_concurrently(partial(remove_copies, context.fs, paths, changed))
                 return CompactionResult("checkpoint_not_written"), ()
-        return found
+        return result, copies
 
-    async def remove_remains(self) -> None:
+    async def remove_empty_segments(self) -> None:
         """Remove the segments that compaction has emptied, and its outdated markers.
 
         Raises ``OSError``. The next call then tries again.
         """
         compacted = self.compacted
-        if self.extent.gaps and self._tidied != compacted and self._copying is None:
-            await self._queue.alone(self._files.remove_remains)
-            self._tidied = compacted
+        if self.extent.gaps and self._compacted_at_cleanup != compacted and self._copying is None:
+            await self._queue.alone(self._files.remove_empty_segments)
+            self._compacted_at_cleanup = compacted
 
     async def truncate(self, offset: int) -> bool:
         """Remove every record from ``offset`` onwards. Return False if there is none.
@@ -553,27 +573,27 @@ class PartitionLog:
             raise WriteRefusedError("truncate_before_log_start", text)
         if self._readers:
             raise WriteRefusedError("active_readers")
-        await self._queue.cut(partial(self._files.truncate, offset), offset)
+        await self._queue.truncate(partial(self._files.truncate, offset), offset)
         return True
 
-    def forsake(self) -> None:
+    def abandon_without_writing(self) -> None:
         """Close the log without a write, because another process owns its files."""
-        self._ending = self._queue.closed = True
-        self._files.forsake()
+        self._closing = self._queue.closed = True
+        self._files.abandon_without_writing()
 
-    def close_if_resting(self) -> bool:
+    def close_if_idle(self) -> bool:
         """Close the log at once if it has no open files and no work. Return False otherwise."""
-        resting = self.idle and not self._files.is_open
-        if resting:
-            self._ending = self._queue.closed = True
-        return resting
+        can_close = self.idle and not self._files.is_open
+        if can_close:
+            self._closing = self._queue.closed = True
+        return can_close
 
     async def close(self) -> None:
         """Write everything that was added, then close the files.
 
         This stops a running compaction first, and waits for reads to end. You can call this twice.
         """
-        self._ending = True
+        self._closing = True
         if self._copying is not None:
             await asyncio.wait([self._copying])
         try:
@@ -582,16 +602,17 @@ class PartitionLog:
             raise self._unavailable(error, False) from error
         finally:
             if self._readers:
-                self._last_read = self._last_read or self._around.loop.create_future()
+                self._last_read = self._last_read or self._context.loop.create_future()
                 await asyncio.wait([self._last_read])
 
-    def _unavailable(self, cause: BaseException | None, certain: bool) -> StoreError:
+    def _unavailable(self, cause: BaseException | None, nothing_written: bool) -> StoreError:
+        """Return the error for callers of a failed or closed log."""
         if isinstance(cause, RefusedError):  # the log was never opened
             return cause
         text = f"an earlier operation failed: {cause}" if cause else "the partition is closed"
         name = layout.segment_log(self.partition, self.extent.bases[-1])
         path = layout.topic_file(self.topic, name)
-        kind = UnwritableError if certain else WriteFailedError
-        error = kind("partition_write_unavailable", text, path=path)
+        error_type = UnwritableError if nothing_written else WriteFailedError
+        error = error_type("partition_write_unavailable", text, path=path)
         error.__cause__ = cause
         return error

@@ -1,4 +1,7 @@
-"""Read the log of a partition. The functions run as file jobs.
+"""Read the records of a partition from its segments.
+
+``PartitionLog`` runs these functions in a thread, as *jobs*. A *frame* is a stored record with its
+length, and a segment is identified by its *base* offset.
 
 Each read opens its own files and closes them at the end. It can therefore continue if another job
 removes or replaces these files.
@@ -51,35 +54,35 @@ def read(
     the log is damaged. The error code says what is wrong. Raises ``OSError`` if a file cannot be
     read.
     """
-    found: list[Frame] = []
-    room, at = max_bytes, offset
+    result: list[Frame] = []
+    bytes_left, next_offset = max_bytes, offset
     for base in extent.bases[max(bisect_right(extent.bases, offset) - 1, 0) :]:
-        if base >= end or len(found) >= max_records or room <= 0:
+        if base >= end or len(result) >= max_records or bytes_left <= 0:
             break
-        for frame in segment_frames(fs, paths, extent, base, at):
+        for frame in segment_frames(fs, paths, extent, base, next_offset):
             record = frame.record
-            if record.offset < at:
+            if record.offset < next_offset:
                 continue  # skip earlier records, and duplicates in overlapping segments
-            if record.offset >= end or len(found) >= max_records:
-                return found
-            room -= len(frame.data)
-            if room < 0 and found:
-                return found
-            found.append(frame)
-            at = record.offset + 1
-    return found
+            if record.offset >= end or len(result) >= max_records:
+                return result
+            bytes_left -= len(frame.data)
+            if bytes_left < 0 and result:
+                return result
+            result.append(frame)
+            next_offset = record.offset + 1
+    return result
 
 
-def records(found: list[Frame]) -> list[Record]:
+def records(stored_frames: list[Frame]) -> list[Record]:
     """Return the records of the frames."""
-    return [frame.record for frame in found]
+    return [frame.record for frame in stored_frames]
 
 
 def segment_frames(
     fs: FileSystem, paths: PartitionPaths, extent: Extent, base: int, offset: int
 ) -> Iterator[Frame]:
     """Yield the frames of one segment, starting at or shortly before ``offset``."""
-    with opened(fs, paths, base) as segment:
+    with open_for_reading(fs, paths, base) as segment:
         if base == extent.bases[-1]:
             view = SegmentView(base, extent.active_bytes, False, True)
         else:
@@ -88,7 +91,7 @@ def segment_frames(
             yield from frames(segment, view, locate(segment, view, offset))
 
 
-def end_before(
+def size_below_offset(
     fs: FileSystem, paths: PartitionPaths, extent: Extent, base: int, offset: int
 ) -> int:
     """Return the size of the records below ``offset`` in a segment, in bytes."""
@@ -101,7 +104,8 @@ def end_before(
 
 
 @contextmanager
-def opened(fs: FileSystem, paths: PartitionPaths, base: int) -> Iterator[OpenSegment]:
+def open_for_reading(fs: FileSystem, paths: PartitionPaths, base: int) -> Iterator[OpenSegment]:
+    """Open the log of a segment for reading, and its index if possible."""
     with fs.open_read(paths.log(base)) as log:
         index: ReadableFile | None = None
         with suppress(OSError):  # without an index, a read scans the log

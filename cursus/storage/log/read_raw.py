@@ -1,7 +1,9 @@
-"""Read frames as bytes from a segment, without creating an object for each record.
+"""Read frames (stored records) as bytes, without creating an object for each record.
 
-A fetch of thousands of records only copies their bytes. If the offsets in a segment are not
-consecutive, ``log_reading`` reads the frames again and reports the problem.
+This is the fast path for fetches and for reads of event streams: a fetch of thousands of records
+only copies their bytes. A *run* is a series of adjacent frames in one buffer (``RecordFrames``). If
+a segment has anything unusual, the slower :func:`read` reads the frames again, one by one, and
+reports any damage.
 
 Source: docs/spec/segments.md, sections 5 and 11.
 """
@@ -19,23 +21,23 @@ from cursus.formats.segment.frames import RecordFrames, frames_in, window
 from cursus.formats.segment.text_column import UInt64s
 from cursus.storage.disk.durable import FileSystem
 from cursus.storage.errors import ReadError
-from cursus.storage.log.read import Extent, opened, read
+from cursus.storage.log.read import Extent, open_for_reading, read
 from cursus.storage.log.segment_files import PartitionPaths
 from cursus.storage.log.segment_reader import SegmentView, locate
 
 #: Extra bytes to read, because a read begins at an index entry before the requested record.
-_BEFORE: Final = 8192
+_INDEX_SLACK_BYTES: Final = 8192
 #: Number of bytes in a frame before its offset field, not counting the topic name.
-_BEFORE_OFFSET: Final = 14
+_BYTES_BEFORE_OFFSET: Final = 14
 #: If two wanted records are at most this many offsets apart, one read returns both.
-_NEAR: Final = 256
+_MAX_OFFSET_DISTANCE: Final = 256
 #: The assumed size of a record before one was read, and the largest read, in bytes.
-_USUAL_RECORD: Final = 256
-_PAGE: Final = 1 << 20
+_TYPICAL_RECORD_BYTES: Final = 256
+_PAGE_BYTES: Final = 1 << 20
 
 
-class _Careful(Exception):
-    """The segment has something unusual: a large record, a gap, or damage.
+class _NeedsSlowPath(Exception):
+    """The fast path has met a large record, a gap or damage, so the slow path must take over.
 
     ``size`` is the size of the frame that did not fit, or 0.
     """
@@ -56,7 +58,7 @@ class LargeRecordError(Exception):
         """Return ``size``, and drop the traceback.
 
         The traceback is part of a reference cycle. It would keep the variables of the caller, and
-        with them the large answer, until the next garbage collection.
+        with them the large response, until the next garbage collection.
         """
         self.__traceback__ = None
         return self._size
@@ -73,33 +75,35 @@ def read_raw(
     max_bytes: int,
     strict: bool = False,
 ) -> list[RecordFrames]:
-    """Read frames from ``offset`` onwards, below ``end``; see ``log_reading.read``.
+    """Read frames from ``offset`` onwards, below ``end``; see :func:`read`.
 
     Returns one item for each segment. If ``strict`` is true and the first record exceeds
     ``max_bytes``, this raises :class:`LargeRecordError` instead of reading the record.
     """
-    found: list[RecordFrames] = []
-    records, room = max_records, max_bytes
+    runs: list[RecordFrames] = []
+    records_left, bytes_left = max_records, max_bytes
     try:
         for base in extent.bases[max(bisect_right(extent.bases, offset) - 1, 0) :]:
-            if base >= end or records <= 0 or room <= 0:
+            if base >= end or records_left <= 0 or bytes_left <= 0:
                 break
-            run, whole = _run(fs, paths, extent, base, (offset, end), records, room)
+            run, reached_segment_end = _read_run(
+                fs, paths, extent, base, (offset, end), records_left, bytes_left
+            )
             if len(run):
-                found.append(run)
-                records -= len(run)
-                room -= int(run.start[-1])
-            if not whole:
+                runs.append(run)
+                records_left -= len(run)
+                bytes_left -= int(run.start[-1])
+            if not reached_segment_end:
                 break
-    except _Careful as unusual:
+    except _NeedsSlowPath as unusual:
         size = unusual.size
     else:
-        return found
+        return runs
     # Outside the handler, so that no traceback keeps the bytes that were read.
-    if strict and size > room:
-        if not found:
+    if strict and size > bytes_left:
+        if not runs:
             raise LargeRecordError(size)
-        return found
+        return runs
     frames = read(fs, paths, extent, offset, end, max_records=max_records, max_bytes=max_bytes)
     return [frames_in(b"".join(frame.data for frame in frames))] if frames else []
 
@@ -119,12 +123,18 @@ def read_at(
     :class:`ReadError` if the log has no record at one of the offsets.
     """
     wanted = np.array(offsets, np.uint64)
-    stops = [*(np.flatnonzero(np.diff(wanted) > _NEAR) + 1).tolist(), len(offsets)]
+    cluster_ends = [
+        *(np.flatnonzero(np.diff(wanted) > _MAX_OFFSET_DISTANCE) + 1).tolist(),
+        len(offsets),
+    ]
     pieces: list[memoryview] = []
-    at, room, record_bytes = 0, max_bytes, _USUAL_RECORD
-    while at < len(offsets) and room >= 0:
-        first, stop = offsets[at], offsets[stops[bisect_right(stops, at)] - 1] + 1
-        size = min((stop - first) * record_bytes * 2, _PAGE)
+    index, bytes_left, record_bytes = 0, max_bytes, _TYPICAL_RECORD_BYTES
+    while index < len(offsets) and bytes_left >= 0:
+        first, stop = (
+            offsets[index],
+            offsets[cluster_ends[bisect_right(cluster_ends, index)] - 1] + 1,
+        )
+        size = min((stop - first) * record_bytes * 2, _PAGE_BYTES)
         runs = read_raw(
             fs, paths, extent, first, min(stop, end), max_records=stop - first, max_bytes=size
         )
@@ -133,70 +143,73 @@ def read_at(
             raise ReadError("record_offset_not_contiguous", text)
         run = runs[0]
         record_bytes = len(run.data) // len(run)
-        reached = bisect_left(offsets, first + len(run), at)
-        rows = (wanted[at:reached] - np.uint64(first)).astype(np.int64)
+        next_index = bisect_left(offsets, first + len(run), index)
+        rows = (wanted[index:next_index] - np.uint64(first)).astype(np.int64)
         starts, ends = run.start[rows], run.start[rows + 1]
         sizes = np.cumsum(ends - starts)
-        fit = max(int(np.searchsorted(sizes, room, "right")), 0 if pieces else 1)
+        fitting_count = max(int(np.searchsorted(sizes, bytes_left, "right")), 0 if pieces else 1)
         data = run.data.data
-        if len(rows) == len(run) == fit:
+        if len(rows) == len(run) == fitting_count:
             pieces.append(data)
         else:  # copied, so that the other records do not stay in memory
-            spans = zip(starts[:fit].tolist(), ends[:fit].tolist(), strict=True)
+            spans = zip(starts[:fitting_count].tolist(), ends[:fitting_count].tolist(), strict=True)
             pieces.append(memoryview(b"".join(data[start:stop] for start, stop in spans)))
-        at, room = reached, room - int(sizes[-1])
+        index, bytes_left = next_index, bytes_left - int(sizes[-1])
     return [frames_in(b"".join(pieces))] if pieces else []
 
 
-def _run(
+def _read_run(
     fs: FileSystem,
     paths: PartitionPaths,
     extent: Extent,
     base: int,
-    wanted: tuple[int, int],
-    records: int,
-    room: int,
+    offset_range: tuple[int, int],
+    max_records: int,
+    max_bytes: int,
 ) -> tuple[RecordFrames, bool]:
     """Return the requested frames of one segment, and whether they include its last frame."""
-    with opened(fs, paths, base) as segment:
+    offset, end = offset_range
+    with open_for_reading(fs, paths, base) as segment:
         active, gaps = base == extent.bases[-1], base in extent.gaps
         size = extent.active_bytes if active else segment.log.size
-        position = locate(segment, SegmentView(base, size, gaps, active), wanted[0])
-        most = min(size - position, room + _BEFORE)
-        length = records * _USUAL_RECORD * 2 + _BEFORE
-        while True:  # ``room`` can be far more than the wanted number of records need
-            data = segment.log.pread(min(length, most), position)
+        position = locate(segment, SegmentView(base, size, gaps, active), offset)
+        max_length = min(size - position, max_bytes + _INDEX_SLACK_BYTES)
+        length = max_records * _TYPICAL_RECORD_BYTES * 2 + _INDEX_SLACK_BYTES
+        while True:  # ``max_bytes`` can be far more than the wanted number of records need
+            data = segment.log.pread(min(length, max_length), position)
             frames = frames_in(data)
-            if length >= most or _count_from(frames, wanted[0]) >= records:
+            if length >= max_length or _count_from(frames, offset) >= max_records:
                 break
-            length = max(2 * length, length * (records + 1) // max(len(frames), 1) + _BEFORE)
-    to_the_end = position + len(data) == size
-    if to_the_end and frames.start[-1] != len(data):
-        raise _Careful
+            length = max(
+                2 * length, length * (max_records + 1) // max(len(frames), 1) + _INDEX_SLACK_BYTES
+            )
+    reaches_end = position + len(data) == size
+    if reaches_end and frames.start[-1] != len(data):
+        raise _NeedsSlowPath
     if not len(frames):
         if size > position:
-            raise _Careful(_frame_bytes(data, 0, size - position))
+            raise _NeedsSlowPath(_frame_bytes(data, 0, size - position))
         return frames, True
-    offsets = _offsets(frames, base if position == 0 else None, gaps=gaps and not active)
-    first = int(np.searchsorted(offsets, np.uint64(wanted[0])))
-    below = max(int(np.searchsorted(offsets, np.uint64(wanted[1]))), first)
-    fits = int(np.searchsorted(frames.start, frames.start[first] + room, "right")) - 1
-    last = min(below, fits, first + records)
-    if first == len(frames) and to_the_end:
+    offsets = _checked_offsets(frames, base if position == 0 else None, gaps=gaps and not active)
+    first = int(np.searchsorted(offsets, np.uint64(offset)))
+    end_row = max(int(np.searchsorted(offsets, np.uint64(end))), first)
+    fitting_end = int(np.searchsorted(frames.start, frames.start[first] + max_bytes, "right")) - 1
+    last = min(end_row, fitting_end, first + max_records)
+    if first == len(frames) and reaches_end:
         last = first
-    elif last <= first < below or first == len(frames):
+    elif last <= first < end_row or first == len(frames):
         # The record is too large, or too far from its index entry.
-        raise _Careful(_frame_bytes(data, int(frames.start[first]), size - position))
+        raise _NeedsSlowPath(_frame_bytes(data, int(frames.start[first]), size - position))
     start = frames.start[first : last + 1]
     run = RecordFrames(frames.data[start[0] : start[-1]], start - start[0])
-    return run, to_the_end and last == len(frames)
+    return run, reaches_end and last == len(frames)
 
 
 def _count_from(frames: RecordFrames, offset: int) -> int:
     """Return how many of the frames have ``offset`` or a higher one."""
     if not len(frames):
         return 0
-    return int(np.count_nonzero(_offsets(frames, None, gaps=True) >= np.uint64(offset)))
+    return int(np.count_nonzero(_checked_offsets(frames, None, gaps=True) >= np.uint64(offset)))
 
 
 def _frame_bytes(data: bytes, start: int, end: int) -> int:
@@ -205,7 +218,7 @@ def _frame_bytes(data: bytes, start: int, end: int) -> int:
     return size if start + size <= end else 0
 
 
-def _offsets(frames: RecordFrames, base: int | None, *, gaps: bool) -> UInt64s:
+def _checked_offsets(frames: RecordFrames, base: int | None, *, gaps: bool) -> UInt64s:
     """Return the ascending offsets of the frames.
 
     They must be consecutive unless ``gaps`` is true.
@@ -213,11 +226,11 @@ def _offsets(frames: RecordFrames, base: int | None, *, gaps: bool) -> UInt64s:
     topic_length = int.from_bytes(frames.data[8:10], "big")
     start = frames.start
     if (np.diff(start) < 4 + MIN_RECORD_BYTES + topic_length).any():
-        raise _Careful
-    view = window(frames.data, 8)[start[:-1] + (_BEFORE_OFFSET + topic_length)]
+        raise _NeedsSlowPath
+    view = window(frames.data, 8)[start[:-1] + (_BYTES_BEFORE_OFFSET + topic_length)]
     offsets = view.view(">u8").astype(np.uint64)
     steps = offsets[1:] - offsets[:-1]
-    wrong = (offsets[1:] <= offsets[:-1]) if gaps else (steps != 1)
-    if wrong.any() or (base is not None and not gaps and int(offsets[0]) != base):
-        raise _Careful
+    out_of_order = (offsets[1:] <= offsets[:-1]) if gaps else (steps != 1)
+    if out_of_order.any() or (base is not None and not gaps and int(offsets[0]) != base):
+        raise _NeedsSlowPath
     return offsets

@@ -1,6 +1,7 @@
 """Retention: remove the oldest closed segments if they are too old or the log is too large.
 
-A segment no longer belongs to the log once its file has been renamed to ``.deleted``. The remaining
+``PartitionFiles`` calls :func:`retain` outside the event loop. A segment, identified by its base
+offset, no longer belongs to the log once its file has been renamed to ``.deleted``. The remaining
 steps only free space, and the next startup can complete them. The pass begins with the oldest
 segment and stops at the first segment that must be kept, so that wrong modification times cannot
 cause a gap.
@@ -56,72 +57,74 @@ def retain(
     bases: Sequence[int],
     settings: LogSettings,
     now_ns: int,
-    removed: Callable[[int], None],
+    on_removed: Callable[[int], None],
     *,
     below: int | None = None,
 ) -> RetentionResult:
     """Run one pass over ``bases``, which are in ascending order. The last segment is active.
 
-    ``removed`` is called with the base offset of each segment that is removed from the log. Only
+    ``on_removed`` is called with the base offset of each segment that is removed from the log. Only
     segments whose base offset is lower than ``below`` can be removed.
     """
     if not has_retention(settings, paths.topic):
         return RetentionResult(skipped_reason="policy_disabled")
     if len(bases) < 2:
         return RetentionResult(skipped_reason="no_closed_segments")
-    gone: list[int] = []
+    removed_bases: list[int] = []
     segments: list[Segment] = []
     limits: list[str] = []
     failure = None
 
-    def tell(base: int) -> None:
-        gone.append(base)
-        removed(base)
+    def note_removal(base: int) -> None:
+        removed_bases.append(base)
+        on_removed(base)
 
     try:
         segments = read_segments(fs, paths, bases, now_ns)
         limits = find_exceeded_limits(settings, paths.topic, segments, now_ns)
         for number, base in enumerate(bases[:-1]):
-            _close_mode(fs, paths, base)  # also for the closed segments that remain
+            _make_read_only(fs, paths, base)  # also for the closed segments that remain
             if number < len(limits) and (below is None or base < below):
-                remove_segment(fs, paths, base, tell)
+                remove_segment(fs, paths, base, note_removal)
     except OSError as error:
         failure = error
-    size = sum(item.size for item in segments[: len(gone)])
-    return RetentionResult(tuple(gone), "", failure, size, tuple(sorted({*limits[: len(gone)]})))
+    size = sum(item.size for item in segments[: len(removed_bases)])
+    return RetentionResult(
+        tuple(removed_bases), "", failure, size, tuple(sorted({*limits[: len(removed_bases)]}))
+    )
 
 
 def remove_segment(
-    fs: FileSystem, paths: PartitionPaths, base: int, removed: Callable[[int], None]
+    fs: FileSystem, paths: PartitionPaths, base: int, on_removed: Callable[[int], None]
 ) -> None:
     """Remove one segment from the log, then free its space. Raises ``OSError``."""
     log, index = paths.log(base), paths.index(base)
     for path in (log, index):
         if fs.status(path) is not None:
             fs.change_mode(path, FILE_MODE)
-    moved = fs.status(index) is not None
-    if moved:
+    has_index = fs.status(index) is not None
+    if has_index:
         fs.rename(index, layout.deleted(index))
-    present = fs.status(log) is not None  # another program may have deleted it
+    has_log = fs.status(log) is not None  # another program may have deleted it
     try:
-        if present:
+        if has_log:
             fs.rename(log, layout.deleted(log))
     except OSError:
-        if moved:
+        if has_index:
             fs.rename(layout.deleted(index), index)
         raise
-    removed(base)
+    on_removed(base)
     fs.sync_directory(paths.directory)
-    for name in markers_of(fs, paths, base):
+    for name in list_compaction_markers(fs, paths, base):
         fs.unlink(paths.file(name))
-    if moved:
+    if has_index:
         fs.unlink(layout.deleted(index))
-    if present:
+    if has_log:
         fs.unlink(layout.deleted(log))
     fs.sync_directory(paths.directory)
 
 
-def markers_of(fs: FileSystem, paths: PartitionPaths, base: int) -> list[str]:
+def list_compaction_markers(fs: FileSystem, paths: PartitionPaths, base: int) -> list[str]:
     """The names of all compaction markers of one segment."""
     prefix = layout.segment_log(paths.partition, base)
     return [
@@ -132,7 +135,8 @@ def markers_of(fs: FileSystem, paths: PartitionPaths, base: int) -> list[str]:
     ]
 
 
-def _close_mode(fs: FileSystem, paths: PartitionPaths, base: int) -> None:
+def _make_read_only(fs: FileSystem, paths: PartitionPaths, base: int) -> None:
+    """Make the files of a closed segment read-only."""
     status = fs.status(paths.log(base))
     if status is None or status.mode in {CLOSED_MODE, _OLDER_CLOSED_MODE}:
         return
@@ -149,11 +153,11 @@ def read_segments(
     A missing log counts as empty, and as old as the next one. If it counted as new, retention would
     never pass it. If it went at once, groups would skip records that a backup can bring back.
     """
-    found: list[Segment] = []
+    segments: list[Segment] = []
     for base in reversed(bases):
-        later_ns = found[-1].written_ns if found else now_ns
-        found.append(read_segment(fs, paths.log(base), later_ns))
-    return found[::-1]
+        later_ns = segments[-1].written_ns if segments else now_ns
+        segments.append(read_segment(fs, paths.log(base), later_ns))
+    return segments[::-1]
 
 
 def read_segment(fs: FileSystem, path: str, now_ns: int) -> Segment:

@@ -1,9 +1,9 @@
-"""The paths of a partition's files, and its active segment.
+"""Name the files of a partition, and append to its active segment, for ``PartitionFiles``.
 
-Closed segments are only read. The active segment has a log and an index. Frames are appended to the
-log. A record gets an index entry if it begins at least one interval after the record of the last
-entry. The index file is created at its full size. Entries are written one after another, beginning
-at byte 0.
+Closed segments are only read. The active segment has a log and an index. Frames (stored records
+with their length) are appended to the log. A record gets an index entry if it begins at least one
+interval after the record of the last entry. The index file is created at its full size. Entries are
+written one after another, beginning at byte 0.
 
 Source: docs/spec/segments.md, sections 2 and 5 to 7.
 """
@@ -25,10 +25,10 @@ from cursus.formats.segment.frames import RecordFrames
 from cursus.storage.disk.durable import FileSystem, WritableFile
 
 #: An index is read in pieces of this size, because most indexes have few entries and many zeros.
-_INDEX_PIECE: Final = 64 << 10
+_INDEX_CHUNK_BYTES: Final = 64 << 10
 #: Smaller frames are joined and written together. Larger frames are not joined, because copying
 #: them would block the event loop.
-_LARGE: Final = 64 << 10
+_LARGE_FRAME_BYTES: Final = 64 << 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class IndexSizes:
         object.__setattr__(self, "step", step)
 
 
-class Frames(msgspec.Struct, frozen=True):
+class PendingFrames(msgspec.Struct, frozen=True):
     """Frames with consecutive offsets, which begin with ``first``.
 
     ``size`` is their total size in bytes. ``data`` contains one item for each frame, or is a batch
@@ -99,15 +99,15 @@ class Frames(msgspec.Struct, frozen=True):
         These positions are relative to the start of the first frame.
         """
         if isinstance(self.data, RecordFrames):
-            found: list[int] = self.data.start.tolist()
-            return found
+            positions: list[int] = self.data.start.tolist()
+            return positions
         return list(accumulate(map(len, self.data), initial=0))
 
 
 class ActiveSegment:
     """The active segment of a partition. Every method that writes raises ``OSError``.
 
-    ``end`` is the size of the log, including collected frames. ``index_used`` is the size of the
+    ``end`` is the size of the log, including buffered frames. ``index_used`` is the size of the
     index entries.
     """
 
@@ -126,9 +126,9 @@ class ActiveSegment:
         self.index = index
         self.end = log.size
         self.index_used = index_used
-        self._last_offset, self._last_indexed = last_entry
+        self._last_offset, self._last_indexed_position = last_entry
         self._sizes = sizes
-        self._gathered: list[bytes | memoryview] = []
+        self._buffered: list[bytes | memoryview] = []
         self._entries: list[tuple[int, int]] = []
         self._index_dirty = False
 
@@ -136,11 +136,11 @@ class ActiveSegment:
     def is_empty(self) -> bool:
         """Is the segment empty?
 
-        A segment with collected frames is not empty, even if the frames are not written yet.
+        A segment with buffered frames is not empty, even if the frames are not written yet.
         """
         return not self.end
 
-    def is_full_for(self, frames: Frames, limit: int) -> bool:
+    def is_full_for(self, frames: PendingFrames, limit: int) -> bool:
         """Do these frames have to go into a new segment? ``limit`` is ``log_segment_bytes``."""
         if not self.end:
             return False
@@ -148,21 +148,21 @@ class ActiveSegment:
             return True
         if frames.batch:
             entries = frames.size // self._sizes.step + 1
-        elif self.end - self._last_indexed >= self._sizes.step:
+        elif self.end - self._last_indexed_position >= self._sizes.step:
             entries = 1
         else:
             return False
         return self.index_used + offset_index.ENTRY_BYTES * entries > self._sizes.size
 
-    def add(self, frames: Frames) -> None:
-        """Collect frames. :meth:`write_out` writes them."""
-        due = self._last_indexed + self._sizes.step
-        if self.end + frames.size > due:
-            self._add_entries(frames, due - self.end)
-        self._gathered += frames.pieces
+    def add(self, frames: PendingFrames) -> None:
+        """Buffer frames. :meth:`write_out` writes them."""
+        next_entry_position = self._last_indexed_position + self._sizes.step
+        if self.end + frames.size > next_entry_position:
+            self._add_entries(frames, next_entry_position - self.end)
+        self._buffered += frames.pieces
         self.end += frames.size
 
-    def _add_entries(self, frames: Frames, due: int) -> None:
+    def _add_entries(self, frames: PendingFrames, next_entry_position: int) -> None:
         """Add the index entries of ``frames``.
 
         If an entry does not fit, it is omitted, and the next append begins a new segment. An entry
@@ -170,23 +170,23 @@ class ActiveSegment:
         last entry can contain the offset of a lost record, and this offset is assigned again.
         """
         starts, count, step = frames.starts(), frames.count, self._sizes.step
-        found: list[tuple[int, int]] = []
-        while (at := bisect_left(starts, due, hi=count)) < count:
-            if frames.first + at > self._last_offset:
-                found.append((frames.first + at, self.end + starts[at]))
-            due = starts[at] + step
-        room = (self._sizes.size - self.index_used) // offset_index.ENTRY_BYTES
-        found = found[: max(room, 0)]
-        if found:
-            self._entries += found
-            self.index_used += offset_index.ENTRY_BYTES * len(found)
-            self._last_offset, self._last_indexed = found[-1]
+        entries: list[tuple[int, int]] = []
+        while (index := bisect_left(starts, next_entry_position, hi=count)) < count:
+            if frames.first + index > self._last_offset:
+                entries.append((frames.first + index, self.end + starts[index]))
+            next_entry_position = starts[index] + step
+        free_entries = (self._sizes.size - self.index_used) // offset_index.ENTRY_BYTES
+        entries = entries[: max(free_entries, 0)]
+        if entries:
+            self._entries += entries
+            self.index_used += offset_index.ENTRY_BYTES * len(entries)
+            self._last_offset, self._last_indexed_position = entries[-1]
 
     def write_out(self) -> None:
-        """Write the collected frames, then their index entries."""
-        gathered, self._gathered = self._gathered, []
-        for large, pieces in groupby(gathered, lambda piece: len(piece) >= _LARGE):
-            for data in pieces if large else (b"".join(pieces),):
+        """Write the buffered frames, then their index entries."""
+        buffered, self._buffered = self._buffered, []
+        for is_large, pieces in groupby(buffered, lambda piece: len(piece) >= _LARGE_FRAME_BYTES):
+            for data in pieces if is_large else (b"".join(pieces),):
                 self.log.append(data)
         if self._entries:
             data = offset_index.encode(self._entries)
@@ -224,7 +224,7 @@ def create_segment(
     """
     log = fs.create(paths.log(base))
     try:
-        index = _empty_index(fs, paths.index(base), sizes)
+        index = _create_empty_index(fs, paths.index(base), sizes)
     except BaseException:
         log.close()
         raise
@@ -244,7 +244,7 @@ def open_segment(
     return ActiveSegment(base, log, index, sizes, index_used=used, last_entry=last_entry)
 
 
-def _empty_index(fs: FileSystem, path: str, sizes: IndexSizes) -> WritableFile:
+def _create_empty_index(fs: FileSystem, path: str, sizes: IndexSizes) -> WritableFile:
     """Create an index filled with zeros.
 
     If a crash has left an index without its log, this index is cleared and used.
@@ -266,12 +266,12 @@ def _open_index(
 ) -> tuple[WritableFile, int, tuple[int, int]]:
     """Open the index. Also return the size of its valid entries, and the last valid entry."""
     if fs.status(path) is None:
-        return _empty_index(fs, path, sizes), 0, (0, 0)
-    used, last = _valid_entries(fs, path, log_bytes, sizes)
+        return _create_empty_index(fs, path, sizes), 0, (0, 0)
+    used, last = _find_valid_entries(fs, path, log_bytes, sizes)
     return fs.open(path), used, last
 
 
-def _valid_entries(
+def _find_valid_entries(
     fs: FileSystem, path: str, log_bytes: int, sizes: IndexSizes
 ) -> tuple[int, tuple[int, int]]:
     """Return the size of the valid entries at the start of an index, and the last valid entry.
@@ -279,13 +279,13 @@ def _valid_entries(
     Rules 1 to 3 of docs/spec/segments.md, section 5, define the valid entries.
     """
     with fs.open_read(path) as file:
-        whole = min(file.size, sizes.size)
-        whole -= whole % offset_index.ENTRY_BYTES
-        pieces, at = [], 0
-        while at < whole:
-            piece = file.pread(min(_INDEX_PIECE, whole - at), at)
+        usable_bytes = min(file.size, sizes.size)
+        usable_bytes -= usable_bytes % offset_index.ENTRY_BYTES
+        pieces, position = [], 0
+        while position < usable_bytes:
+            piece = file.pread(min(_INDEX_CHUNK_BYTES, usable_bytes - position), position)
             pieces.append(piece)
-            at += len(piece)
+            position += len(piece)
             if not piece.strip(b"\0"):
                 break  # the entries end at the first zeros, or at the end of a truncated file
     prefix = offset_index.valid_prefix(b"".join(pieces))

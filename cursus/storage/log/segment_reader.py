@@ -1,7 +1,8 @@
-"""Read the records of a partition in order, and check each frame.
+"""Read the frames of one segment in order, and check each of them, for the module ``read``.
 
-A read begins at the position from the index, if the record at this position has the expected
-offset. Otherwise it begins at the first byte. Each frame is then checked against the previous one.
+A *frame* is a stored record with its length. A read begins at the position from the index, if the
+record at this position has the expected offset. Otherwise it begins at the first byte. Each frame
+is then checked against the previous one.
 
 The index is searched in its file and never loaded into memory. Each entry is checked against its
 record before use, so a wrong index makes a read slower but does no harm.
@@ -75,20 +76,23 @@ def locate(segment: OpenSegment, view: SegmentView, offset: int) -> int:
     if segment.index is None or offset <= view.base:
         return 0
     entry = _last_entry(segment.index, offset)
-    if entry is None or entry[1] >= view.size:
+    if entry is None:
+        return 0
+    entry_offset, position = entry
+    if position >= view.size:
         return 0
     try:
-        return entry[1] if _offset_at(segment.log, entry[1], view.size) == entry[0] else 0
+        return position if _offset_at(segment.log, position, view.size) == entry_offset else 0
     except OSError:
         return 0
 
 
 def _last_entry(index: ReadableFile, offset: int) -> tuple[int, int] | None:
-    """Return the last entry with an offset up to ``offset``.
+    """Return the offset and the position in the last entry with an offset up to ``offset``.
 
     The entries must be in ascending order.
     """
-    found = None
+    best_entry = None
     try:
         low, high = 0, index.size // ENTRY_BYTES
         while low < high:
@@ -98,13 +102,13 @@ def _last_entry(index: ReadableFile, offset: int) -> tuple[int, int] | None:
                 return None
             entry = _ENTRY.unpack(data)
             if entry != (0, 0) and entry[0] <= offset:
-                found = entry
+                best_entry = entry
                 low = middle + 1
             else:
                 high = middle
     except OSError:
         return None
-    return found
+    return best_entry
 
 
 def _offset_at(log: ReadableFile, position: int, size: int) -> int | None:
@@ -129,71 +133,82 @@ def frames(segment: OpenSegment, view: SegmentView, position: int = 0) -> Iterat
     """
     log, path, size = segment.log, segment.path, view.size
     expected: int | None = view.base if position == 0 else None
-    last = -1
-    buffer, start, window = b"", position, _FIRST_WINDOW
+    last_offset = -1
+    buffer, buffer_start, window = b"", position, _FIRST_WINDOW
     while position < size:
-        left = size - position
-        at = position - start
-        if left < 4:
+        bytes_left = size - position
+        buffer_index = position - buffer_start
+        if bytes_left < 4:
             if view.active:
                 return
-            raise _error(
-                "torn_record_length", path, position, f"{left} bytes where a length should be"
+            raise _read_error(
+                "torn_record_length", path, position, f"{bytes_left} bytes where a length should be"
             )
-        if at + 4 > len(buffer):
-            buffer, start, at = _read(log, path, position, min(left, window)), position, 0
+        if buffer_index + 4 > len(buffer):
+            buffer, buffer_start, buffer_index = (
+                _read_exactly(log, path, position, min(bytes_left, window)),
+                position,
+                0,
+            )
             window = min(window * 4, _LARGEST_WINDOW)
-        (length,) = _U32.unpack_from(buffer, at)
+        (length,) = _U32.unpack_from(buffer, buffer_index)
         if not 0 < length <= MAX_RECORD_BYTES:
             text = f"length {length} is not between 1 and {MAX_RECORD_BYTES}"
-            raise _error("record_length_invalid", path, position, text, found=length)
-        if 4 + length > left:
+            raise _read_error("record_length_invalid", path, position, text, found=length)
+        if 4 + length > bytes_left:
             if view.active:
                 return
-            text = f"frame of {length + 4} bytes, but {left} are left in the file"
-            raise _error("torn_record_body", path, position, text)
-        if at + 4 + length > len(buffer):
-            want = min(left, max(4 + length, window))
-            buffer, start, at = _read(log, path, position, want), position, 0
-        data = buffer[at : at + 4 + length]
+            text = f"frame of {length + 4} bytes, but {bytes_left} are left in the file"
+            raise _read_error("torn_record_body", path, position, text)
+        if buffer_index + 4 + length > len(buffer):
+            read_bytes = min(bytes_left, max(4 + length, window))
+            buffer, buffer_start, buffer_index = (
+                _read_exactly(log, path, position, read_bytes),
+                position,
+                0,
+            )
+        data = buffer[buffer_index : buffer_index + 4 + length]
         try:
             record = decode(data, 4)
         except FormatError as error:
-            raise _error(error.code, path, position, error.message, **error.detail) from None
+            raise _read_error(error.code, path, position, error.message, **error.detail) from None
         offset = record.offset
         if offset != expected:
-            _check_offset(path, position, view, offset, expected, last)
+            _check_offset(path, position, view, offset, expected, last_offset)
         yield Frame(position, data, record)
-        last = offset
+        last_offset = offset
         expected = offset + 1
         position += 4 + length
 
 
 def _check_offset(
-    path: str, position: int, view: SegmentView, offset: int, expected: int | None, last: int
+    path: str, position: int, view: SegmentView, offset: int, expected: int | None, last_offset: int
 ) -> None:
+    """Raise :class:`ReadError` for an unexpected offset, unless the segment may have this gap."""
     gaps = view.gaps and not view.active
-    if last < 0:
+    if last_offset < 0:
         if expected is not None and (not gaps or offset < expected):
             text = f"first record has offset {offset}; the name says base {view.base}"
             code = "segment_first_offset_mismatch"
-            raise _error(code, path, position, text, expected=view.base, found=offset)
-    elif offset <= last or not gaps:
-        text = f"offset {offset} follows offset {last}"
+            raise _read_error(code, path, position, text, expected=view.base, found=offset)
+    elif offset <= last_offset or not gaps:
+        text = f"offset {offset} follows offset {last_offset}"
         code = "record_offset_not_contiguous"
-        raise _error(code, path, position, text, previous=last, expected=last + 1, found=offset)
+        raise _read_error(
+            code, path, position, text, previous=last_offset, expected=last_offset + 1, found=offset
+        )
 
 
-def _read(log: ReadableFile, path: str, position: int, length: int) -> bytes:
+def _read_exactly(log: ReadableFile, path: str, position: int, length: int) -> bytes:
     data = log.pread(length, position)
     while len(data) < length:
         more = log.pread(length - len(data), position + len(data))
         if not more:
             text = f"the file ends at byte {position + len(data)}, before its size"
-            raise _error("file_changed_while_reading", path, position + len(data), text)
+            raise _read_error("file_changed_while_reading", path, position + len(data), text)
         data += more
     return data
 
 
-def _error(code: str, path: str, position: int, message: str, **detail: object) -> ReadError:
+def _read_error(code: str, path: str, position: int, message: str, **detail: object) -> ReadError:
     return ReadError(code, message, path=path, position=position, **detail)

@@ -1,4 +1,4 @@
-"""Truncate a log to an offset.
+"""Truncate a log to an offset, for ``PartitionFiles.truncate``.
 
 Segments are removed in descending order, and each removal is durable before the next one. A crash
 therefore leaves a shorter log without a gap. After a crash, the last remaining segment is the
@@ -13,38 +13,38 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from cursus.storage.disk.durable import FILE_MODE, FileSystem
-from cursus.storage.log.retention import markers_of
+from cursus.storage.log.retention import list_compaction_markers
 from cursus.storage.log.segment_files import PartitionPaths
 
 
 def drop_tail(
     fs: FileSystem,
     paths: PartitionPaths,
-    above: list[int],
+    later_bases: list[int],
     target: int,
     size: int,
-    removed: Callable[[int], None],
+    on_removed: Callable[[int], None],
 ) -> None:
-    """Remove the segments listed in ``above``, and truncate the log of ``target`` to ``size``.
+    """Remove the segments ``later_bases``, and truncate the segment ``target`` to ``size`` bytes.
 
-    ``above`` is in ascending order. ``removed`` is called with the base offset of each removed
-    segment. The index and the markers of the target are also removed. After an ``OSError``, the log
-    may be shorter, but has no gap.
+    Segments are identified by their base offsets, and ``later_bases`` is in ascending order.
+    ``on_removed`` is called with the base offset of each removed segment. The index and the markers
+    of the target are also removed. After an ``OSError``, the log may be shorter, but has no gap.
     """
-    for base in reversed(above):
+    for base in reversed(later_bases):
         log, index = paths.log(base), paths.index(base)
         fs.unlink(log)
-        removed(base)
+        on_removed(base)
         if fs.status(index) is not None:
             fs.unlink(index)
-        for name in markers_of(fs, paths, base):
+        for name in list_compaction_markers(fs, paths, base):
             fs.unlink(paths.file(name))
         fs.sync_directory(paths.directory)
     index = paths.index(target)
     if fs.status(index) is not None:
         fs.unlink(index)
     # All markers are outdated, and one of them could match the new size of the log.
-    for name in markers_of(fs, paths, target):
+    for name in list_compaction_markers(fs, paths, target):
         fs.unlink(paths.file(name))
     make_writable(fs, paths.log(target))
     with fs.open(paths.log(target)) as log_file:

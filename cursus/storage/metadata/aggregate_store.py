@@ -1,4 +1,7 @@
-"""The aggregate files of one event-sourcing partition. Methods run as jobs in the log's queue.
+"""Write and read the index, the keys and the snapshots of one event-sourcing partition.
+
+An *aggregate* is the series of events with one key, numbered by version, and a *snapshot* is its
+state at one version. ``PartitionAggregates`` runs these methods in the log's queue of file jobs.
 
 The index and the keys are derived from the log and are not synced. At the first use after startup,
 both files are emptied and rebuilt from the committed events. Snapshots come from clients and cannot
@@ -39,8 +42,8 @@ MAX_KEY_BYTES: Final = 65_535
 MAX_PAYLOAD_BYTES: Final = 2**32 - 1
 #: Fewer superseded bytes are not worth the two fsyncs of a rewrite.
 MIN_SUPERSEDED_BYTES: Final = 1 << 20
-_PIECE: Final = 1 << 20
-_CHUNK: Final = _PIECE // af.INDEX_ENTRY_BYTES
+_CHUNK_BYTES: Final = 1 << 20
+_CHUNK_ENTRIES: Final = _CHUNK_BYTES // af.INDEX_ENTRY_BYTES
 _logger = logging.getLogger("cursus.storage.aggregate_files")
 
 #: The key, the aggregate version and the log offset of an event.
@@ -50,7 +53,11 @@ Snapshot = tuple[bytes, int, bytes]
 
 
 class IndexColumns(NamedTuple):
-    """Many events: their keys by first event, the hashes, and rows of hash, version and offset."""
+    """Many events as columns.
+
+    ``keys`` has the distinct keys in the order of their first events, and ``hashes`` their hashes.
+    ``rows`` has the key hash, the version and the offset of each event.
+    """
 
     keys: Sequence[bytes]
     hashes: NDArray[np.uint64]
@@ -61,7 +68,7 @@ class _Generation:
     """The snapshot file between two rewrites.
 
     A request can choose a snapshot before a rewrite and read it afterwards. So the replaced file
-    stays open as long as a :class:`Saved` refers to it.
+    stays open as long as a :class:`SavedSnapshot` refers to it.
     """
 
     def __init__(self) -> None:
@@ -74,7 +81,7 @@ class _Generation:
 
 
 @dataclass(frozen=True, slots=True)
-class Saved:
+class SavedSnapshot:
     """A saved snapshot: its version, and the position and length of its payload in the file."""
 
     version: int
@@ -101,46 +108,48 @@ class AggregateFiles:
         self._topic_directory = os.path.join(log_dir, topic)
         directory = layout.aggregate_directory(partition)
         self.directory = os.path.join(self._topic_directory, directory)
-        self.shown = f"{topic}/{directory}"
+        self.display_path = f"{topic}/{directory}"
         self._partition = partition
-        self._open: dict[FileKind, WritableFile] = {}
-        self._known: set[bytes] = set()
+        self._open_files: dict[FileKind, WritableFile] = {}
+        self._written_keys: set[bytes] = set()
+        #: The position after the last valid record of the snapshot file.
         self._snapshots_end = 0
         #: True if the snapshot file exists and its name is durable.
-        self._snapshots_named = False
+        self._snapshot_name_durable = False
         self._generation = _Generation()
         #: The last snapshot of each key, and the size of their records.
-        self._latest: dict[bytes, Saved] = {}
-        self._live = 0
+        self._latest: dict[bytes, SavedSnapshot] = {}
+        self._live_bytes = 0
         self._min_superseded = min_superseded
         #: After a failed rewrite, the size of the file at which the next one is tried.
         self._retry_at = 0
         self._rename_uncertain = False
+        #: Has a rewrite moved snapshots since the caller last got all locations?
         self._moved = False
 
     def load(
-        self, events: Iterable[Event], first: IndexColumns | None = None
-    ) -> dict[bytes, Saved]:
+        self, events: Iterable[Event], initial_columns: IndexColumns | None = None
+    ) -> dict[bytes, SavedSnapshot]:
         """Build the index and the keys from all events of the log. Return the latest snapshots.
 
-        ``first`` contains the events before ``events``. This also removes a torn tail of the
-        snapshot file, and rewrites the file if that is due.
+        ``initial_columns`` contains the events before ``events``. This also removes a torn tail of
+        the snapshot file, and rewrites the file if that is due.
         """
         try:
             if self._fs.status(self.directory) is None:
                 self._fs.make_directory(self.directory)
             self._fs.sync_directory(self._topic_directory)
-            self._known.clear()
+            self._written_keys.clear()
             for kind in (FileKind.AGGREGATE_INDEX, FileKind.AGGREGATE_KEYS):
-                self._empty(kind)
-            if first is not None:
-                self._index_columns(first)
-            waiting = iter(events)
-            while due := list(islice(waiting, _CHUNK)):
-                self._index(due)
+                self._empty_file(kind)
+            if initial_columns is not None:
+                self._index_columns(initial_columns)
+            remaining = iter(events)
+            while chunk := list(islice(remaining, _CHUNK_ENTRIES)):
+                self._index(chunk)
             self._load_snapshots()
         except OSError as error:
-            raise self._failed("opened", error) from error
+            raise self._store_error("opened", error) from error
         finally:
             self.close()
         self._rewrite_if_due()
@@ -152,31 +161,35 @@ class AggregateFiles:
         try:
             self._index(events)
         except OSError as error:
-            raise self._failed("written", error) from error
+            raise self._store_error("written", error) from error
         finally:
             self.close()
 
     def _index_columns(self, columns: IndexColumns) -> None:
         keys, hashes, rows = columns
         pack = af.KEY_HEAD.pack
-        for at in range(0, len(keys), _CHUNK):
-            pairs = zip(keys[at : at + _CHUNK], hashes[at : at + _CHUNK].tolist(), strict=True)
-            data = b"".join([pack(hashed, len(key)) + key for key, hashed in pairs])
+        for start in range(0, len(keys), _CHUNK_ENTRIES):
+            pairs = zip(
+                keys[start : start + _CHUNK_ENTRIES],
+                hashes[start : start + _CHUNK_ENTRIES].tolist(),
+                strict=True,
+            )
+            data = b"".join([pack(key_hash, len(key)) + key for key, key_hash in pairs])
             self._file(FileKind.AGGREGATE_KEYS).append(data)
-        self._known.update(keys)
-        for at in range(0, len(rows), _CHUNK):
-            part = rows[at : at + _CHUNK]
-            entries = np.zeros((len(part), 4), ">u8")
-            entries[:, :3] = part
+        self._written_keys.update(keys)
+        for start in range(0, len(rows), _CHUNK_ENTRIES):
+            chunk = rows[start : start + _CHUNK_ENTRIES]
+            entries = np.zeros((len(chunk), 4), ">u8")
+            entries[:, :3] = chunk
             self._file(FileKind.AGGREGATE_INDEX).append(entries.tobytes())
 
     def _index(self, events: Sequence[Event]) -> None:
         hashes = {key: fnv1a64(key) for key in dict.fromkeys(event[0] for event in events)}
-        new = [key for key in hashes if key not in self._known]
-        if new:
-            keys = b"".join(map(af.encode_key, new))
+        new_keys = [key for key in hashes if key not in self._written_keys]
+        if new_keys:
+            keys = b"".join(map(af.encode_key, new_keys))
             self._file(FileKind.AGGREGATE_KEYS).append(keys)
-            self._known.update(new)
+            self._written_keys.update(new_keys)
         if events:
             pack = af.INDEX_ENTRY.pack
             entries = [pack(hashes[key], version, offset, 0) for key, version, offset in events]
@@ -184,10 +197,11 @@ class AggregateFiles:
 
     # -- snapshots -------------------------------------------------------------------------
 
-    def save_snapshots(self, snapshots: Sequence[Snapshot]) -> dict[bytes, Saved]:
+    def save_snapshots(self, snapshots: Sequence[Snapshot]) -> dict[bytes, SavedSnapshot]:
         """Save states of aggregates with one fsync. If this fails, the previous ones remain valid.
 
-        Returns the new places, also of other snapshots that a rewrite has moved.
+        Returns their locations in the file, and also those of other snapshots that a rewrite has
+        moved.
         """
         records = list(starmap(af.encode_snapshot, snapshots))
         kind = FileKind.AGGREGATE_SNAPSHOTS
@@ -195,26 +209,26 @@ class AggregateFiles:
             if self._rename_uncertain:
                 self._rewrite()
             file = self._file(kind)
-            if not self._snapshots_named:
+            if not self._snapshot_name_durable:
                 self._fs.sync_directory(self.directory)
-                self._snapshots_named = True
+                self._snapshot_name_durable = True
             if file.size != self._snapshots_end:
                 file.truncate(self._snapshots_end)
                 file.fsync()
             file.append(b"".join(records))
             file.fsync()
         except OSError as error:
-            raise self._failed("written", error) from error
+            raise self._store_error("written", error) from error
         finally:
             self.close()
         for (key, version, payload), record in zip(snapshots, records, strict=True):
             self._snapshots_end += len(record)
-            self._note(key, version, self._snapshots_end - len(payload), len(payload))
+            self._record_snapshot(key, version, self._snapshots_end - len(payload), len(payload))
         self._rewrite_if_due()
         moved, self._moved = self._moved, False
         return dict(self._latest) if moved else {key: self._latest[key] for key, _, _ in snapshots}
 
-    def read_snapshot(self, saved: Saved) -> bytes:
+    def read_snapshot(self, saved: SavedSnapshot) -> bytes:
         """Return the payload of a snapshot. This may run at the same time as another method."""
         try:
             with self._fs.open_read(self._path(FileKind.AGGREGATE_SNAPSHOTS)) as file:
@@ -222,17 +236,18 @@ class AggregateFiles:
                 source = saved.generation.replaced or file
                 return source.pread(saved.length, saved.position)
         except OSError as error:
-            raise self._failed("read", error) from error
+            raise self._store_error("read", error) from error
 
-    def _note(self, key: bytes, version: int, position: int, length: int) -> None:
+    def _record_snapshot(self, key: bytes, version: int, position: int, length: int) -> None:
+        """Record the latest snapshot of a key, and update the size of all latest snapshots."""
         old = self._latest.get(key)
-        self._live += length + (-old.length if old else len(af.encode_snapshot(key, 0, b"")))
-        self._latest[key] = Saved(version, position, length, self._generation)
+        self._live_bytes += length + (-old.length if old else len(af.encode_snapshot(key, 0, b"")))
+        self._latest[key] = SavedSnapshot(version, position, length, self._generation)
 
     def _load_snapshots(self) -> None:
         path = self._path(FileKind.AGGREGATE_SNAPSHOTS)
-        self._snapshots_named = False
-        self._latest, self._live = {}, 0
+        self._snapshot_name_durable = False
+        self._latest, self._live_bytes = {}, 0
         discard(self._fs, layout.temporary(path))
         if self._fs.status(path) is None:
             self._snapshots_end = 0
@@ -243,7 +258,7 @@ class AggregateFiles:
             file.truncate(self._snapshots_end)
         file.fsync()
         self._fs.sync_directory(self.directory)
-        self._snapshots_named = True
+        self._snapshot_name_durable = True
 
     def _read_snapshots(self, path: str) -> None:
         """Find the last snapshot of each key, and the end of the last valid record.
@@ -251,35 +266,35 @@ class AggregateFiles:
         This does not read payloads, and stops at a record that extends past the end of the file.
         """
         with self._fs.open_read(path) as file:
-            size, at = file.size, 0
-            while at + 2 <= size:
-                length = int.from_bytes(file.pread(2, at), "big")
-                fixed = at + 2 + length
-                if fixed + 12 > size:
+            size, position = file.size, 0
+            while position + 2 <= size:
+                key_length = int.from_bytes(file.pread(2, position), "big")
+                key_end = position + 2 + key_length
+                if key_end + 12 > size:
                     break
-                head = file.pread(length + 12, at + 2)
-                version = int.from_bytes(head[length : length + 8], "big")
-                payload = int.from_bytes(head[length + 8 :], "big")
-                if fixed + 12 + payload > size:
+                head = file.pread(key_length + 12, position + 2)
+                version = int.from_bytes(head[key_length : key_length + 8], "big")
+                payload_length = int.from_bytes(head[key_length + 8 :], "big")
+                if key_end + 12 + payload_length > size:
                     break
-                self._note(head[:length], version, fixed + 12, payload)
-                at = fixed + 12 + payload
-        self._snapshots_end = at
+                self._record_snapshot(head[:key_length], version, key_end + 12, payload_length)
+                position = key_end + 12 + payload_length
+        self._snapshots_end = position
 
     def _rewrite_if_due(self) -> None:
         """Rewrite the file if most of it is superseded. A failure loses nothing."""
-        superseded = self._snapshots_end - self._live
-        if superseded <= self._live or superseded < self._min_superseded:
+        superseded = self._snapshots_end - self._live_bytes
+        if superseded <= self._live_bytes or superseded < self._min_superseded:
             return
         if self._snapshots_end < self._retry_at:
             return
         try:
             self._rewrite()
         except OSError as error:
-            self._retry_at = self._snapshots_end + max(self._live, self._min_superseded)
+            self._retry_at = self._snapshots_end + max(self._live_bytes, self._min_superseded)
             _logger.warning(
                 "the old snapshots in %s could not be removed: %s; the broker will try again",
-                self.shown,
+                self.display_path,
                 reason(error),
             )
 
@@ -290,7 +305,7 @@ class AggregateFiles:
         discard(self._fs, temporary)
         try:
             with self._fs.open_read(path) as old, self._fs.create(temporary) as new:
-                moved = self._copy(old, new, generation)
+                moved = self._copy_latest(old, new, generation)
                 new.fsync()
             self._generation.keep_open(self._fs, path)
             self._fs.rename(temporary, path)
@@ -298,15 +313,15 @@ class AggregateFiles:
             discard(self._fs, temporary)
             raise
         self._generation, self._latest, self._moved = generation, moved, True
-        self._snapshots_end, self._retry_at = self._live, 0
+        self._snapshots_end, self._retry_at = self._live_bytes, 0
         self._rename_uncertain = True
         self._fs.sync_directory(self.directory)
         self._rename_uncertain = False
 
-    def _copy(
+    def _copy_latest(
         self, old: ReadableFile, new: WritableFile, generation: _Generation
-    ) -> dict[bytes, Saved]:
-        """Copy the last record of each key in the order of the file. Return their new places."""
+    ) -> dict[bytes, SavedSnapshot]:
+        """Copy the last record of each key in the order of the file. Return their new locations."""
         moved, piece = {}, bytearray()
         for key, saved in sorted(self._latest.items(), key=lambda item: item[1].position):
             payload = old.pread(saved.length, saved.position)
@@ -314,8 +329,8 @@ class AggregateFiles:
                 raise OSError("the snapshot file has become shorter")
             piece += af.encode_snapshot(key, saved.version, payload)
             position = new.size + len(piece) - saved.length
-            moved[key] = Saved(saved.version, position, saved.length, generation)
-            if len(piece) >= _PIECE:
+            moved[key] = SavedSnapshot(saved.version, position, saved.length, generation)
+            if len(piece) >= _CHUNK_BYTES:
                 new.append(bytes(piece))
                 piece.clear()
         if piece:
@@ -326,28 +341,28 @@ class AggregateFiles:
 
     def close(self) -> None:
         """Close the files after a job, because there can be more partitions than descriptors."""
-        while self._open:
-            self._open.popitem()[1].close()
+        while self._open_files:
+            self._open_files.popitem()[1].close()
 
     def _path(self, kind: FileKind) -> str:
         return os.path.join(self.directory, layout.aggregate_file(self._partition, kind))
 
-    def _empty(self, kind: FileKind) -> None:
+    def _empty_file(self, kind: FileKind) -> None:
         file = self._file(kind)
         if file.size:
             file.truncate(0)
         file.fsync()
 
     def _file(self, kind: FileKind) -> WritableFile:
-        if kind not in self._open:
+        if kind not in self._open_files:
             path = self._path(kind)
             missing = self._fs.status(path) is None
-            self._open[kind] = self._fs.create(path) if missing else self._fs.open(path)
-        return self._open[kind]
+            self._open_files[kind] = self._fs.create(path) if missing else self._fs.open(path)
+        return self._open_files[kind]
 
-    def _failed(self, what: str, error: OSError) -> StoreError:
+    def _store_error(self, action: str, error: OSError) -> StoreError:
         return StoreError(
             "aggregate_write_failed",
-            f"the aggregate files could not be {what}: {reason(error)}",
-            path=self.shown,
+            f"the aggregate files could not be {action}: {reason(error)}",
+            path=self.display_path,
         )

@@ -1,12 +1,14 @@
 """The transaction journal on the event loop, with the latest and the durable state of each ID.
 
-The broker checks each request against the latest state. Readers get the durable state. States that
-wait at the same time share one write and one fsync. If a write fails, every waiting request gets
-the error, and the latest states are reset to the durable states. The next write first removes what
-the failed write left in the file.
+The transaction coordinator adds a new *state* for each change of a transactional ID, and each state
+is stored as one *frame* of the journal file. The broker checks each request against the latest
+state, which may not be on disk yet. Readers get the durable state. States that wait at the same
+time share one write and one fsync. If a write fails, every waiting request gets the error, and the
+latest states are reset to the durable states. The next write first removes what the failed write
+left in the file.
 
 Each frame is a complete state, so a frame for each record of a transaction would write the first
-record again and again. A state from :meth:`Journal.add_measured` therefore replaces an open state
+record again and again. A state from :meth:`Journal.add_prechecked` therefore replaces an open state
 of its ID that still waits for its write, and is encoded only when the write begins.
 
 After a crash, the journal can contain any state from the durable state to the latest state. Before
@@ -29,7 +31,7 @@ from cursus.formats.metadata.journal import Transaction
 from cursus.formats.segment import control_record
 from cursus.replay.checks.transactions import UNDER_WAY, refers_to
 from cursus.storage.disk.executor import Door
-from cursus.storage.disk.log_once import Episode
+from cursus.storage.disk.log_once import LoggedFailure
 from cursus.storage.disk.loop_affinity import require_owner
 from cursus.storage.disk.write_queue import LogQueue, Told
 from cursus.storage.errors import StoreError
@@ -46,58 +48,60 @@ _Item = tuple[Transaction, bytes | None]
 class PendingState:
     """The result of the write of one state.
 
-    The journal continues after a failed write. So a caller that asked it later, with only the end
-    of the state, would be told that the state is on disk.
+    The journal continues after a failed write, and its durable end then passes the lost state. A
+    caller that compared the two ends later would wrongly conclude that the state is on disk.
     """
 
-    __slots__ = ("_error", "_loop", "_told", "_written")
+    __slots__ = ("_callback", "_error", "_loop", "_written")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._written = False
         self._error: BaseException | None = None
-        self._told: Told | None = None
+        self._callback: Told | None = None
 
     def written(self, error: BaseException | None) -> None:
         """Store the result of the write."""
         self._written, self._error = True, error
         # The callback refers to this object. The cycle would keep its request in memory.
-        told, self._told = self._told, None
-        if told is not None:
-            told(error)
+        callback, self._callback = self._callback, None
+        if callback is not None:
+            callback(error)
 
-    def when_durable(self, told: Told) -> None:
-        """Call ``told`` when the state is on disk, or with the error. Call this only once."""
+    def when_durable(self, callback: Told) -> None:
+        """Call ``callback`` when the state is on disk, or with the error. Call this only once."""
         if self._written:
-            self._loop.call_soon(told, self._error)
+            self._loop.call_soon(callback, self._error)
         else:
-            self._told = told
+            self._callback = callback
 
 
 class Journal:
     """The journal of a broker. After its creation, only jobs of its queue may use ``store``."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, door: Door, store: JournalStore) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, executor: Door, store: JournalStore
+    ) -> None:
         self._loop = loop
         #: Raises ``storage_not_owned`` for a caller on another event loop.
-        self.require_owner = partial(require_owner, loop, door)
+        self.require_owner = partial(require_owner, loop, executor)
         self._store = store
-        self._episode = Episode()
+        self._failure = LoggedFailure()
         #: The number of writes in a row that have failed, and its value at the last :meth:`retry`.
-        self._failures = self._failures_before = 0
+        self._failures = self._failures_at_last_retry = 0
         self._states = dict(store.transactions)
         #: The durable states that are open or committing. Most IDs are finished.
         self._unfinished = {name: s for name, s in self._states.items() if _is_unfinished(s)}
         #: States that are not on disk yet. Each is durable when the queue has written up to its
         #: ``end``.
-        self._coming: dict[str, tuple[Transaction, int]] = {}
+        self._unwritten: dict[str, tuple[Transaction, int]] = {}
         self._queue: LogQueue[_Item] = LogQueue(
             loop,
-            door,
+            executor,
             self._write,
             0,
             unavailable=_unavailable,
-            between=self._look,
+            after_job=self._after_job,
             recovers=True,
         )
 
@@ -107,12 +111,12 @@ class Journal:
             self._store.append_all((state, frame or encoded(state)) for state, frame in items)
         except StoreError as error:
             self._failures += 1
-            self._episode.begin(f"requests of transactions fail: {error.message}")
+            self._failure.begin(f"requests of transactions fail: {error.message}")
             raise
-        self._failures = self._failures_before = 0
-        self._episode.end("the transaction journal accepts writes again")
+        self._failures = self._failures_at_last_retry = 0
+        self._failure.end("the transaction journal accepts writes again")
 
-    def _look(self) -> None:
+    def _after_job(self) -> None:
         """Update the durable states. The queue calls this method between two jobs."""
         for name, state in self._store.take_changes().items():
             if state is None:
@@ -123,8 +127,8 @@ class Journal:
                 self._unfinished[name] = state
             else:
                 self._unfinished.pop(name, None)
-        for name in [n for n, (_, end) in self._coming.items() if end <= self._queue.durable]:
-            del self._coming[name]
+        for name in [n for n, (_, end) in self._unwritten.items() if end <= self._queue.durable]:
+            del self._unwritten[name]
 
     # -- current state ---------------------------------------------------------------------
 
@@ -132,14 +136,14 @@ class Journal:
     def states(self) -> Mapping[str, Transaction]:
         """The durable state of every ID, including tombstones.
 
-        The records of a finished transaction are only outlines (``transaction_journal.outlined``).
+        A finished transaction has only a summary of its records; :meth:`whole` reads their content.
         """
         return MappingProxyType(self._states)
 
     @property
     def problem(self) -> str | None:
         """The reason why writes keep failing, or ``None``. A single failure does not count."""
-        return self._episode.problem if self._failures > 1 else None
+        return self._failure.problem if self._failures > 1 else None
 
     @property
     def live_bytes(self) -> int:
@@ -152,52 +156,52 @@ class Journal:
 
     def latest(self, transactional_id: str) -> Transaction | None:
         """Return the latest state of an ID. The next request is checked against this state."""
-        coming = self._coming.get(transactional_id)
-        return coming[0] if coming is not None else self._states.get(transactional_id)
+        unwritten = self._unwritten.get(transactional_id)
+        return unwritten[0] if unwritten is not None else self._states.get(transactional_id)
 
-    def _under_way(self) -> Iterator[Transaction]:
+    def _unfinished_states(self) -> Iterator[Transaction]:
         """Transactions that are unfinished in their durable or latest state."""
         yield from self._unfinished.values()
-        yield from (state for state, _ in self._coming.values() if _is_unfinished(state))
+        yield from (state for state, _ in self._unwritten.values() if _is_unfinished(state))
 
     def unfinished(self) -> list[Transaction]:
         """Return the latest states that are open or committing."""
-        latest = self._unfinished | {name: state for name, (state, _) in self._coming.items()}
+        latest = self._unfinished | {name: state for name, (state, _) in self._unwritten.items()}
         return [state for state in latest.values() if _is_unfinished(state)]
 
     def is_producer_under_way(self, producer: str) -> bool:
         """Does an unfinished transaction have this producer ID?"""
-        return any(state.producer == producer for state in self._under_way())
+        return any(state.producer == producer for state in self._unfinished_states())
 
     def committing(self) -> list[Transaction]:
         """Return the transactions whose commit is durable but not finished.
 
         They are sorted by the bytes of their IDs.
         """
-        found = [state for state in self._unfinished.values() if state.state == "committing"]
-        return sorted(found, key=lambda state: layout.name_order(state.id))
+        states = [state for state in self._unfinished.values() if state.state == "committing"]
+        return sorted(states, key=lambda state: layout.name_order(state.id))
 
     def blockers(self, topic: str) -> list[str]:
         """IDs of unfinished transactions that refer to ``topic`` and prevent its deletion."""
-        found = {state.id for state in self._under_way() if refers_to(state, topic)}
-        return sorted(found, key=layout.name_order)
+        ids = {state.id for state in self._unfinished_states() if refers_to(state, topic)}
+        return sorted(ids, key=layout.name_order)
 
-    def pledged(self, groups: Collection[str]) -> list[str]:
+    def committing_for_groups(self, groups: Collection[str]) -> list[str]:
         """IDs of committing transactions that contain an offset for one of ``groups``."""
-        found = {
+        ids = {
             state.id
-            for state in self._under_way()
+            for state in self._unfinished_states()
             if state.state == "committing" and any(item.group in groups for item in state.offsets)
         }
-        return sorted(found, key=layout.name_order)
+        return sorted(ids, key=layout.name_order)
 
-    def producers_under_way(self) -> set[str]:
+    def unfinished_producers(self) -> set[str]:
         """The producer IDs in the records and markers of unfinished transactions."""
-        found: set[str] = set()
-        for state in self._under_way():
-            found |= {state.producer, control_record.producer(state.id)}
-            found |= {item.message.producer_id for item in state.messages}
-        return found
+        producers: set[str] = set()
+        for state in self._unfinished_states():
+            producers |= {state.producer, control_record.producer(state.id)}
+            producers |= {item.message.producer_id for item in state.messages}
+        return producers
 
     # -- changes ---------------------------------------------------------------------------
 
@@ -212,29 +216,29 @@ class Journal:
         """
         return self._add(state, encoded(state))
 
-    def add_measured(self, state: Transaction) -> int:
-        """Add a state that the caller knows to be valid and small enough; see :meth:`add`."""
+    def add_prechecked(self, state: Transaction) -> int:
+        """Like :meth:`add`, for a state whose validity and size the caller has already checked."""
         return self._add(state, None)
 
     def _add(self, state: Transaction, frame: bytes | None) -> int:
         refuse_to_take_back(self.latest(state.id), state)
-        waiting, end = self._coming.get(state.id, (None, 0))
+        waiting, end = self._unwritten.get(state.id, (None, 0))
         replaces = frame is None and waiting is not None and waiting.state == "open"
         if not replaces or not self._queue.replace(end, (state, frame)):
             self._queue.refuse_if_unavailable()
             end = self._queue.add((state, frame))
-        self._coming[state.id] = (state, end)
+        self._unwritten[state.id] = (state, end)
         return end
 
-    def when_durable(self, end: int, told: Told) -> None:
-        """Call ``told`` when everything up to ``end`` is on disk."""
-        self._queue.when_durable(end, told)
+    def when_durable(self, end: int, callback: Told) -> None:
+        """Call ``callback`` when everything up to ``end`` is on disk."""
+        self._queue.when_durable(end, callback)
 
     def pending(self, transactional_id: str) -> PendingState:
         """Return the object that reports when the latest state of an ID is on disk."""
-        found = PendingState(self._loop)
-        self.when_durable(self._coming.get(transactional_id, (None, 0))[1], found.written)
-        return found
+        pending = PendingState(self._loop)
+        self.when_durable(self._unwritten.get(transactional_id, (None, 0))[1], pending.written)
+        return pending
 
     async def until_durable(self, end: int) -> None:
         """Wait until everything up to ``end`` is on disk."""
@@ -245,7 +249,7 @@ class Journal:
 
         Raises :class:`StoreError` if the write fails.
         """
-        state, end = self._coming.get(transactional_id, (None, 0))
+        state, end = self._unwritten.get(transactional_id, (None, 0))
         await self.until_durable(end)
         return state or self._states[transactional_id]
 
@@ -262,11 +266,14 @@ class Journal:
         A broker that is not ready may get no request that would show it. This does nothing while
         requests keep failing, because an empty write proves less than theirs.
         """
-        quiet, self._failures_before = self._failures == self._failures_before, self._failures
-        if self._failures and quiet:
+        no_new_failures, self._failures_at_last_retry = (
+            self._failures == self._failures_at_last_retry,
+            self._failures,
+        )
+        if self._failures and no_new_failures:
             with suppress(StoreError):
                 await self._queue.alone(partial(self._write, ()))
-            self._failures_before = self._failures
+            self._failures_at_last_retry = self._failures
 
     async def compact(self) -> None:
         """Rewrite the journal with the last state of each ID."""
@@ -275,31 +282,33 @@ class Journal:
     async def whole(self, transactional_id: str) -> Transaction | None:
         """Return the durable state of an ID with the content of its records, from the file."""
         read = partial(self._store.whole, transactional_id)
-        found: Transaction | None = await self._queue.alone(read)
-        return found
+        state: Transaction | None = await self._queue.alone(read)
+        return state
 
     async def expire(self, now: int | None = None) -> tuple[str, ...]:
         """Turn old finished transactions into tombstones, and remove old tombstones.
 
         Returns the changed IDs.
         """
-        found: tuple[str, ...] = await self._queue.alone(partial(self._store.expire, now))
-        return found
+        changed_ids: tuple[str, ...] = await self._queue.alone(partial(self._store.expire, now))
+        return changed_ids
 
     async def forget_topic(self, topic: str) -> tuple[str, ...]:
         """Remove a deleted topic from finished transactions. Return the changed IDs."""
-        found: tuple[str, ...] = await self._queue.alone(partial(self._store.forget_topic, topic))
-        return found
+        changed_ids: tuple[str, ...] = await self._queue.alone(
+            partial(self._store.forget_topic, topic)
+        )
+        return changed_ids
 
     def running_job(self) -> asyncio.Future[None] | None:
-        """Return the end of the running job; see ``LogQueue``."""
+        """Return a future that is done when the running job ends, or ``None`` if no job runs."""
         return self._queue.running_job()
 
     async def close(self) -> None:
         """Write all added states, notify the waiting callers, then close the file."""
         await self._queue.close(self._store.close)
 
-    def forsake(self) -> None:
+    def abandon_without_writing(self) -> None:
         """Close the file without a write, because another process owns it."""
         self._queue.closed = True
         self._store.close()
@@ -309,11 +318,11 @@ def _is_unfinished(state: Transaction) -> bool:
     return state.state in UNDER_WAY and not state.expired
 
 
-def _unavailable(cause: BaseException | None, _certain: bool) -> StoreError:
+def _unavailable(cause: BaseException | None, _nothing_written: bool) -> StoreError:
     if isinstance(cause, StoreError):
-        found = StoreError(cause.code, cause.message, path=cause.path)
+        error = StoreError(cause.code, cause.message, path=cause.path)
     else:
         text = f"the journal could not be written: {cause}" if cause else "the journal is closed"
-        found = StoreError("journal_write_unavailable", text, path=layout.JOURNAL)
-    found.__cause__ = cause
-    return found
+        error = StoreError("journal_write_unavailable", text, path=layout.JOURNAL)
+    error.__cause__ = cause
+    return error

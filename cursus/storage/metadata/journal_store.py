@@ -1,4 +1,4 @@
-"""The transaction journal while a broker runs: append, compact, expire.
+"""Write the file of the transaction journal while a broker runs: append, compact and expire.
 
 Every new state of a transaction is written as a frame at the end of the file, and synced before
 :meth:`JournalStore.append_all` returns. The last frame of an ID contains its current state. After a
@@ -13,7 +13,7 @@ renames it over the journal, and syncs the directory::
     the directory sync fails    a crash could restore the old journal, so the broker acknowledges
                                 nothing until another rename is synced
 
-A finished transaction keeps only the outline of its records in memory, so a compaction copies its
+A finished transaction keeps only a summary of its records in memory, so a compaction copies its
 frame from the old file.
 
 The store writes only payload version 1 (profile A). It is not thread-safe, so the queue of
@@ -48,7 +48,7 @@ from cursus.replay.checks.transactions import (
 )
 from cursus.replay.startup_config import DEFAULT_EXPIRATION_MS
 from cursus.storage.disk.durable import FileSystem, WritableFile, discard
-from cursus.storage.disk.log_once import Episode
+from cursus.storage.disk.log_once import LoggedFailure
 from cursus.storage.errors import StoreError, reason
 
 #: If this many superseded frames or bytes exist, the next append compacts the journal first.
@@ -57,10 +57,10 @@ MAX_SUPERSEDED_BYTES: Final = 16_777_216
 #: Up to this size of all current states, a compaction is cheap enough whenever it is due.
 SMALL_JOURNAL_BYTES: Final = 1 << 20
 #: Frames that wait together are written in pieces of about this size.
-_PIECE: Final = 4 << 20
+_CHUNK_BYTES: Final = 4 << 20
 
 
-def compaction_due(frames: int, ids: int, size: int, live_bytes: int) -> bool:
+def is_compaction_due(frames: int, ids: int, size: int, live_bytes: int) -> bool:
     """Should the next append compact the journal first?
 
     ``live_bytes`` is the size of the last frames of all IDs.
@@ -68,7 +68,7 @@ def compaction_due(frames: int, ids: int, size: int, live_bytes: int) -> bool:
     return frames - ids >= MAX_SUPERSEDED_FRAMES or size - live_bytes >= MAX_SUPERSEDED_BYTES
 
 
-def compaction_pays(size: int, live_bytes: int) -> bool:
+def is_compaction_worthwhile(size: int, live_bytes: int) -> bool:
     """Does a compaction free enough to justify writing all current states again?
 
     Without this condition, a journal with many IDs would be rewritten every few transactions.
@@ -93,19 +93,20 @@ class JournalStore:
         self._clock = clock
         self._expiration_ms = expiration_ms
         self._states: dict[str, Transaction] = {}
+        #: The length and the position of the last frame of each ID.
         self._lengths: dict[str, int] = {}
         self._positions: dict[str, int] = {}
-        self._live = 0
-        self._frames = 0
+        self._live_bytes = 0
+        self._frame_count = 0
         self._end = 0
-        self._due_at = 0  # no transaction expires before this time
+        self._next_expiry = 0  # no transaction expires before this time
         self._file: WritableFile | None = None
-        self._name_uncertain = False
+        self._name_uncertain = False  # the rename of a compaction may not be durable
         self._tail_uncertain = False  # the file may end with a frame whose append failed
         self._changes: dict[str, Transaction | None] = {}
         #: The error of the last expiry, or ``None``. The next append tries again.
         self.expiry_warning: str | None = None
-        self._expiry_failure = Episode()
+        self._expiry_failure = LoggedFailure()
 
     @classmethod
     def open(
@@ -126,7 +127,7 @@ class JournalStore:
         store = cls(files, log_dir, clock=clock, expiration_ms=expiration_ms)
         store._states = {name: tj.outlined(item) for name, item in state.transactions.items()}
         store._lengths, store._positions = dict(state.lengths), dict(state.positions)
-        store._live, store._frames = sum(state.lengths.values()), state.frames
+        store._live_bytes, store._frame_count = sum(state.lengths.values()), state.frames
         store._end = state.size
         try:
             if files.status(store._path) is None:
@@ -151,13 +152,13 @@ class JournalStore:
 
     @property
     def transactions(self) -> Mapping[str, Transaction]:
-        """The last durable state of every ID, including tombstones. Finished ones are outlines."""
+        """The last durable state of every ID, including tombstones. Finished ones are summaries."""
         return MappingProxyType(self._states)
 
     @property
     def frames(self) -> int:
         """The number of frames in the file."""
-        return self._frames
+        return self._frame_count
 
     @property
     def size(self) -> int:
@@ -167,7 +168,7 @@ class JournalStore:
     @property
     def live_bytes(self) -> int:
         """The size of the last frame of each ID in bytes."""
-        return self._live
+        return self._live_bytes
 
     def frame_bytes(self, transactional_id: str) -> int:
         """The size of the last frame of an ID in bytes, or 0. Any thread may call this."""
@@ -190,8 +191,12 @@ class JournalStore:
 
         After a :class:`StoreError`, none of the states is stored.
         """
-        due = compaction_due(self._frames, len(self._states), self._end, self._live)
-        if self._name_uncertain or (due and compaction_pays(self._end, self._live)):
+        is_due = is_compaction_due(
+            self._frame_count, len(self._states), self._end, self._live_bytes
+        )
+        if self._name_uncertain or (
+            is_due and is_compaction_worthwhile(self._end, self._live_bytes)
+        ):
             self._rewrite(self._states)
         try:
             self._tail_uncertain = True
@@ -201,12 +206,12 @@ class JournalStore:
             raise _unavailable("written", reason(error)) from error
         self._tail_uncertain = False
         for state, length in written:
-            self._frames += 1
-            self._live += length - self._lengths.get(state.id, 0)
+            self._frame_count += 1
+            self._live_bytes += length - self._lengths.get(state.id, 0)
             self._states[state.id] = self._changes[state.id] = state
             self._lengths[state.id], self._positions[state.id] = length, self._end
             self._end += length
-            self._due_at = min(self._due_at, self._expires_at(state))
+            self._next_expiry = min(self._next_expiry, self._expires_at(state))
         self._expire_quietly()
 
     def take_changes(self) -> Mapping[str, Transaction | None]:
@@ -251,16 +256,18 @@ class JournalStore:
         ``now`` is in nanoseconds since 0001-01-01T00:00:00Z. The default is the current time.
         Returns the changed IDs. After a :class:`StoreError`, you can call this again.
         """
-        moment = self._clock() if now is None else now
-        if moment < self._due_at:
+        timestamp = self._clock() if now is None else now
+        if timestamp < self._next_expiry:
             return ()
-        states, changed = expire(self._states, moment, self._expiration_ms)
+        states, changed = expire(self._states, timestamp, self._expiration_ms)
         if changed:
             self._rewrite(states)
-        self._due_at = min(map(self._expires_at, states.values()), default=NEVER)
-        if changed and self._live > SMALL_JOURNAL_BYTES:
+        self._next_expiry = min(map(self._expires_at, states.values()), default=NEVER)
+        if changed and self._live_bytes > SMALL_JOURNAL_BYTES:
             # IDs expire one by one, and each would cause a rewrite of the whole journal.
-            self._due_at = max(self._due_at, moment + self._expiration_ms * 1_000_000 // 100)
+            self._next_expiry = max(
+                self._next_expiry, timestamp + self._expiration_ms * 1_000_000 // 100
+            )
         return changed
 
     def _expires_at(self, state: Transaction) -> int:
@@ -306,20 +313,21 @@ class JournalStore:
         if self._file is None:
             self._file = self._files.open(self._path)
         self._cut_back(self._file)
-        written, piece, waiting = [], [], 0
+        written, chunk, chunk_bytes = [], [], 0
         for state, frame in items:
             written.append((tj.outlined(state), len(frame)))
-            piece.append(frame)
-            waiting += len(frame)
-            if waiting >= _PIECE:
-                self._file.append(b"".join(piece))
-                piece, waiting = [], 0
-        if piece:
-            self._file.append(b"".join(piece))
+            chunk.append(frame)
+            chunk_bytes += len(frame)
+            if chunk_bytes >= _CHUNK_BYTES:
+                self._file.append(b"".join(chunk))
+                chunk, chunk_bytes = [], 0
+        if chunk:
+            self._file.append(b"".join(chunk))
         self._file.fsync()
         return written
 
     def _cut_back(self, file: WritableFile) -> None:
+        """Remove what a failed append has left after the last valid frame."""
         if file.size != self._end:
             file.truncate(self._end)
             file.fsync()
@@ -331,7 +339,7 @@ class JournalStore:
         """
         lengths: dict[str, int] = {}
         try:
-            self._replace(states, lengths)
+            self._replace_file(states, lengths)
         except OSError as error:
             raise _unavailable("compacted", reason(error)) from error
         # A frame is damaged, or another program wrote it in a shorter form and this store's form
@@ -343,8 +351,8 @@ class JournalStore:
                 self._changes[name] = states.get(name)
         self._states, self._lengths = dict(states), lengths
         self._positions = dict(zip(lengths, accumulate(lengths.values(), initial=0), strict=False))
-        self._live = self._end = sum(lengths.values())
-        self._frames = len(lengths)
+        self._live_bytes = self._end = sum(lengths.values())
+        self._frame_count = len(lengths)
         self._name_uncertain = True
         self._tail_uncertain = False
         self.close()
@@ -354,7 +362,8 @@ class JournalStore:
             raise _unavailable("compacted", reason(error)) from error
         self._name_uncertain = False
 
-    def _replace(self, states: Mapping[str, Transaction], lengths: dict[str, int]) -> None:
+    def _replace_file(self, states: Mapping[str, Transaction], lengths: dict[str, int]) -> None:
+        """Write a new journal and rename it over the old one. Fill ``lengths`` for its frames."""
         temporary, copy = self._unused_name(), JournalCopy(states, self._positions, self._lengths)
         try:
             with self._files.open_read(self._path) as old, self._files.create(temporary) as file:
@@ -385,11 +394,11 @@ def encoded(state: Transaction) -> bytes:
     return tj.encode_frame(state)
 
 
-def refuse_to_take_back(known: Transaction | None, state: Transaction) -> None:
+def refuse_to_take_back(previous: Transaction | None, state: Transaction) -> None:
     """Refuse a state that would revert a decided but unfinished commit."""
-    if known is None or known.state != "committing" or known.expired:
+    if previous is None or previous.state != "committing" or previous.expired:
         return
-    if state.epoch != known.epoch or state.state not in {"committing", "committed"}:
+    if state.epoch != previous.epoch or state.state not in {"committing", "committed"}:
         raise StoreError(
             "txn_state_invalid",
             f'transaction "{state.id}" is committing; it has to be finished first',
@@ -398,9 +407,9 @@ def refuse_to_take_back(known: Transaction | None, state: Transaction) -> None:
         )
 
 
-def _unavailable(what: str, why: str) -> StoreError:
+def _unavailable(action: str, cause: str) -> StoreError:
     return StoreError(
         "journal_write_unavailable",
-        f"the journal could not be {what}: {why}",
+        f"the journal could not be {action}: {cause}",
         path=layout.JOURNAL,
     )

@@ -1,9 +1,9 @@
-"""Topics on disk: the manifest and the directories that it declares.
+"""Create, change, delete and truncate topics on disk, for ``cursus.broker.lifecycle``.
 
-A topic consists of a directory and an entry in the manifest, and no file system can change both in
-one step. The broker refuses to start if it finds logs of an undeclared topic, or a declared topic
-without logs. The steps are ordered so that a crash between two of them loses no data. After
-"crash:", each line shows what the next startup finds or does::
+A topic consists of a directory and an entry in the manifest, the file that *declares* all topics.
+No file system can change both in one step. The broker refuses to start if it finds logs of an
+undeclared topic, or a declared topic without logs. The steps are ordered so that a crash between
+two of them loses no data. After "crash:", each line shows what the next startup finds or does::
 
     create     empty logs, synced          -> manifest      crash: undeclared_persisted_topic
     grow       empty logs, synced          -> manifest      crash: ..._partition_out_of_range
@@ -43,7 +43,7 @@ from cursus.formats.json.canonical import UINT64
 from cursus.formats.metadata import manifest as tm
 from cursus.formats.metadata.manifest import ManifestEncoder, TopicDefinition
 from cursus.storage.disk.durable import FileSystem, discard, write_new
-from cursus.storage.disk.log_once import Episode
+from cursus.storage.disk.log_once import LoggedFailure
 from cursus.storage.errors import StoreError, reason
 from cursus.storage.metadata.topic_directories import TopicDirectories
 
@@ -62,7 +62,7 @@ class TopicLimits:
 
 @dataclass(frozen=True, slots=True)
 class TopicChange:
-    """The result of a create request. ``opened`` lists new partitions."""
+    """The result of a create request. ``opened`` has the numbers of the new partitions."""
 
     definition: TopicDefinition
     created: bool
@@ -91,14 +91,14 @@ class ManifestStore:
         self._files = files
         self._log_dir = log_dir
         self._directories = TopicDirectories(files, log_dir)
-        self._definitions = {item.name: _forced(item) for item in definitions}
+        self._definitions = {item.name: _with_internal_policy(item) for item in definitions}
         self._defaults = dict(defaults or {})
         self._limits = limits or TopicLimits()
         self._pending = set(pending)
         self._leftover: set[str] = set()
         self._encoder = ManifestEncoder()
-        self._episode = Episode()
-        self._settled = not self._definitions
+        self._failure = LoggedFailure()
+        self._renames_durable = not self._definitions
         #: The reason why the last rename of the manifest may not be durable, or ``None``.
         self.durability_warning: str | None = None
         #: Number of durability warnings since startup.
@@ -117,7 +117,7 @@ class ManifestStore:
         for name, definition in self._definitions.items():
             if definition.lifecycle_epoch > 1 and name not in self._pending:
                 self._directories.sync(name)
-        self._settled = True
+        self._renames_durable = True
 
     # -- current state ---------------------------------------------------------------
 
@@ -138,12 +138,12 @@ class ManifestStore:
 
     # -- create, grow, alter -----------------------------------------------------------
 
-    def create(self, name: str, given: Mapping[str, Any]) -> TopicChange:
+    def create(self, name: str, fields: Mapping[str, Any]) -> TopicChange:
         """Create a topic, or change an existing topic (docs/spec/manifest.md, section 5.1).
 
-        ``given`` contains only the fields of the request. For ``__consumer_offsets``, only a higher
-        partition count has an effect. The definition and the empty logs of new partitions are
-        durable when this returns.
+        ``fields`` contains only the fields of the request. For ``__consumer_offsets``, only a
+        higher partition count has an effect. The definition and the empty logs of new partitions
+        are durable when this returns.
 
         Raises :class:`FormatError` for an invalid field. Raises :class:`StoreError` if the topic
         cannot be changed now, or if a write fails. After an error, nothing has changed.
@@ -153,22 +153,22 @@ class ManifestStore:
             raise StoreError(
                 "topic_name_reserved_by_broker", f'"{name}" is a name of the broker', path=name
             )
-        self._require_settled(name)
+        self._refuse_if_truncating(name)
         current = self._definitions.get(name)
-        definition, changed = self._merged(current, name, given)
-        opened = range(current.partitions if current else 0, definition.partitions)
-        if opened:
+        definition, changed = self._merge_definition(current, name, fields)
+        new_partitions = range(current.partitions if current else 0, definition.partitions)
+        if new_partitions:
             self._check_limits(definition)
-        with self._directories.made(name, opened, new=current is None):
+        with self._directories.made(name, new_partitions, new=current is None):
             self._save({**self._definitions, name: definition})
-        return TopicChange(definition, current is None, changed, opened)
+        return TopicChange(definition, current is None, changed, new_partitions)
 
     def set_min_in_sync_replicas(self, name: str, value: int | None) -> TopicDefinition:
         """Set ``min_in_sync_replicas`` of a topic, or clear it with ``None``.
 
         The value must be between 1 and the replication factor.
         """
-        current = self._require(name)
+        current = self._require_topic(name)
         if value is not None and not 1 <= value <= current.replication_factor:
             raise FormatError(
                 "min_in_sync_replicas_invalid",
@@ -176,7 +176,7 @@ class ManifestStore:
             )
         changed = replace(current, policy=replace(current.policy, min_in_sync_replicas=value))
         if changed != current:
-            changed = replace(changed, revision=_next(current.revision, "revision_overflow"))
+            changed = replace(changed, revision=_increment(current.revision, "revision_overflow"))
         tm.check_internal_contract(changed)
         self._save({**self._definitions, name: changed})
         return changed
@@ -186,7 +186,7 @@ class ManifestStore:
 
         Every startup calls this method. The method also calls :meth:`settle` if necessary.
         """
-        if not self._settled:
+        if not self._renames_durable:
             self.settle()
         current = self._definitions.get(layout.INTERNAL_TOPIC)
         wanted = max(partitions, INTERNAL_PARTITIONS, current.partitions if current else 0)
@@ -194,19 +194,20 @@ class ManifestStore:
             return TopicChange(current, False, False, range(wanted, wanted))
         return self.create(layout.INTERNAL_TOPIC, {"partitions": wanted})
 
-    def _merged(
-        self, current: TopicDefinition | None, name: str, given: Mapping[str, Any]
+    def _merge_definition(
+        self, current: TopicDefinition | None, name: str, fields: Mapping[str, Any]
     ) -> tuple[TopicDefinition, bool]:
+        """Return the definition after a request, with defaults, and whether it has changed."""
         if name == layout.INTERNAL_TOPIC:
-            given = {key: value for key, value in given.items() if key == "partitions"}
+            fields = {key: value for key, value in fields.items() if key == "partitions"}
             if current is None:
-                given = {"partitions": INTERNAL_PARTITIONS, "cleanup_policy": "compact", **given}
+                fields = {"partitions": INTERNAL_PARTITIONS, "cleanup_policy": "compact", **fields}
         elif current is None:
-            if given.get("event_sourcing"):
+            if fields.get("event_sourcing"):
                 # Such a topic is never compacted, whatever the default of the broker is.
-                given = {"cleanup_policy": "delete", **given}
-            given = {**self._defaults, **given}
-        return tm.patch(current, name, given)
+                fields = {"cleanup_policy": "delete", **fields}
+            fields = {**self._defaults, **fields}
+        return tm.patch(current, name, fields)
 
     def _check_limits(self, definition: TopicDefinition) -> None:
         others = [item for item in self._definitions.values() if item.name != definition.name]
@@ -243,9 +244,9 @@ class ManifestStore:
             raise StoreError(
                 "internal_topic_delete_forbidden", f"{name} cannot be deleted", path=name
             )
-        self._require(name)
-        rest = {key: item for key, item in self._definitions.items() if key != name}
-        durable = self._save(rest)
+        self._require_topic(name)
+        remaining = {key: item for key, item in self._definitions.items() if key != name}
+        durable = self._save(remaining)
         self._leftover.add(name)
         return durable
 
@@ -255,7 +256,7 @@ class ManifestStore:
         This also removes a directory that remained because a crash interrupted an earlier deletion.
         """
         tm.check_topic_name(name)
-        self._require_settled(name)
+        self._refuse_if_truncating(name)
         if name in self._definitions:
             raise StoreError("topic_storage_declared", f'topic "{name}" is declared', path=name)
         if self.durability_warning is not None and not self._save(self._definitions):
@@ -287,12 +288,12 @@ class ManifestStore:
             pending = self._definitions[name]
             self._require_revision(name, pending.revision - 1, expected_revision)
             return
-        current = self._require(name)
+        current = self._require_topic(name)
         self._require_revision(name, current.revision, expected_revision)
         definition = replace(
             current,
-            revision=_next(current.revision, "lifecycle_counter_overflow"),
-            lifecycle_epoch=_next(current.lifecycle_epoch, "lifecycle_counter_overflow"),
+            revision=_increment(current.revision, "lifecycle_counter_overflow"),
+            lifecycle_epoch=_increment(current.lifecycle_epoch, "lifecycle_counter_overflow"),
         )
         try:
             self._directories.write_intent(name, definition.lifecycle_epoch)
@@ -320,11 +321,11 @@ class ManifestStore:
             raise StoreError("topic_not_found", f'no truncation of "{name}" is pending', path=name)
         definition = self._definitions[name]
         try:
-            if not self._settled:
+            if not self._renames_durable:
                 self.settle()
             if self.durability_warning is not None and not self._save(self._definitions):
                 raise OSError(self.durability_warning)
-            self._directories.empty_for(name, definition.lifecycle_epoch, definition.partitions)
+            self._directories.reset_logs(name, definition.lifecycle_epoch, definition.partitions)
         except (OSError, StoreError, FormatError) as error:
             raise unfinished_truncation(name, error) from error
 
@@ -347,6 +348,7 @@ class ManifestStore:
         return self._save(self._definitions)
 
     def _save(self, definitions: Mapping[str, TopicDefinition]) -> bool:
+        """Replace the manifest. Return False if the rename may not be durable."""
         data = self._encoder.encode(definitions)
         path = os.path.join(self._log_dir, layout.MANIFEST)
         temporary = os.path.join(self._log_dir, layout.MANIFEST_TEMP)
@@ -356,7 +358,7 @@ class ManifestStore:
         except OSError as error:
             discard(self._files, temporary)
             text = f"the manifest could not be saved: {reason(error)}"
-            self._episode.begin(text)
+            self._failure.begin(text)
             raise StoreError("manifest_write_failed", text, path=layout.MANIFEST) from error
         self._definitions = dict(definitions)
         try:
@@ -366,23 +368,23 @@ class ManifestStore:
             self.durability_warning = (
                 f"the manifest was renamed, but its directory was not synced: {reason(error)}"
             )
-            self._episode.begin(self.durability_warning)
+            self._failure.begin(self.durability_warning)
             return False
-        self._episode.end("the manifest is on disk again")
+        self._failure.end("the manifest is on disk again")
         self.durability_warning = None
         return True
 
     # -- refusals ------------------------------------------------------------------------------
 
-    def _require(self, name: str) -> TopicDefinition:
+    def _require_topic(self, name: str) -> TopicDefinition:
         tm.check_topic_name(name)
-        self._require_settled(name)
-        found = self._definitions.get(name)
-        if found is None:
+        self._refuse_if_truncating(name)
+        definition = self._definitions.get(name)
+        if definition is None:
             raise StoreError("topic_not_found", f'there is no topic "{name}"', path=name)
-        return found
+        return definition
 
-    def _require_settled(self, name: str) -> None:
+    def _refuse_if_truncating(self, name: str) -> None:
         if name in self._pending:
             raise StoreError(
                 "topic_lifecycle_pending",
@@ -410,14 +412,15 @@ def unfinished_truncation(name: str, error: OSError | StoreError | FormatError) 
     )
 
 
-def _forced(definition: TopicDefinition) -> TopicDefinition:
+def _with_internal_policy(definition: TopicDefinition) -> TopicDefinition:
     """Set the fixed policy of the internal topic (docs/spec/manifest.md, section 2.3)."""
     if definition.name == layout.INTERNAL_TOPIC:
         return replace(definition, policy=tm.INTERNAL_POLICY)
     return definition
 
 
-def _next(counter: int, code: str) -> int:
+def _increment(counter: int, code: str) -> int:
+    """Return the next value of a counter. Raises ``FormatError`` with ``code`` on overflow."""
     if counter >= UINT64[1]:
         raise FormatError(code, "a counter of the topic cannot grow any more")
     return counter + 1

@@ -1,4 +1,7 @@
-"""Move an undeclared topic directory out of a log directory.
+"""Move an *orphan*, a topic directory that the manifest does not declare, out of a log directory.
+
+The ``cursus storage`` command calls :func:`archive_orphan`, and supplies the *inventory*: a listing
+of the topics and problems in the log directory.
 
 The move is one call to ``renameat2`` with the no-replace flag, between two open directories. It
 therefore never replaces or copies anything, and fails if the archive is on another device. It does
@@ -117,23 +120,23 @@ def archive_orphan(
     check_topic_name(topic)
     if not archive_dir.strip():
         raise ArchiveError("archive_dir_blank", "the archive directory is not given")
-    first = take_inventory(log_dir)
-    _check_orphan(first, topic)
+    inventory = take_inventory(log_dir)
+    _check_orphan(inventory, topic)
     log_dir, archive_dir = _absolute(log_dir), _absolute(archive_dir)
     with ExitStack() as stack:
         if not dry_run:
             stack.enter_context(broker_lock(log_dir))
-        elif first.in_use:
+        elif inventory.in_use:
             raise ArchiveError("log_dir_in_use", f"a broker is using {log_dir}")
         _check_archive_dir(archive_dir, must_exist=False)
         if _is_below(archive_dir, log_dir):
             raise ArchiveError("archive_dir_inside_log_dir", f"{archive_dir} lies in {log_dir}")
-        _check_physically(archive_dir, log_dir)
+        _check_resolved_path(archive_dir, log_dir)
         result.source = os.path.join(log_dir, topic)
         result.destination = os.path.join(archive_dir, topic)
         result.problems = [
             item
-            for item in first.problems
+            for item in inventory.problems
             if item.path == topic or item.path.startswith(f"{topic}/")
         ]
         if copy is not None and dry_run:
@@ -144,11 +147,11 @@ def archive_orphan(
             return
         _make_directories(archive_dir)
         _check_archive_dir(archive_dir, must_exist=True)
-        _check_physically(archive_dir, log_dir)
+        _check_resolved_path(archive_dir, log_dir)
         source_fd = _open_directory(stack, log_dir, "archive_rename_failed")
         target_fd = _open_directory(stack, archive_dir, "archive_dir_not_real_directory")
         _check_not_inside(target_fd, source_fd, archive_dir, log_dir)
-        if (take_held or take_inventory)(log_dir) != first:
+        if (take_held or take_inventory)(log_dir) != inventory:
             raise ArchiveError(
                 "storage_changed_during_validation",
                 f"{log_dir} changed while it was being examined; stop every writer first",
@@ -159,18 +162,18 @@ def archive_orphan(
             copy(result.source, result.destination, False)
             result.changed = result.committed = True
             return
-        with _uninterrupted():
+        with _defer_signals():
             _move(source_fd, target_fd, topic, result)
             _sync(source_fd, log_dir)
             _sync(target_fd, archive_dir)
 
 
-def _check_orphan(found: InventoryView, topic: str) -> None:
-    if topic in found.manifest_topics:
+def _check_orphan(inventory: InventoryView, topic: str) -> None:
+    if topic in inventory.manifest_topics:
         raise ArchiveError(
             "topic_declared_in_manifest", f"topic {topic} is declared in the manifest"
         )
-    if topic not in found.topic_names:
+    if topic not in inventory.topic_names:
         raise ArchiveError(
             "topic_not_orphan_candidate", f"{topic} is not a directory that holds topic logs"
         )
@@ -190,7 +193,7 @@ def _absolute(path: str) -> str:
 
 def _check_archive_dir(archive_dir: str, *, must_exist: bool) -> None:
     try:
-        found = os.lstat(archive_dir)
+        status = os.lstat(archive_dir)
     except FileNotFoundError:
         if not must_exist:
             return
@@ -199,8 +202,8 @@ def _check_archive_dir(archive_dir: str, *, must_exist: bool) -> None:
         ) from None
     except (OSError, ValueError) as error:
         raise ArchiveError("archive_dir_unresolvable", f"{archive_dir}: {_reason(error)}") from None
-    if not stat.S_ISDIR(found.st_mode):
-        what = "a symbolic link" if stat.S_ISLNK(found.st_mode) else "not a directory"
+    if not stat.S_ISDIR(status.st_mode):
+        what = "a symbolic link" if stat.S_ISLNK(status.st_mode) else "not a directory"
         raise ArchiveError("archive_dir_not_real_directory", f"{archive_dir} is {what}")
 
 
@@ -208,14 +211,14 @@ def _is_below(path: str, directory: str) -> bool:
     return path == directory or path.startswith(directory.rstrip("/") + "/")
 
 
-def _check_physically(archive_dir: str, log_dir: str) -> None:
-    if _is_below(_physical(archive_dir), _physical(log_dir)):
+def _check_resolved_path(archive_dir: str, log_dir: str) -> None:
+    if _is_below(_resolve_links(archive_dir), _resolve_links(log_dir)):
         raise ArchiveError(
             "archive_dir_resolves_inside_log_dir", f"{archive_dir} leads into {log_dir}"
         )
 
 
-def _physical(path: str) -> str:
+def _resolve_links(path: str) -> str:
     """Resolve all links in the existing part of a path, and append the missing part."""
     missing: list[str] = []
     ancestor = path
@@ -245,12 +248,12 @@ def _exists(destination: str) -> bool:
 
 def _check_not_inside(target_fd: int, source_fd: int, archive_dir: str, log_dir: str) -> None:
     """Check that the log directory is not a parent of the open archive directory."""
-    wanted = _identity(os.fstat(source_fd))
+    log_dir_identity = _identity(os.fstat(source_fd))
     with ExitStack() as stack:
         fd = target_fd
-        here = _identity(os.fstat(fd))
+        current = _identity(os.fstat(fd))
         while True:
-            if here == wanted:
+            if current == log_dir_identity:
                 raise ArchiveError(
                     "archive_dir_resolves_inside_log_dir", f"{archive_dir} leads into {log_dir}"
                 )
@@ -259,14 +262,14 @@ def _check_not_inside(target_fd: int, source_fd: int, archive_dir: str, log_dir:
             except OSError:
                 return  # the parent cannot be opened, but its path was already checked
             stack.callback(os.close, fd)
-            above = _identity(os.fstat(fd))
-            if above == here:
+            parent = _identity(os.fstat(fd))
+            if parent == current:
                 return
-            here = above
+            current = parent
 
 
-def _identity(found: os.stat_result) -> tuple[int, int]:
-    return found.st_dev, found.st_ino
+def _identity(status: os.stat_result) -> tuple[int, int]:
+    return status.st_dev, status.st_ino
 
 
 @contextmanager
@@ -304,7 +307,7 @@ def broker_lock(log_dir: str, *, shared: bool = False) -> Iterator[None]:
 
 
 @contextmanager
-def _uninterrupted() -> Iterator[None]:
+def _defer_signals() -> Iterator[None]:
     """Delay SIGINT and SIGTERM until ``result`` is correct."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
     try:
@@ -334,7 +337,10 @@ def _make_directories(path: str) -> None:
 
 
 def _sync_parents(path: str) -> None:
-    """An interrupted run may have created any of them, but none that this account cannot write."""
+    """Sync the parent directories of ``path``, up to the first that this account cannot write.
+
+    An interrupted run may have created any of the writable ones.
+    """
     while path != (path := os.path.dirname(path)) and os.access(path, os.R_OK | os.W_OK):
         try:
             sync_folder(path)
@@ -403,7 +409,7 @@ def rename_exclusively(source_fd: int, source: str, target_fd: int, target: str)
 
 
 def _rename_onto_own_directory(source_fd: int, source: str, target_fd: int, target: str) -> None:
-    """For NFS, which has no exclusive rename.
+    """Rename a directory without replacing another one on NFS, which has no exclusive rename.
 
     ``mkdir`` is exclusive, and a rename replaces a directory only while it is empty.
     """

@@ -1,6 +1,7 @@
 """Create, empty and remove the directory of a topic.
 
-``manifest_store`` decides when to do this. The order of the steps ensures that the next startup can
+``manifest_store`` decides when to do this. The *intent* is a file that announces the truncation of
+a topic, so that a startup can continue it. The order of the steps ensures that the next startup can
 handle the state after a crash::
 
     make       create the directory, sync log_dir, create empty logs, sync the directory
@@ -50,12 +51,12 @@ class TopicDirectories:
         the directory contains other data, and with ``topic_storage_write_failed`` if the operating
         system reports an error.
         """
-        made: list[str] = []
+        created: list[str] = []
         try:
-            self._make(name, partitions, made, new=new)
+            self._make(name, partitions, created, new=new)
             yield
         except (OSError, StoreError, FormatError) as error:
-            self._take_back(made)
+            self._remove_created(created)
             if not isinstance(error, OSError):
                 raise
             raise StoreError(
@@ -64,14 +65,15 @@ class TopicDirectories:
                 path=name,
             ) from error
 
-    def _make(self, name: str, partitions: range, made: list[str], *, new: bool) -> None:
+    def _make(self, name: str, partitions: range, created: list[str], *, new: bool) -> None:
+        """Create the directory and the empty logs, and add each new path to ``created``."""
         if not partitions:
             return
         directory = self._path(name)
         status = self._files.status(directory)
         if status is None:
             self._files.make_directory(directory)
-            made.append(directory)
+            created.append(directory)
         elif status.type != "directory":
             raise StoreError(
                 "topic_storage_without_definition",
@@ -86,14 +88,15 @@ class TopicDirectories:
         for partition in partitions:
             path = os.path.join(directory, layout.segment_log(partition, 0))
             self._files.create(path).close()
-            made.append(path)
+            created.append(path)
         self._files.sync_directory(directory)
 
-    def _take_back(self, made: list[str]) -> None:
-        for path in reversed(made):
+    def _remove_created(self, created: list[str]) -> None:
+        """Remove the paths that a failed request has created. Ignore errors."""
+        for path in reversed(created):
             with suppress(OSError):
                 self._remove(path)
-        for directory in dict.fromkeys(os.path.dirname(path) for path in made):
+        for directory in dict.fromkeys(os.path.dirname(path) for path in created):
             with suppress(OSError):
                 self._files.sync_directory(directory)
 
@@ -110,10 +113,10 @@ class TopicDirectories:
             path = os.path.join(directory, entry)
             status = self._files.status(path)
             kind = status.type if status is not None else "other"
-            told = layout.classify((name, entry), directory=kind == "directory")
-            if partitions is not None and told.partition not in partitions:
+            classified = layout.classify((name, entry), directory=kind == "directory")
+            if partitions is not None and classified.partition not in partitions:
                 continue
-            if not self._is_leftover(name, entry, told.kind, kind):
+            if not self._is_leftover(name, entry, classified.kind, kind):
                 raise StoreError(
                     "topic_storage_without_definition",
                     f'"{name}/{entry}" already exists, and no topic declares it',
@@ -123,12 +126,12 @@ class TopicDirectories:
         for path in removable:
             self._remove(path)
 
-    def _is_leftover(self, name: str, entry: str, kind: FileKind, found: FileType) -> bool:
+    def _is_leftover(self, name: str, entry: str, kind: FileKind, file_type: FileType) -> bool:
         if kind is not FileKind.AGGREGATE_DIRECTORY:
-            return is_leftover(kind, found)
+            return is_leftover(kind, file_type)
         inside = self._files.list_directory(os.path.join(self._path(name), entry))
         kinds = (layout.classify((name, entry, file), directory=False).kind for file in inside)
-        return is_leftover(kind, found, kinds)
+        return is_leftover(kind, file_type, kinds)
 
     # -- removing ----------------------------------------------------------------------
 
@@ -190,14 +193,14 @@ class TopicDirectories:
         if self._files.status(directory) is None:
             self._files.make_directory(directory)
             self._files.sync_directory(self._log_dir)
-        write_new(self._files, self._intent(name), checkpoints.encode_lifecycle_epoch(epoch))
+        write_new(self._files, self._intent_path(name), checkpoints.encode_lifecycle_epoch(epoch))
         self._files.sync_directory(directory)
 
     def forget_intent(self, name: str) -> None:
         """Remove the intent file of a truncation that was not recorded in the manifest."""
-        discard(self._files, self._intent(name))
+        discard(self._files, self._intent_path(name))
 
-    def empty_for(self, name: str, epoch: int, partitions: int) -> None:
+    def reset_logs(self, name: str, epoch: int, partitions: int) -> None:
         """Delete all files of a topic that is being truncated, and create new empty logs.
 
         The intent file remains until :meth:`seal`, so that the next startup can continue the
@@ -217,18 +220,18 @@ class TopicDirectories:
     def seal(self, name: str) -> None:
         """Complete the truncation: rename the intent to the lifecycle marker."""
         marker = os.path.join(self._path(name), layout.LIFECYCLE_EPOCH)
-        self._files.rename(self._intent(name), marker)
+        self._files.rename(self._intent_path(name), marker)
         self._files.sync_directory(self._path(name))
 
     def _has_intent(self, name: str, epoch: int) -> bool:
-        path = self._intent(name)
+        path = self._intent_path(name)
         if self._files.status(path) is None:
             return False
         wanted = checkpoints.encode_lifecycle_epoch(epoch)
         with self._files.open_read(path) as file:
             return file.pread(len(wanted) + 1, 0) == wanted
 
-    def _intent(self, name: str) -> str:
+    def _intent_path(self, name: str) -> str:
         return os.path.join(self._path(name), layout.LIFECYCLE_EPOCH_TEMP)
 
     def _path(self, name: str) -> str:

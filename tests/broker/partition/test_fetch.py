@@ -27,7 +27,7 @@ def served(storage, most):
 @pytest.mark.parametrize("fewest", [1, 2**31])
 @pytest.mark.parametrize("seed", range(4))
 def test_the_last_marker_decides_each_record(seed, fewest, tmp_path, monkeypatch):
-    monkeypatch.setattr(fetching, "FEWEST", fewest)
+    monkeypatch.setattr(fetching, "MIN_COLUMNAR_RECORDS", fewest)
     records = logs.history(Random(seed), 300)
     logs.write(tmp_path, records, (0, 100, 101))
     expected = [

@@ -132,7 +132,7 @@ def test_a_power_loss_while_emptied_segments_go_loses_nothing():
     tree = system.tree()
     system, disk = MemoryFileSystem(tree, clock=recording.NOON), Disk(MemoryFileSystem(tree).root)
     with started(system) as runtime:
-        runtime.storage.run(runtime.storage.partition("prices", 0).inner.remove_remains())
+        runtime.storage.run(runtime.storage.partition("prices", 0).inner.remove_empty_segments())
     assert sum(event.kind == "unlink" for event in system.trace) == 9
     for event in system.trace:
         disk.take(event)

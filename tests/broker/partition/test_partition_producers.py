@@ -24,7 +24,7 @@ def sent(name: str, sequence: int, epoch: int = 0) -> Record:
 
 def accept(producers: Producers, records: list[Record], first: int = 0) -> int:
     """Judge records and add what is due at ``first``; the offset behind them."""
-    due = producers.due(records, active=True)
+    due = producers.filter_duplicates(records, active=True)
     producers.added(due, first, active=True)
     return first + len(due)
 
@@ -49,7 +49,7 @@ def test_a_batch_looks_at_its_own_producers_only() -> None:
     producers.durable = Looked(known)
     records = [sent("p1", 2), sent("new", 1), sent("p1", 3), sent("p1", 2)]
     assert accept(producers, records) == 3
-    assert producers.settle(3)
+    assert producers.on_durable(3)
     assert (producers.state["p1"].sequence, producers.durable["p1"].sequence) == (3, 3)
 
 
@@ -80,17 +80,17 @@ def test_a_batch_that_breaks_a_rule_advances_nothing() -> None:
     with pytest.raises(WriteRefusedError) as refused:
         accept(producers, [sent("p", 2), sent("q", 7)])
     assert (refused.value.code, refused.value.path) == ("first_sequence_not_one", "orders")
-    assert not producers.settle(100)
+    assert not producers.on_durable(100)
     assert producers.state == producers.durable == {"p": ProducerEntry(0, 1)}
 
 
 def test_only_what_the_disk_holds_is_for_the_checkpoint() -> None:
     producers = Producers("orders", no_time)
     accept(producers, [sent("p", 1), sent("q", 1), sent("p", 2)])
-    assert (producers.settle(0), producers.durable) == (False, {})
-    assert producers.settle(2)
+    assert (producers.on_durable(0), producers.durable) == (False, {})
+    assert producers.on_durable(2)
     assert {name: item.sequence for name, item in producers.durable.items()} == {"p": 1, "q": 1}
-    assert producers.settle(3)
+    assert producers.on_durable(3)
     assert producers.durable["p"].sequence == 2
 
 

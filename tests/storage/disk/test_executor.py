@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from cursus.storage.disk import executor as door_module
+from cursus.storage.disk import executor as executor_module
 from cursus.storage.disk.executor import ThreadDoor, through
 
 
@@ -41,7 +41,7 @@ def test_closing_waits_for_every_job_and_ends_the_threads():
 
 
 def test_old_threads_end_and_no_job_is_lost(monkeypatch):
-    monkeypatch.setattr(door_module, "_LIFE_SECONDS", 0)
+    monkeypatch.setattr(executor_module, "_MAX_THREAD_AGE_SECONDS", 0)
 
     async def main():
         loop = asyncio.get_running_loop()

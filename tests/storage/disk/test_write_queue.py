@@ -25,7 +25,7 @@ from cursus.storage.disk.locks import lock_partition
 from cursus.storage.disk.open_logs import OpenLogs
 from cursus.storage.errors import ReadError, StoreError, UnwritableError, WriteFailedError
 from cursus.storage.log.compaction import compact_copies
-from cursus.storage.log.partition_log import PartitionLog, Surroundings
+from cursus.storage.log.partition_log import LogContext, PartitionLog
 from cursus.storage.log_settings import LogSettings
 
 TOPIC = "orders"
@@ -45,7 +45,7 @@ async def opened(
     """A partition whose file jobs run in threads."""
     loop = asyncio.get_running_loop()
     door = ThreadDoor(loop)
-    around = Surroundings(
+    around = LogContext(
         loop,
         door,
         Durable(observer),
@@ -330,7 +330,7 @@ def test_logs_that_nobody_uses_close_their_files(tmp_path: Path) -> None:
         loop = asyncio.get_running_loop()
         door = ThreadDoor(loop)
         few = OpenLogs(loop, limit=5)
-        around = Surroundings(
+        around = LogContext(
             loop,
             door,
             Durable(),
@@ -346,7 +346,7 @@ def test_logs_that_nobody_uses_close_their_files(tmp_path: Path) -> None:
                 assert await append(log, round_) == round_
             await asyncio.sleep(0.05)
             assert held() <= 3 * 6
-        few.rest_since(loop.time())
+        few.evict_unused_since(loop.time())
         await asyncio.sleep(0.05)
         assert (held(), len(few)) == (0, 0)
         for log in logs:

@@ -46,7 +46,7 @@ class Opened:
     ) -> None:
         (place / "t").mkdir(exist_ok=True)
         self.files = AggregateFiles(files(tape), str(place), "t", 0)
-        self.table = EventTable(self.files.shown, log_start)
+        self.table = EventTable(self.files.display_path, log_start)
         self.snapshots = self.files.load([event for event in events if self.table.add(event)])
 
     def append(self, *event: Any) -> None:

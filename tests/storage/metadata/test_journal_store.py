@@ -20,7 +20,7 @@ from cursus.formats.metadata.journal import Transaction
 from cursus.replay.changes.storage_state import JournalState
 from cursus.storage.errors import StoreError
 from cursus.storage.metadata import journal_store
-from cursus.storage.metadata.journal_store import JournalStore, compaction_due
+from cursus.storage.metadata.journal_store import JournalStore, is_compaction_due
 
 WEEK = 604_800 * timestamps.SECOND
 
@@ -88,7 +88,7 @@ def test_appends_are_byte_for_byte_those_of_the_vector(tmp_path: Path) -> None:
 def test_when_a_compaction_runs(event: dict[str, Any]) -> None:
     """The rule at every append of the trace. The frames of the trace are of version 3, with a
     watermark that this broker never writes, so their bytes cannot be made here."""
-    due = compaction_due(
+    due = is_compaction_due(
         event["records_before"],
         event["latest"],
         event["size_before"],
@@ -114,8 +114,8 @@ def test_the_trace_of_this_broker(tmp_path: Path) -> None:
 
 
 def test_a_compaction_by_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert compaction_due(2, 1, 16_777_216 + 100, 100)
-    assert not compaction_due(2, 1, 16_777_215 + 100, 100)
+    assert is_compaction_due(2, 1, 16_777_216 + 100, 100)
+    assert not is_compaction_due(2, 1, 16_777_215 + 100, 100)
     monkeypatch.setattr(journal_store, "MAX_SUPERSEDED_BYTES", 10_000)
     store = opened(tmp_path)
     sizes = []

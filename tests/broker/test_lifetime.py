@@ -101,10 +101,11 @@ def test_an_old_segment_keeps_its_young_records(tmp_path, births, caplog):
         assert segments(broker) == (0, 2)
         skip(broker, HOUR)
         assert segments(broker) == (2,)
-    topic, advice = caplog.messages
+    topic, advice, history = caplog.messages
     assert topic.startswith('Topic "orders" has a segment that began 30 days ago.')
     assert topic.endswith(f"Retention deletes its records from {due} UTC.")
-    assert "Retention checks every 60 seconds" in advice
+    assert "Retention first checks in 60 seconds" in advice
+    assert "inspect-db build" in history
 
 
 def test_a_copy_is_as_old_as_its_last_write(tmp_path, births, caplog):

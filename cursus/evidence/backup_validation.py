@@ -1,6 +1,6 @@
-"""Can a copy of a log directory be restored?
+"""Check whether a backup can be restored, for ``cursus-storage backup validate``.
 
-A copy is ready if all of this is true:
+A backup is *ready* if all of this is true:
 
 * It matches its checksum list, if it has one.
 * The inventory has no problems, every declared topic has a directory with all of its partitions,
@@ -40,9 +40,9 @@ class JournalReport:
 
 @dataclass(frozen=True, slots=True)
 class BackupReport:
-    """The result of checking a copy.
+    """The result of checking a backup.
 
-    ``problem`` is the first reason why the copy is not ready, as a code and a message.
+    ``problem`` is the first reason why the backup is not ready, as a code and a message.
     """
 
     inventory: Inventory
@@ -51,32 +51,52 @@ class BackupReport:
 
     @property
     def ready(self) -> bool:
-        """Can the copy be restored?"""
+        """Can the backup be restored?"""
         return self.problem is None
 
 
 def validate_backup(evidence: Evidence, plan: Plan | None = None) -> BackupReport:
-    """Check a copy. Raises ``InventoryError`` if the inventory cannot be taken.
+    """Check a backup. Raises ``InventoryError`` if the inventory cannot be taken.
 
-    With the startup ``plan`` of the copy, its faultless segments are not read again.
+    If the caller passes the startup ``plan`` of the backup, undamaged segments are not read again.
     """
-    inventory = take_inventory(evidence, _scans_of(plan, evidence) if plan else None)
-    journal = _journal(evidence)
-    changed = (item for item in evidence.walk_findings if item.code == "backup_checksum_mismatch")
-    problem = _problem(next(changed, None)) or _alignment(inventory) or journal.problem
-    return BackupReport(inventory, journal, problem or _startup(plan or startup.plan(evidence)))
+    inventory = take_inventory(evidence, _reuse_scans(plan, evidence) if plan else None)
+    journal = _check_journal(evidence)
+    mismatches = (
+        item for item in evidence.walk_findings if item.code == "backup_checksum_mismatch"
+    )
+    problem = (
+        _as_problem(next(mismatches, None)) or _inventory_problem(inventory) or journal.problem
+    )
+    return BackupReport(
+        inventory, journal, problem or _startup_problem(plan or startup.plan(evidence))
+    )
 
 
-def _scans_of(plan: Plan, evidence: Evidence) -> ScanSegment:
-    known = {it.segment.path: it for part in plan.partitions.values() for it in part.log.segments}
+def _reuse_scans(plan: Plan, evidence: Evidence) -> ScanSegment:
+    """Return a scan function that reuses the plan's results for undamaged segments."""
+    scans_by_path = {
+        scanned.segment.path: scanned
+        for partition in plan.partitions.values()
+        for scanned in partition.log.segments
+    }
 
     def scan(ref: SegmentRef, visit: Visit | None) -> SegmentScan:
-        found = known.get(ref.path)
-        if visit or found is None or found.end != "clean" or found.findings or found.layouts:
+        earlier = scans_by_path.get(ref.path)
+        if (
+            visit
+            or earlier is None
+            or earlier.end != "clean"
+            or earlier.findings
+            or earlier.layouts
+        ):
             return evidence.scan(ref, visit)
-        # The other members of a reference matter only for damage, and for other formats.
-        same = (found.segment.size, found.segment.gaps_allowed) == (ref.size, ref.gaps_allowed)
-        return replace(found, segment=ref) if same else evidence.scan(ref, visit)
+        # The other fields of a ``SegmentRef`` matter only for damage, and for other formats.
+        is_same_file = (earlier.segment.size, earlier.segment.gaps_allowed) == (
+            ref.size,
+            ref.gaps_allowed,
+        )
+        return replace(earlier, segment=ref) if is_same_file else evidence.scan(ref, visit)
 
     return scan
 
@@ -94,18 +114,20 @@ def backup_document(report: BackupReport) -> dict[str, Writable]:
     }
 
 
-def _problem(item: Finding | None) -> tuple[str, str] | None:
+def _as_problem(item: Finding | None) -> tuple[str, str] | None:
     return None if item is None else (item.code, f"{place(item, length=False)}: {item.message}")
 
 
-def _startup(plan: Plan) -> tuple[str, str] | None:
+def _startup_problem(plan: Plan) -> tuple[str, str] | None:
+    """Return a problem if a broker would not start, or if data may be missing."""
     if plan.verdict not in {"starts_clean", "starts_with_repairs"}:
-        code, text = _problem(plan.first_cause) or (plan.verdict, "see `inspect-db verdict`")
+        code, text = _as_problem(plan.first_cause) or (plan.verdict, "see `inspect-db verdict`")
         return code, f"{HEADLINES[plan.verdict][1].rstrip('.')}: {text}"
-    return _problem(next(iter(signs_of_loss(plan.findings)), None))
+    return _as_problem(next(iter(signs_of_loss(plan.findings)), None))
 
 
-def _alignment(inventory: Inventory) -> tuple[str, str] | None:
+def _inventory_problem(inventory: Inventory) -> tuple[str, str] | None:
+    """Return the first problem of the inventory, or difference between manifest and directories."""
     if not inventory.manifest_present:
         return "manifest_absent", f"{layout.MANIFEST} is absent"
     if inventory.problems:
@@ -120,13 +142,13 @@ def _alignment(inventory: Inventory) -> tuple[str, str] | None:
             f"the manifest declares {len(declared)} topics, {len(stored)} have storage",
         )
     for definition in declared:
-        problem = _topic(definition, stored.get(definition.name))
+        problem = _topic_problem(definition, stored.get(definition.name))
         if problem is not None:
             return problem
     return None
 
 
-def _topic(definition: TopicDefinition, topic: Topic | None) -> tuple[str, str] | None:
+def _topic_problem(definition: TopicDefinition, topic: Topic | None) -> tuple[str, str] | None:
     name = definition.name
     if topic is None:
         return "declared_topic_storage_missing", f"topic {name} is declared and has no storage"
@@ -148,7 +170,7 @@ def _topic(definition: TopicDefinition, topic: Topic | None) -> tuple[str, str] 
     return None
 
 
-def _journal(evidence: Evidence) -> JournalReport:
+def _check_journal(evidence: Evidence) -> JournalReport:
     entry = evidence.get(layout.JOURNAL)
     if entry is None:
         return JournalReport(present=False)

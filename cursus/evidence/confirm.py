@@ -1,16 +1,17 @@
-"""Check a log directory until the findings are certain. Every command does this.
+"""Repeat the check of a log directory until its findings are confirmed.
 
-A walk shows the state of the directory at one moment (``listing``), even while a broker is running.
+Every command that reports on a log directory uses this module, because a broker may be writing.
+A listing (``fs.listing``) shows the state of the directory at one moment, even then.
 But the broker may be in the middle of a change, for example between creating a topic's directory
 and declaring the topic. A *concern* is a finding that reports a refusal, a repair or missing data.
-A concern is certain only in one of these cases:
+A concern is confirmed only in one of these cases:
 
 - No broker uses the directory, and the relevant files are unchanged after the check.
 - A second complete check, at least :data:`APART` seconds later, has the same result, and the
   relevant files are unchanged.
 
 Growing logs and new segments do not count as changes, because earlier records stay the same. After
-:data:`LOOKS` checks without a certain result, the verdict is "undetermined".
+:data:`MAX_ATTEMPTS` checks without a confirmed result, the verdict is "undetermined".
 
 Source: docs/spec/README.md, decision 38.
 """
@@ -37,7 +38,7 @@ from cursus.replay.plan import Plan, reconsidered
 from cursus.replay.startup_config import StartupConfig
 
 #: Maximum number of checks of a directory that keeps changing.
-LOOKS: Final = 8
+MAX_ATTEMPTS: Final = 8
 #: Minimum seconds between two checks that must agree. Some changes by a broker have several steps,
 #: with an fsync after each step. Within this time, the broker either finishes such a change or
 #: modifies another file.
@@ -51,15 +52,15 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Concern:
-    """A finding that must be certain: its ``code`` or message, and where it was found."""
+    """A finding that needs confirmation: its ``code`` or message, and where it was found."""
 
     path: str
     code: str
     position: int | None = None
 
 
-class LookAgain(Exception):
-    """The findings are not certain yet. Check the directory again."""
+class RetryCheck(Exception):
+    """The findings are not confirmed yet. Check the directory again."""
 
 
 #: The identity and the size of a file.
@@ -67,53 +68,53 @@ Stamp = tuple[tuple[object, ...], int]
 
 
 class Looks:
-    """Stores the results of earlier checks of a directory."""
+    """Remembers when each concern was first seen, and how many attempts are left."""
 
     def __init__(self) -> None:
-        self._left = LOOKS
+        self._attempts_left = MAX_ATTEMPTS
         self._first_seen: dict[Concern, tuple[float, dict[str, Stamp]]] = {}
 
     def doubtful(self, evidence: LogDirectory, concerns: Iterable[Concern]) -> Collection[Concern]:
-        """Return the ``concerns`` that are still uncertain after the last check.
+        """Return the ``concerns`` that are still unconfirmed after the last attempt.
 
-        Raises :class:`LookAgain` if another check can help.
+        Raises :class:`RetryCheck` instead if attempts are left.
         """
         paths = _shared_paths(evidence, concerns)
-        found = {path: _what_matters(evidence, path) for path in set(paths.values())}
-        if not found:
+        stamps_by_path = {path: _relevant_stamps(evidence, path) for path in set(paths.values())}
+        if not stamps_by_path:
             return ()
-        if evidence.in_use is False and _unchanged_since(evidence, found):
+        if evidence.in_use is False and _is_still_unchanged(evidence, stamps_by_path):
             return ()
         now = time.monotonic()
-        before, self._first_seen = self._first_seen, {}
-        doubtful = []
-        for item, path in paths.items():
-            stamps = found[path]
-            since, earlier = before.get(item, (now, stamps))
-            if not _only_grown(earlier, stamps):
+        previous, self._first_seen = self._first_seen, {}
+        unconfirmed = []
+        for concern, path in paths.items():
+            stamps = stamps_by_path[path]
+            since, earlier_stamps = previous.get(concern, (now, stamps))
+            if not _has_only_grown(earlier_stamps, stamps):
                 since = now
-            self._first_seen[item] = since, stamps
-            if now - since < APART or item.code == _CHANGED:
-                doubtful.append(item)
-        self._left -= 1
-        if doubtful and self._left:
-            raise LookAgain
-        return doubtful
+            self._first_seen[concern] = since, stamps
+            if now - since < APART or concern.code == _CHANGED:
+                unconfirmed.append(concern)
+        self._attempts_left -= 1
+        if unconfirmed and self._attempts_left:
+            raise RetryCheck
+        return unconfirmed
 
 
-def until_certain(look: Callable[[Looks], T]) -> T:
-    """Call ``look`` repeatedly until it no longer raises :class:`LookAgain`."""
-    looks = Looks()
+def until_certain(check: Callable[[Looks], T]) -> T:
+    """Call ``check`` repeatedly until it no longer raises :class:`RetryCheck`."""
+    attempts = Looks()
     with stage(_CHECKING):
         while True:
             try:
-                return look(looks)
-            except LookAgain:
+                return check(attempts)
+            except RetryCheck:
                 time.sleep(APART)
 
 
 def _bytes_to_check(evidence: LogDirectory) -> int:
-    """The bytes of all logs and of the journal. A backup is also read for its checksums."""
+    """Estimate the bytes that a check reads. A backup is read twice, once for its checksums."""
     kinds = {FileKind.SEGMENT_LOG, FileKind.JOURNAL}
     total = sum(entry.size for entry in evidence.entries if entry.kind in kinds)
     return 2 * total if evidence.get(layout.CHECKSUM_LIST) else total
@@ -126,60 +127,71 @@ def _bytes_to_check(evidence: LogDirectory) -> int:
 def judged(
     log_dir: str | Location, config: StartupConfig | None = None, as_of: int = 0
 ) -> Iterator[tuple[LogDirectory, Plan]]:
-    """Open a log directory, and yield it with its startup plan.
+    """Open a log directory, and yield it with its confirmed startup plan.
 
     Raises ``LogDirectoryError``.
     """
 
-    def look(looks: Looks) -> tuple[LogDirectory, Plan]:
+    def check(attempts: Looks) -> tuple[LogDirectory, Plan]:
         evidence = LogDirectory.at(log_dir)
         try:
             with stage(_CHECKING, _bytes_to_check(evidence)):
-                return evidence, settled(plan(evidence, config, as_of), evidence, looks)
+                return evidence, settled(plan(evidence, config, as_of), evidence, attempts)
         except BaseException:
             evidence.close()
             raise
 
-    evidence, found = until_certain(look)
+    evidence, confirmed = until_certain(check)
     with evidence:
-        yield evidence, found
+        yield evidence, confirmed
 
 
-def settled(found: Plan, evidence: LogDirectory, looks: Looks) -> Plan:
-    """Return the plan. If a concern is uncertain, the verdict becomes ``undetermined``.
+def settled(startup_plan: Plan, evidence: LogDirectory, attempts: Looks) -> Plan:
+    """Confirm a plan. If a concern stays unconfirmed, the verdict becomes ``undetermined``.
 
-    Raises :class:`LookAgain` if another check can help.
+    Raises :class:`RetryCheck` if another check can help.
     """
     if evidence.location.topic is not None:
-        found = partial.of_one_topic(found, evidence.location.topic)
+        startup_plan = partial.of_one_topic(startup_plan, evidence.location.topic)
     if evidence.location.archived is not None:
-        return _of_archive(found, evidence.location.archived)  # nobody changes an unpacked copy
+        return _adjust_for_archive(
+            startup_plan, evidence.location.archived
+        )  # nobody changes an unpacked copy
     concerns = {
         _concern(item)
-        for step in found.steps
+        for step in startup_plan.steps
         for item in step.findings
         if _needs_confirmation(item)
     }
-    doubtful = looks.doubtful(evidence, concerns)
-    if not doubtful:
-        return found
+    unconfirmed = attempts.doubtful(evidence, concerns)
+    if not unconfirmed:
+        return startup_plan
 
-    def doubt(item: Finding) -> Finding:
-        if not _needs_confirmation(item) or item.code == _CHANGED or _concern(item) not in doubtful:
+    def mark_if_unconfirmed(item: Finding) -> Finding:
+        if (
+            not _needs_confirmation(item)
+            or item.code == _CHANGED
+            or _concern(item) not in unconfirmed
+        ):
             return item
-        text = f"the last of {LOOKS} looks found {item.code}, but the directory kept changing"
+        text = (
+            f"the last of {MAX_ATTEMPTS} looks found {item.code}, but the directory kept changing"
+        )
         return finding(_CHANGED, item.path, message=text, step=item.step)
 
     # Some of these findings may be wrong, so it is unknown what the broker would do.
-    return replace(reconsidered(found, doubt), openings=(), commits=())
+    return replace(reconsidered(startup_plan, mark_if_unconfirmed), openings=(), commits=())
 
 
-def _of_archive(found: Plan, archived: Archived) -> Plan:
-    """The lock of an unpacked copy is always free, which says nothing about the original."""
+def _adjust_for_archive(startup_plan: Plan, archived: Archived) -> Plan:
+    """Adjust the plan of an unpacked archive for omitted files and for writes during archiving.
+
+    The lock of an unpacked directory is always free, so it is unknown whether a broker is running.
+    """
     if archived.omitted:
-        found = partial.of_incremental(found, archived.omitted)
-    signs = [finding("archived_while_written", "", message=archived.written)] * archived.proven
-    return replace(found, in_use=None, findings=(*found.findings, *signs))
+        startup_plan = partial.of_incremental(startup_plan, archived.omitted)
+    warnings = [finding("archived_while_written", "", message=archived.written)] * archived.proven
+    return replace(startup_plan, in_use=None, findings=(*startup_plan.findings, *warnings))
 
 
 def _needs_confirmation(item: Finding) -> bool:
@@ -193,80 +205,84 @@ def _concern(item: Finding) -> Concern:
 # -- reports -------------------------------------------------------------------------
 
 
-def reported(
+def confirmed_report(
     log_dir: str,
     report: Callable[[LogDirectory], T],
     concerns: Callable[[T], Iterable[Concern]],
 ) -> T:
-    """Return the result of ``report`` when all its concerns are certain.
+    """Return the result of ``report`` when all its concerns are confirmed.
 
     Raises ``LogDirectoryError`` and the ``InventoryError`` of ``report``. If the concerns remain
-    uncertain, raises ``InventoryError`` with the code ``file_changed_while_reading``.
+    unconfirmed, raises ``InventoryError`` with the code ``file_changed_while_reading``.
     """
 
-    def look(looks: Looks) -> T | InventoryError:
+    def check(attempts: Looks) -> T | InventoryError:
         with LogDirectory.at(log_dir) as evidence:
-            found: T | InventoryError
+            result: T | InventoryError
             try:
                 with stage(_CHECKING, _bytes_to_check(evidence)):
-                    found = report(evidence)
-                against = list(concerns(found))
+                    result = report(evidence)
+                pending = list(concerns(result))
             except InventoryError as error:
-                found, against = error, [Concern("", str(error))]
-            if looks.doubtful(evidence, against):
+                result, pending = error, [Concern("", str(error))]
+            if attempts.doubtful(evidence, pending):
                 raise InventoryError(
                     _CHANGED,
-                    f"{evidence.log_dir} kept changing during {LOOKS} looks; "
+                    f"{evidence.log_dir} kept changing during {MAX_ATTEMPTS} looks; "
                     "stop the broker, or inspect a snapshot, and look again",
                 )
-            return found
+            return result
 
-    found = until_certain(look)
-    if isinstance(found, InventoryError):
-        raise found
-    return found
+    result = until_certain(check)
+    if isinstance(result, InventoryError):
+        raise result
+    return result
 
 
 # -- relevant changes ----------------------------------------------------------------
 
 
 def _shared_paths(evidence: LogDirectory, concerns: Iterable[Concern]) -> dict[Concern, str]:
-    """Return a path for each concern. All logs of a partition share one, because the same files
-    matter for them. An older partition can have thousands of logs, each with a finding.
+    """Map each concern to the path whose related files must be watched for changes.
+
+    All logs of a partition depend on the same files, so they share one path. This saves time for a
+    partition of an older release, which can have thousands of logs with a finding each.
     """
-    first: dict[tuple[str | None, int], str] = {}
+    first_path: dict[tuple[str | None, int], str] = {}
     paths = {}
-    for item in concerns:
-        about, paths[item] = evidence.get(item.path), item.path
-        if about is None or about.partition is None:
+    for concern in concerns:
+        entry, paths[concern] = evidence.get(concern.path), concern.path
+        if entry is None or entry.partition is None:
             continue
-        if layout.file_class(about.kind) is FileClass.AUTHORITATIVE:
-            paths[item] = first.setdefault((about.topic, about.partition), item.path)
+        if layout.file_class(entry.kind) is FileClass.AUTHORITATIVE:
+            paths[concern] = first_path.setdefault((entry.topic, entry.partition), concern.path)
     return paths
 
 
-def _what_matters(evidence: LogDirectory, path: str) -> dict[str, Stamp]:
+def _relevant_stamps(evidence: LogDirectory, path: str) -> dict[str, Stamp]:
     """Return the names and identities of the files on which a concern about ``path`` depends.
 
     For a file of a partition, these are the authoritative files of that partition. For any other
     path, they are the manifest, the topic directories, and the authoritative files of the topic.
     """
-    about = evidence.get(path)
+    entry = evidence.get(path)
     topic = path.partition("/")[0]
     siblings = evidence.children(topic)
-    if about is not None and about.partition is not None:
-        siblings = [item for item in siblings if item.partition == about.partition]
-        found = []
+    if entry is not None and entry.partition is not None:
+        siblings = [item for item in siblings if item.partition == entry.partition]
+        relevant = []
     else:
-        found = [
+        relevant = [
             item
             for item in evidence.children("")
             if item.kind in {FileKind.TOPIC_MANIFEST, FileKind.TOPIC_DIRECTORY}
         ]
-    found += [item for item in siblings if layout.file_class(item.kind) is FileClass.AUTHORITATIVE]
-    if about is not None:
-        found.append(about)
-    return {item.path: _stamp(item) for item in found}
+    relevant += [
+        item for item in siblings if layout.file_class(item.kind) is FileClass.AUTHORITATIVE
+    ]
+    if entry is not None:
+        relevant.append(entry)
+    return {item.path: _stamp(item) for item in relevant}
 
 
 def _stamp(entry: Entry) -> Stamp:
@@ -278,7 +294,7 @@ def _stamp(entry: Entry) -> Stamp:
     return (*identity, entry.size, entry.mtime_ns, entry.ctime_ns), 0
 
 
-def _only_grown(before: Mapping[str, Stamp], now: Mapping[str, Stamp]) -> bool:
+def _has_only_grown(before: Mapping[str, Stamp], now: Mapping[str, Stamp]) -> bool:
     """Are these the same files, apart from new records and segments?"""
     for path, (identity, size) in before.items():
         if path not in now or now[path][0] != identity or now[path][1] < size:
@@ -287,12 +303,15 @@ def _only_grown(before: Mapping[str, Stamp], now: Mapping[str, Stamp]) -> bool:
     return all(layout.is_log_name(path) and path > last for path in now.keys() - before.keys())
 
 
-def _unchanged_since(evidence: LogDirectory, found: Mapping[str, Mapping[str, Stamp]]) -> bool:
+def _is_still_unchanged(
+    evidence: LogDirectory, stamps_by_path: Mapping[str, Mapping[str, Stamp]]
+) -> bool:
     """Is the directory still unused, and are all relevant files unchanged?"""
     try:
-        with LogDirectory.at(evidence.location) as again:
-            return again.in_use is False and all(
-                _what_matters(again, path) == stamps for path, stamps in found.items()
+        with LogDirectory.at(evidence.location) as relisted:
+            return relisted.in_use is False and all(
+                _relevant_stamps(relisted, path) == stamps
+                for path, stamps in stamps_by_path.items()
             )
     except LogDirectoryError:
         return False

@@ -1,7 +1,7 @@
-"""Recognise what a folder is, before a command treats it as a log directory.
+"""Detect that the user has passed the wrong directory, such as the parent of a log directory.
 
-A broker starts on any folder that has no manifest and no topics. So the startup check alone would
-call the parent of a damaged log directory healthy.
+A broker starts on any directory that has no manifest and no topics. So the startup check alone
+would call the parent of a damaged log directory healthy. Commands therefore call this module first.
 
 Only names are used, so :func:`recognise_tree` works on any tree that can be listed.
 """
@@ -20,23 +20,23 @@ from cursus.evidence.directory import LogDirectoryError
 from cursus.evidence.fs.files import DIRECTORY_FLAGS, entries_at, open_untouched
 from cursus.layout import FileKind
 
-#: The search for a log directory ends after this number of folders, nearest first.
+#: The search for a log directory ends after this number of directories, nearest first.
 SEARCHED: Final = 5_000
-_NAMED: Final = 3
+_MAX_LISTED_NAMES: Final = 3
 _ARCHIVES: Final = (".tar", ".tgz", ".gz", ".xz", ".zst", ".bz2", ".zip")
 
 Kind = Literal["log_directory", "empty", "unreadable", "above", "inside", "topic", "other"]
-#: Lists the folder at a path: for each name, whether it is a directory. ``None`` if that fails.
+#: Lists the directory at a path: for each name, whether it is a directory. ``None`` if that fails.
 Lister = Callable[[str], Mapping[str, bool] | None]
 
 
 @dataclass(frozen=True, slots=True)
 class Folder:
-    """What the folder at ``path`` is.
+    """The kind of the directory at ``path``.
 
     ``log_dirs`` are the log directories below it (``above``), or the one that contains it
     (``inside``, ``topic``). ``names`` are its own entries (``other``). ``searched_all`` is false if
-    the search ended at :data:`SEARCHED` folders.
+    the search ended at :data:`SEARCHED` directories.
     """
 
     path: str
@@ -47,16 +47,16 @@ class Folder:
 
     @property
     def mistake(self) -> str | None:
-        """Why this is the wrong folder and what to do, or ``None`` if it can be judged."""
+        """Why this is the wrong directory and what to do, or ``None`` if it can be checked."""
         if self.kind in {"log_directory", "empty", "unreadable"}:
             return None  # the startup check reports what it cannot read
         return f"{self.path} is not a log directory: {self._description()}"
 
     def _description(self) -> str:
         if len(self.log_dirs) > 1:
-            return f"it contains several. Name one of these: {_some(self.log_dirs, 10)}"
+            return f"it contains several. Name one of these: {_join_names(self.log_dirs, 10)}"
         if self.kind == "other":
-            return self._contents()
+            return self._describe_contents()
         what = {"above": "it contains one", "inside": "it is inside one"}.get(
             self.kind, "it is the folder of one topic"
         )
@@ -64,98 +64,104 @@ class Folder:
             return f"{what}. The log directory is {self.log_dirs[0]}"
         return f"{what}. Name the directory that contains {layout.MANIFEST} and all topic folders"
 
-    def _contents(self) -> str:
+    def _describe_contents(self) -> str:
         if archives := [name for name in self.names if name.lower().endswith(_ARCHIVES)]:
-            return f"it contains {_some(archives)}. Name the archive itself, or unpack it first"
+            return (
+                f"it contains {_join_names(archives)}. Name the archive itself, or unpack it first"
+            )
         reports = [name for name in self.names if name.lower().endswith(".json")]
-        what = f"JSON reports or other JSON files ({_some(reports)})" if reports else ""
+        what = f"JSON reports or other JSON files ({_join_names(reports)})" if reports else ""
         where = "below it" if self.searched_all else f"in the first {SEARCHED:,} folders below it"
         return (
-            f"it contains {what or _some(self.names)}, and no log directory was found {where}. "
+            f"it contains {what or _join_names(self.names)}, "
+            f"and no log directory was found {where}. "
             f"Name the broker's log_dir, which contains {layout.MANIFEST}"
         )
 
 
 def require_log_directory(path: str) -> None:
-    """Raise :class:`LogDirectoryError` if ``path`` is a folder, but the wrong one."""
+    """Raise :class:`LogDirectoryError` if ``path`` is a directory, but the wrong one."""
     mistake = recognise(path).mistake
     if mistake is not None:
         raise LogDirectoryError("log_dir_wrong_folder", mistake)
 
 
 def recognise(path: str) -> Folder:
-    """Recognise a folder on disk. No link is followed, and no file is opened."""
-    if not path.strip() or _list(path) is None:
+    """Classify a directory on disk. No link is followed, and no file is opened."""
+    if not path.strip() or _list_directory(path) is None:
         return Folder(path, "unreadable")
-    found = recognise_tree(layout.absolute(path), _list)
-    if found.kind in {"topic", "other", "empty"}:
-        above = found.path
-        for _ in range(2):  # a broker creates folders at two levels
-            above = os.path.dirname(above)
-            if _has_root_names(_list(above) or {}):
-                kind: Kind = "topic" if found.kind == "topic" else "inside"
-                return replace(found, kind=kind, log_dirs=(above,))
-    return found
+    folder = recognise_tree(layout.absolute(path), _list_directory)
+    if folder.kind in {"topic", "other", "empty"}:
+        parent = folder.path
+        for _ in range(2):  # a broker creates directories at two levels
+            parent = os.path.dirname(parent)
+            if _has_root_names(_list_directory(parent) or {}):
+                kind: Kind = "topic" if folder.kind == "topic" else "inside"
+                return replace(folder, kind=kind, log_dirs=(parent,))
+    return folder
 
 
 def recognise_tree(root: str, lister: Lister) -> Folder:
-    """Recognise the folder ``root`` by the names in it and below it."""
+    """Classify the directory ``root`` by the names in it and below it."""
     lister = cache(lister)
-    own = lister(root) or {}
+    root_entries = lister(root) or {}
     if _is_log_directory(root, lister):
         return Folder(root, "log_directory")
-    if _has_topic_files(own):
+    if _has_topic_files(root_entries):
         return Folder(root, "topic")
     log_dirs: list[str] = []
-    files = unreadable = False
-    waiting = deque([root])
+    has_files = unreadable = False
+    queue = deque([root])
     for _ in range(SEARCHED):
-        if not waiting:
+        if not queue:
             break
-        path = waiting.popleft()
+        path = queue.popleft()
         entries = lister(path)
         if entries is None:
-            # The startup check looks only into folders that can be topics.
-            topic = layout.is_topic_name(os.path.relpath(path, root))
-            unreadable, files = unreadable or topic, files or not topic
+            # The startup check looks only into directories that can be topics.
+            is_topic = layout.is_topic_name(os.path.relpath(path, root))
+            unreadable, has_files = unreadable or is_topic, has_files or not is_topic
         elif _is_log_directory(path, lister):
             log_dirs.append(path)
         else:
-            for name in _without_litter(entries):
+            for name in _relevant_names(entries):
                 if entries[name]:
-                    waiting.append(os.path.join(path, name))
+                    queue.append(os.path.join(path, name))
                 else:
-                    files = True
+                    has_files = True
     if log_dirs:
-        return Folder(root, "above", tuple(log_dirs), searched_all=not waiting)
-    if layout.LOG_DIR_LOCK in own:
+        return Folder(root, "above", tuple(log_dirs), searched_all=not queue)
+    if layout.LOG_DIR_LOCK in root_entries:
         return Folder(root, "log_directory")  # a broker was here, but has stored nothing
     if unreadable:
         return Folder(root, "unreadable")
-    if files or waiting:
-        return Folder(root, "other", names=_without_litter(own), searched_all=not waiting)
-    hidden = _in_litter(root, lister)
+    if has_files or queue:
+        return Folder(root, "other", names=_relevant_names(root_entries), searched_all=not queue)
+    hidden = _search_ignored_directories(root, lister)
     return Folder(root, "above", hidden) if hidden else Folder(root, "empty")
 
 
-def _in_litter(root: str, lister: Lister) -> tuple[str, ...]:
+def _search_ignored_directories(root: str, lister: Lister) -> tuple[str, ...]:
     """Find the log directories that fsck or a snapshot has kept on an otherwise empty volume."""
-    found = []
-    waiting = deque([root])
+    log_dirs = []
+    queue = deque([root])
     for _ in range(SEARCHED):
-        if not waiting:
+        if not queue:
             break
-        path = waiting.popleft()
+        path = queue.popleft()
         if _is_log_directory(path, lister):
-            found.append(path)
+            log_dirs.append(path)
         else:
             entries = lister(path) or {}
-            waiting += (os.path.join(path, name) for name in sorted(entries) if entries[name])
-    return tuple(found)
+            queue += (os.path.join(path, name) for name in sorted(entries) if entries[name])
+    return tuple(log_dirs)
 
 
 def _is_log_directory(path: str, lister: Lister) -> bool:
-    """A log directory may have lost its manifest, so one topic folder is enough."""
+    """Return whether ``path`` has top-level broker files, or at least one topic directory.
+
+    A topic directory is enough, because a log directory may have lost its manifest.
+    """
     entries = lister(path) or {}
     return _has_root_names(entries) or any(
         _has_topic_files(lister(os.path.join(path, name)) or {})
@@ -171,22 +177,23 @@ def _has_root_names(entries: Mapping[str, bool]) -> bool:
 
 def _has_topic_files(entries: Mapping[str, bool]) -> bool:
     # The snapshot file of later releases can also be in a directory below the topic.
-    vague = {FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG, FileKind.AGGREGATE_SNAPSHOTS_V2}
+    ambiguous = {FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG, FileKind.AGGREGATE_SNAPSHOTS_V2}
     return any(
         layout.persisted_partition(name) is not None
-        or layout.classify(("topic", name), directory=False).kind not in vague
+        or layout.classify(("topic", name), directory=False).kind not in ambiguous
         for name in entries
         if name.startswith(("partition", layout.LIFECYCLE_EPOCH))
     )
 
 
-def _without_litter(entries: Mapping[str, bool]) -> tuple[str, ...]:
+def _relevant_names(entries: Mapping[str, bool]) -> tuple[str, ...]:
+    """Return the sorted names, except ignored ones such as ``lost+found``."""
     return tuple(
         name for name in sorted(entries) if not layout.is_litter(name, directory=entries[name])
     )
 
 
-def _list(path: str) -> dict[str, bool] | None:
+def _list_directory(path: str) -> dict[str, bool] | None:
     try:
         fd = open_untouched(layout.absolute(path), DIRECTORY_FLAGS)
         try:
@@ -197,6 +204,6 @@ def _list(path: str) -> dict[str, bool] | None:
         return None
 
 
-def _some(names: Sequence[str], most: int = _NAMED) -> str:
-    more = f" and {len(names) - most:,} more" if len(names) > most else ""
-    return ", ".join(names[:most]) + more
+def _join_names(names: Sequence[str], limit: int = _MAX_LISTED_NAMES) -> str:
+    more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
+    return ", ".join(names[:limit]) + more

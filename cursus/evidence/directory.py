@@ -1,10 +1,11 @@
 """List and read a log directory without changing it.
 
-Directories are opened component by component from the log directory with ``openat`` and
-``O_NOFOLLOW``. This package never follows a link, and never creates, locks, renames or changes a
-file. Its parts are ``listing`` (the entries at one moment), ``files`` (an open file), ``in_use``
-(does a broker hold the lock?), ``entry_findings`` (findings that are based on names) and
-``looking`` (when is a finding certain?).
+:class:`LogDirectory` is how the startup check and the inspector see the files. It lists the whole
+tree once when it is opened (the *walk*, see ``fs.listing``). If a broker may be running, the walk
+keeps the files open (*held*), so that retention cannot remove their data.
+
+Directories are opened component by component with ``openat`` and ``O_NOFOLLOW``. This package never
+follows a link, and never creates, locks, renames or changes a file.
 
 Source: docs/spec/README.md, decisions 15, 24 and 38.
 """
@@ -53,7 +54,7 @@ from cursus.system import require_unix
 _PATH: Final = attrgetter("path")
 #: Files that a running broker replaces as a whole. The newer file can be used instead of the listed
 #: one. This does not apply to logs, indexes and the manifest.
-_REPLACED_AT_WORK: Final = {FileKind.HWM, FileKind.PRODUCERS, FileKind.JOURNAL}
+_REPLACED_BY_BROKER: Final = {FileKind.HWM, FileKind.PRODUCERS, FileKind.JOURNAL}
 
 
 class LogDirectoryError(Exception):
@@ -69,25 +70,25 @@ class LogDirectoryError(Exception):
         self.target = target
 
 
-def _leads_down(path: str) -> bool:
+def _is_path_below_root(path: str) -> bool:
     """Is this a valid path below the log directory?"""
     return "\0" not in path and all(part not in {"", ".", ".."} for part in path.split("/"))
 
 
-def _in_byte_order(entries: Iterable[Entry]) -> list[Entry]:
+def _sort_by_path_bytes(entries: Iterable[Entry]) -> list[Entry]:
     """Sort by the bytes of the paths."""
-    found = list(entries)
+    ordered = list(entries)
     # Sorting ASCII names as strings gives the same order as sorting them by their bytes.
-    if all(map(str.isascii, map(_PATH, found))):
-        found.sort(key=_PATH)
+    if all(map(str.isascii, map(_PATH, ordered))):
+        ordered.sort(key=_PATH)
     else:
-        found.sort(key=lambda entry: os.fsencode(entry.path))
-    return found
+        ordered.sort(key=lambda entry: os.fsencode(entry.path))
+    return ordered
 
 
-def _changed(path: str, what: str) -> UnreadableError:
-    found = changed_while_reading(path, what)
-    return UnreadableError(found.message, found)
+def _changed_error(path: str, what: str) -> UnreadableError:
+    change = changed_while_reading(path, what)
+    return UnreadableError(change.message, change)
 
 
 class LogDirectory:
@@ -102,10 +103,10 @@ class LogDirectory:
         self.location = Location(log_dir, log_dir) if isinstance(log_dir, str) else log_dir
         self.log_dir = self.location.name
         self._fd = fd
-        self._held = held
+        self._caller_holds_lock = held
         self._listing = Listing(children={"": []})
         self._open_directory: tuple[str, int] | None = None
-        self._small = SmallSegments(DEFAULT.plain_below)
+        self._small_segments = SmallSegments(DEFAULT.plain_below)
         self.in_use: bool | None = None
         self.entries: Sequence[Entry] = ()
         if walk:
@@ -119,9 +120,9 @@ class LogDirectory:
             self.in_use = self._is_in_use()  # a broker started during the walk
             listing = take_listing(self._fd, hold=True, topic=topic)
         self._listing = listing
-        self.entries = _in_byte_order(listing.entries.values())
+        self.entries = _sort_by_path_bytes(listing.entries.values())
         for path, children in listing.children.items():
-            listing.children[path] = _in_byte_order(children)
+            listing.children[path] = _sort_by_path_bytes(children)
         listing.findings += findings_of_names(
             {entry.path: entry for entry in self.entries}, self.in_use
         )
@@ -144,16 +145,16 @@ class LogDirectory:
             raise LogDirectoryError("log_dir_blank", "the log directory is not given")
         try:
             path = layout.absolute(path)
-            found = status_of(path)
+            status = status_of(path)
         except (OSError, ValueError) as error:
             reason = getattr(error, "strerror", None) or str(error)
             raise LogDirectoryError("log_dir_unreadable", f"{path}: {reason}") from None
-        if not stat.S_ISDIR(found.st_mode):
-            link = stat.S_ISLNK(found.st_mode)
+        if not stat.S_ISDIR(status.st_mode):
+            is_link = stat.S_ISLNK(status.st_mode)
             raise LogDirectoryError(
                 "log_dir_not_real_directory",
-                f"{path} is {'a symbolic link' if link else 'not a directory'}",
-                os.path.realpath(path) if link else "",
+                f"{path} is {'a symbolic link' if is_link else 'not a directory'}",
+                os.path.realpath(path) if is_link else "",
             )
         try:
             fd = open_untouched(path, DIRECTORY_FLAGS)
@@ -209,10 +210,10 @@ class LogDirectory:
         """Is the open directory still the one at ``log_dir``?"""
         path = log_dir if isinstance(log_dir, str) else log_dir.path
         try:
-            found, own = status_of(path), os.fstat(self._fd)
+            at_path, open_status = status_of(path), os.fstat(self._fd)
         except (OSError, ValueError):
             return False
-        return (found.st_dev, found.st_ino) == (own.st_dev, own.st_ino)
+        return (at_path.st_dev, at_path.st_ino) == (open_status.st_dev, open_status.st_ino)
 
     def __enter__(self) -> Self:
         return self
@@ -257,9 +258,10 @@ class LogDirectory:
 
     @cached_property
     def _checksum_findings(self) -> tuple[Finding, ...]:
-        # The holder of the lock is a broker, and the list of a backup never matters for a start.
-        found = None if self._held else first_mismatch(self)
-        return () if found is None else (found,)
+        # The holder of the lock is a broker, and the list of a backup never matters for its
+        # startup.
+        mismatch = None if self._caller_holds_lock else first_mismatch(self)
+        return () if mismatch is None else (mismatch,)
 
     def get(self, path: str) -> Entry | None:
         """Return the entry that the walk found at this path, or ``None``."""
@@ -279,41 +281,41 @@ class LogDirectory:
         is missing, is unreadable, is not a regular file, or was replaced after the walk.
         """
         entry = self._listing.entries.get(path)
-        held = self._listing.held.get(path)
-        if entry is not None and held is not None:
-            return EvidenceFile(os.dup(held), entry.size, path)
+        held_fd = self._listing.held.get(path)
+        if entry is not None and held_fd is not None:
+            return EvidenceFile(os.dup(held_fd), entry.size, path)
         kind = entry.kind if entry else None
-        above, _, name = path.rpartition("/")
+        parent, _, name = path.rpartition("/")
         try:
-            if entry is None and not _leads_down(path):
+            if entry is None and not _is_path_below_root(path):
                 raise OSError(errno.EINVAL, "not a path below the log directory")
-            directory = self._directory_at(above)
+            directory = self._directory_at(parent)
             if entry is None or entry.type != "file":
                 # The walk has already checked the type of the files that it listed.
-                found = status_of(name, dir_fd=directory)
-                if not stat.S_ISREG(found.st_mode):
+                status = status_of(name, dir_fd=directory)
+                if not stat.S_ISREG(status.st_mode):
                     raise OSError(errno.EINVAL, "not a regular file")
             fd = open_untouched(name, FILE_FLAGS, directory)
         except FileNotFoundError as error:
             if entry is not None and self.in_use is not False:
-                raise _changed(path, "removed") from None
+                raise _changed_error(path, "removed") from None
             raise UnreadableError(str(error), unreadable(path, error, kind)) from None
         except OSError as error:
             raise UnreadableError(str(error), unreadable(path, error, kind)) from None
         after = os.fstat(fd)
         if entry is not None and entry.type == "file":
-            seen, at_work = (entry.dev, entry.ino), self._replaced_at_work(kind)
+            expected_inode, may_be_replaced = (entry.dev, entry.ino), self._may_be_replaced(kind)
         else:
-            seen, at_work = (found.st_dev, found.st_ino), False
-        same = (after.st_dev, after.st_ino) == seen or at_work
+            expected_inode, may_be_replaced = (status.st_dev, status.st_ino), False
+        is_same_file = (after.st_dev, after.st_ino) == expected_inode or may_be_replaced
         # Inode numbers are reused, so the same number may now belong to a pipe.
-        if not same or not stat.S_ISREG(after.st_mode):
+        if not is_same_file or not stat.S_ISREG(after.st_mode):
             os.close(fd)
-            raise _changed(path, "replaced by another file")
+            raise _changed_error(path, "replaced by another file")
         return EvidenceFile(fd, after.st_size, path)
 
-    def _replaced_at_work(self, kind: FileKind | None) -> bool:
-        return self.in_use is not False and kind in _REPLACED_AT_WORK
+    def _may_be_replaced(self, kind: FileKind | None) -> bool:
+        return self.in_use is not False and kind in _REPLACED_BY_BROKER
 
     def read(self, path: str, limit: int) -> bytes:
         """Read at most ``limit`` + 1 bytes from the start of a regular file.
@@ -324,10 +326,10 @@ class LogDirectory:
         with self.open(path) as source:
             parts: list[bytes] = []
             position = 0
-            want = min(limit + 1, source.size)
+            length = min(limit + 1, source.size)
             try:
-                while position < want:
-                    data = source.pread(min(want - position, 1 << 20), position)
+                while position < length:
+                    data = source.pread(min(length - position, 1 << 20), position)
                     if not data:
                         break
                     parts.append(data)
@@ -336,9 +338,9 @@ class LogDirectory:
                 raise UnreadableError(
                     str(error), unreadable(path, error, self._kind_of(path))
                 ) from None
-        return self._as_listed(path, b"".join(parts))
+        return self._without_new_index_entries(path, b"".join(parts))
 
-    def _as_listed(self, path: str, data: bytes) -> bytes:
+    def _without_new_index_entries(self, path: str, data: bytes) -> bytes:
         """Remove the entries that a broker has added to an index since its log was listed.
 
         The file of an active index has its full size from the start, so its size does not show
@@ -349,8 +351,8 @@ class LogDirectory:
             return data
         name = layout.segment_log(entry.partition or 0, entry.base or 0)
         log = self._listing.entries.get(layout.topic_file(entry.topic, name))
-        held = self._listing.held.get(log.path) if log is not None else None
-        if log is None or held is None or os.fstat(held).st_size <= log.size:
+        held_fd = self._listing.held.get(log.path) if log is not None else None
+        if log is None or held_fd is None or os.fstat(held_fd).st_size <= log.size:
             return data
         return offset_index.without_entries_from(data, log.size)
 
@@ -359,7 +361,7 @@ class LogDirectory:
 
         Small segments are then read together. This affects only the speed.
         """
-        self._small.prefetch(segments)
+        self._small_segments.prefetch(segments)
 
     def scan(
         self,
@@ -377,9 +379,9 @@ class LogDirectory:
         :func:`cursus.evidence.scan.vectorized.scan_segment`.
         """
         if on_bytes is None and resume_from is None:
-            good = self._small.scan(self.open, segment, visit, index)
-            if good is not None:
-                return good
+            small_scan = self._small_segments.scan(self.open, segment, visit, index)
+            if small_scan is not None:
+                return small_scan
         try:
             source = self.open(segment.path)
         except UnreadableError as error:

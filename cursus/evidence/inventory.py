@@ -1,7 +1,7 @@
 """The inventory of a log directory, as ``cursus-storage`` prints it.
 
 An inventory lists topics, partitions, segments, decoded consumer records, and problems.
-``inventory_documents`` converts it to JSON. An inventory does not compare the topics with the
+``inventory_json`` converts it to JSON. An inventory does not compare the topics with the
 manifest, and does not show whether the broker would start. ``cursus.replay`` does both.
 
 The rules and messages of an inventory have their own specification. This module applies them to the
@@ -13,7 +13,7 @@ results of the segment scan::
 Problems are sorted by the bytes of the path, then by message. Duplicates are kept. Each message
 belongs to a code of the catalogue (:data:`PROBLEM_TEXTS`).
 
-There is one difference from the original broker (docs/spec/README.md, decision 2): complete records
+There is one difference from upstream Cursus (docs/spec/README.md, decision 2): complete records
 can be up to 64 MiB long. For an unfinished frame larger than 16 MiB, the message is still "invalid
 record length".
 
@@ -92,10 +92,10 @@ PROBLEM_TEXTS: Final[Mapping[str, tuple[str, ...]]] = {
     ),
     "invalid_json": ("invalid consumer metadata payload at record offset {offset}: {tail}",),
 }
-#: The message of the reference broker for a record that it cannot decode.
+#: The message of upstream Cursus for a record that it cannot decode.
 _UNSUPPORTED_FORMAT: Final = "unsupported disk message format: clean bootstrap required"
 #: Codes of findings about valid frames. The messages of these findings contain no values.
-_OF_RECORDS: Final = frozenset({"record_identity_mismatch", "record_offset_not_contiguous"})
+_VALID_FRAME_CODES: Final = frozenset({"record_identity_mismatch", "record_offset_not_contiguous"})
 
 
 class InventoryError(Exception):
@@ -204,7 +204,7 @@ def take_inventory(
     unreadable = unreadable_entries(evidence)
     if message := unreadable.get(layout.MANIFEST):
         raise InventoryError("manifest_unreadable", f"{layout.MANIFEST}: {message}")
-    definitions = _manifest(evidence)
+    definitions = _read_manifest(evidence)
     collector = _Collector(evidence, scan or evidence.scan, with_records=with_records)
     topics = collector.topics(unreadable)
     return Inventory(
@@ -218,7 +218,7 @@ def take_inventory(
     )
 
 
-def _manifest(evidence: Evidence) -> tuple[topic_manifest.TopicDefinition, ...] | None:
+def _read_manifest(evidence: Evidence) -> tuple[topic_manifest.TopicDefinition, ...] | None:
     entry = evidence.get(layout.MANIFEST)
     if entry is None:
         return None
@@ -238,10 +238,10 @@ def _manifest(evidence: Evidence) -> tuple[topic_manifest.TopicDefinition, ...] 
     except UnreadableError as error:
         raise InventoryError("manifest_unreadable", f"{layout.MANIFEST}: {error}") from None
     except FormatError as error:
-        if error.code == "manifest_version_unsupported":  # use the message of the reference broker
+        if error.code == "manifest_version_unsupported":  # use the message of upstream Cursus
             raise InventoryError(error.code, error.message) from None
-        place = "" if error.position is None else f" byte {error.position}:"
-        raise InventoryError(error.code, f"{layout.MANIFEST}:{place} {error.message}") from None
+        where = "" if error.position is None else f" byte {error.position}:"
+        raise InventoryError(error.code, f"{layout.MANIFEST}:{where} {error.message}") from None
 
 
 class _Collector:
@@ -254,8 +254,9 @@ class _Collector:
         self._problems: Counter[Problem] = Counter()
         self._consumer: list[ConsumerEntry] = []
 
-    def problem(self, path: str, code: str, which: int = 0, **facts: object) -> None:
-        self._problems[Problem(path, PROBLEM_TEXTS[code][which].format(**facts))] += 1
+    def add_problem(self, path: str, code: str, variant: int = 0, **values: object) -> None:
+        """Record a problem. ``variant`` selects one of the code's :data:`PROBLEM_TEXTS`."""
+        self._problems[Problem(path, PROBLEM_TEXTS[code][variant].format(**values))] += 1
 
     def problems(self) -> tuple[Problem, ...]:
         ordered = sorted(
@@ -268,64 +269,64 @@ class _Collector:
         return in_inventory_order(self._consumer)
 
     def topics(self, unreadable: Mapping[str, str]) -> tuple[Topic, ...]:
-        found = []
+        topics = []
         for path, message in unreadable.items():
-            if self._needed(path):
+            if self._is_required(path):
                 raise InventoryError("topic_directory_unreadable", f"{path}: {message}")
         for entry in self.evidence.children(""):
             name = entry.path
             if name == layout.RAFT or not layout.is_topic_name(name):
                 continue
             if entry.type == "symlink":
-                self.problem(name, "topic_entry_symlink")
-            elif entry.type == "directory" and (topic := self._topic(name)) is not None:
-                found.append(topic)
-        return tuple(found)
+                self.add_problem(name, "topic_entry_symlink")
+            elif entry.type == "directory" and (topic := self._read_topic(name)) is not None:
+                topics.append(topic)
+        return tuple(topics)
 
-    def _needed(self, path: str) -> bool:
+    def _is_required(self, path: str) -> bool:
         """Is the unreadable entry at ``path`` a topic directory, or directly inside one?"""
         parts = path.split("/")
         if parts[0] == layout.RAFT or not layout.is_topic_name(parts[0]):
             return False
         return len(parts) == 1 or (len(parts) == 2 and self.evidence.get(path) is None)
 
-    def _topic(self, name: str) -> Topic | None:
+    def _read_topic(self, name: str) -> Topic | None:
         live: dict[int, list[Entry]] = defaultdict(list)
         deleted: dict[int, list[Entry]] = defaultdict(list)
-        candidates = False
+        has_logs = False
         for entry in self.evidence.children(name):
             if entry.kind is FileKind.NONCANONICAL_LOG:
-                candidates = True
-                self.problem(entry.path, "segment_name_not_canonical")
+                has_logs = True
+                self.add_problem(entry.path, "segment_name_not_canonical")
             elif entry.kind in {FileKind.SEGMENT_LOG, FileKind.DELETED_LOG}:
-                candidates = True
+                has_logs = True
                 partition, base = entry.partition or 0, entry.base or 0
                 if entry.type != "file":
-                    self.problem(entry.path, "not_regular_file")
+                    self.add_problem(entry.path, "not_regular_file")
                 elif partition > layout.MAX_PARTITION or base > layout.MAX_OFFSET:
-                    self.problem(entry.path, "segment_id_out_of_range")
+                    self.add_problem(entry.path, "segment_id_out_of_range")
                 else:
-                    side = live if entry.kind is FileKind.SEGMENT_LOG else deleted
-                    side[partition].append(entry)
-        if not candidates:
+                    logs = live if entry.kind is FileKind.SEGMENT_LOG else deleted
+                    logs[partition].append(entry)
+        if not has_logs:
             return None
-        markers = self._markers(name)
+        markers = self._find_markers(name)
         partitions = (
-            self._partition(name, number, live[number], deleted[number], markers)
+            self._read_partition(name, number, live[number], deleted[number], markers)
             for number in sorted({*live, *deleted})
         )
         return Topic(name, tuple(partitions))
 
-    def _markers(self, topic: str) -> _Markers:
+    def _find_markers(self, topic: str) -> _Markers:
         """Map the name of each log to its possible compaction markers, sorted by marker name."""
-        found: _Markers = {}
+        markers: _Markers = {}
         for entry in self.evidence.children(topic):
             log_name = layout.marked_log(entry.path)
             if log_name is not None:
-                found.setdefault(log_name, []).append(entry)
-        return found
+                markers.setdefault(log_name, []).append(entry)
+        return markers
 
-    def _partition(
+    def _read_partition(
         self,
         topic: str,
         partition: int,
@@ -333,17 +334,24 @@ class _Collector:
         deleted: Sequence[Entry],
         markers: _Markers,
     ) -> Partition:
-        scans = [self._scanned(entry, markers, active=entry is live[-1]) for entry in live]
-        gone = [self._scanned(entry, markers, active=False) for entry in deleted]
-        start, end = self._seams(scans)
+        scans = [self._scan_segment(entry, markers, active=entry is live[-1]) for entry in live]
+        deleted_scans = [self._scan_segment(entry, markers, active=False) for entry in deleted]
+        start, end = self._check_boundaries(scans)
         path = layout.topic_file(topic, layout.hwm(partition))
-        hwm = self._hwm(path)
+        hwm = self._read_hwm(path)
         if hwm is not None and scans and hwm > end:
-            self.problem(path, "hwm_checkpoint_ahead_of_log")
-        segments = tuple(map(_segment, live, scans))
-        return Partition(partition, segments, tuple(map(_segment, deleted, gone)), start, end, hwm)
+            self.add_problem(path, "hwm_checkpoint_ahead_of_log")
+        segments = tuple(map(_describe_segment, live, scans))
+        return Partition(
+            partition,
+            segments,
+            tuple(map(_describe_segment, deleted, deleted_scans)),
+            start,
+            end,
+            hwm,
+        )
 
-    def _seams(self, scans: Sequence[SegmentScan]) -> tuple[int, int]:
+    def _check_boundaries(self, scans: Sequence[SegmentScan]) -> tuple[int, int]:
         """Check the offsets between live segments. Returns the start and end of the log.
 
         Source: docs/spec/manifest.md, section 8.3, items 5 and 6.
@@ -355,110 +363,110 @@ class _Collector:
             if last is None:
                 start = ref.base if first is None else first
             elif first is not None and (code := seam_problem(last, first, gaps=gaps)):
-                self.problem(ref.path, code)
+                self.add_problem(ref.path, code)
             if first is not None:
                 last, gaps = scan.last_offset, ref.gaps_allowed
         return start, start if last is None else min(last + 1, layout.MAX_OFFSET)
 
-    def _proven(self, log: Entry, markers: Sequence[Entry]) -> bool:
+    def _has_valid_marker(self, log: Entry, markers: Sequence[Entry]) -> bool:
         """Does this log have a valid compaction marker for its current size?
 
         If it does, the log can have gaps.
         """
         for entry in markers:
             if layout.is_misspelt_marker(entry.path):
-                self.problem(entry.path, "compaction_marker_invalid", 1)
+                self.add_problem(entry.path, "compaction_marker_invalid", 1)
                 return False
             if layout.marker_size(entry.path, log.path) != log.size:
                 continue
             if entry.type != "file":
-                self.problem(log.path, "compaction_marker_invalid", 0)
+                self.add_problem(log.path, "compaction_marker_invalid", 0)
                 return False
             try:
                 data = self.evidence.read(entry.path, compaction_marker.SIZE)
             except UnreadableError as error:
-                self.problem(log.path, "compaction_marker_invalid", 2, tail=error)
+                self.add_problem(log.path, "compaction_marker_invalid", 2, tail=error)
                 return False
             valid = compaction_marker.is_valid(data)
             if not valid:
-                self.problem(log.path, "compaction_marker_invalid", 1)
+                self.add_problem(log.path, "compaction_marker_invalid", 1)
             return valid
         return False
 
-    def _scanned(self, entry: Entry, markers: _Markers, *, active: bool) -> SegmentScan:
+    def _scan_segment(self, entry: Entry, markers: _Markers, *, active: bool) -> SegmentScan:
         """Scan a segment, and report its problems."""
-        proven = self._proven(entry, markers.get(entry.path, ()))
-        ref = segment_ref(self.evidence, entry, active=active, gaps=proven and not active)
+        is_compacted = self._has_valid_marker(entry, markers.get(entry.path, ()))
+        ref = segment_ref(self.evidence, entry, active=active, gaps=is_compacted and not active)
         ref = replace(ref, skips_older=True)
-        scan = self._scan(ref, self._consumer_payloads if ref.internal else None)
+        scan = self._scan(ref, self._decode_consumer_records if ref.internal else None)
         if scan.end == "unreadable":
-            told = scan.findings[-1].message if scan.findings else "cannot be read"
-            raise InventoryError("segment_unreadable", f"{entry.path}: {told}")
-        self._records(scan)
+            reason = scan.findings[-1].message if scan.findings else "cannot be read"
+            raise InventoryError("segment_unreadable", f"{entry.path}: {reason}")
+        self._report_record_problems(scan)
         if scan.end not in {"clean", "in_progress"}:
-            self._end(scan)
+            self._report_bad_tail(scan)
         return scan
 
-    def _records(self, scan: SegmentScan) -> None:
+    def _report_record_problems(self, scan: SegmentScan) -> None:
         """Report the problems found in valid frames (docs/spec/manifest.md, section 8.3)."""
         for item in scan.findings:
-            if item.code in _OF_RECORDS:
-                more = item.detail.get("repeated", 1)
+            if item.code in _VALID_FRAME_CODES:
+                count = item.detail.get("repeated", 1)
                 (text,) = PROBLEM_TEXTS[item.code]
-                self._problems[Problem(item.path, text)] += more if isinstance(more, int) else 1
+                self._problems[Problem(item.path, text)] += count if isinstance(count, int) else 1
             elif item.code == "segment_first_offset_mismatch" and not scan.segment.gaps_allowed:
                 first, base = item.detail["found"], item.detail["base"]
-                self.problem(item.path, item.code, first=first, base=base)
+                self.add_problem(item.path, item.code, first=first, base=base)
 
-    def _end(self, scan: SegmentScan) -> None:
+    def _report_bad_tail(self, scan: SegmentScan) -> None:
         """Report the problem that the scan found after the last valid frame.
 
-        For ``__consumer_offsets``, both passes of the original broker report this problem, so it is
+        For ``__consumer_offsets``, both passes of upstream Cursus report this problem, so it is
         reported twice.
         """
         ref, position = scan.segment, scan.end_position
-        left = ref.size - position
+        remaining = ref.size - position
         data = b""
         try:
             with self.evidence.open(ref.path) as source:
                 length = int.from_bytes(source.pread(4, position), "big")
-                if left < 4:
+                if remaining < 4:
                     code = "torn_record_length"
                 elif not 0 < length <= MAX_RECORD_BYTES:
                     code = "record_length_invalid"
-                elif length + 4 > left:
-                    # If the length exceeds the older limit, the reference broker does not read the
+                elif length + 4 > remaining:
+                    # If the length exceeds the older limit, upstream Cursus does not read the
                     # record.
-                    older = length <= OLDER_MAX_RECORD_BYTES
-                    code = "torn_record_body" if older else "record_length_invalid"
+                    within_older_limit = length <= OLDER_MAX_RECORD_BYTES
+                    code = "torn_record_body" if within_older_limit else "record_length_invalid"
                 else:
                     code = "unsupported_record_format"
                     data = source.pread(length, position + 4)
         except OSError as error:
             raise InventoryError("segment_unreadable", f"{ref.path}: {error}") from None
         tail = _decoder_text(data) if data else ""
-        for which in range(2 if ref.internal else 1):
-            self.problem(ref.path, code, which, length=length, position=position, tail=tail)
+        for variant in range(2 if ref.internal else 1):
+            self.add_problem(ref.path, code, variant, length=length, position=position, tail=tail)
 
-    def _consumer_payloads(self, batch: RecordBatch) -> None:
+    def _decode_consumer_records(self, batch: RecordBatch) -> None:
         """Decode the payloads of ``__consumer_offsets`` (docs/spec/manifest.md, section 8.6)."""
         ref = batch.segment
         records = batch.to_rows(aggregates=False).consumers if batch.reachable else None
         if records is None:
             return
         state = "deleted" if ref.deleted else "active"
-        for offset, found in decoded_records(records, snapshots=self._with_records):
-            if isinstance(found, ConsumerRecord):
+        for offset, decoded in decoded_records(records, snapshots=self._with_records):
+            if isinstance(decoded, ConsumerRecord):
                 if self._with_records:
                     self._consumer.append(
-                        ConsumerEntry(state, ref.partition, ref.base, offset, found)
+                        ConsumerEntry(state, ref.partition, ref.base, offset, decoded)
                     )
-            elif found.code == "unversioned_record":
-                self.problem(ref.path, "unversioned_record", offset=offset)
+            elif decoded.code == "unversioned_record":
+                self.add_problem(ref.path, "unversioned_record", offset=offset)
             else:
-                self.problem(ref.path, "invalid_json", offset=offset, tail=found.message)
+                self.add_problem(ref.path, "invalid_json", offset=offset, tail=decoded.message)
 
-    def _hwm(self, path: str) -> int | None:
+    def _read_hwm(self, path: str) -> int | None:
         entry = self.evidence.get(path)
         if entry is None:
             return None
@@ -469,32 +477,33 @@ class _Collector:
         except UnreadableError as error:
             raise InventoryError("hwm_unreadable", f"{path}: {error}") from None
         except FormatError:
-            self.problem(path, "hwm_checkpoint_invalid")
+            self.add_problem(path, "hwm_checkpoint_invalid")
             return None
 
 
 def decoded_records(
     records: ConsumerBatch, *, snapshots: bool = True
 ) -> Iterator[tuple[int, ConsumerRecord | FormatError]]:
-    """The offset and the content of each record. ``snapshots=False`` omits the valid snapshots."""
+    """Yield each record's offset and content. ``snapshots=False`` omits the valid snapshots."""
     for item in records.in_file_order(records.runs() if snapshots else ()):
         try:
-            found = (
+            record = (
                 item.record() if isinstance(item, Run) else consumer_metadata.decode(item.payload)
             )
         except FormatError as error:
             yield item.address.offset, error
         else:
-            yield item.address.offset, found
+            yield item.address.offset, record
 
 
 def in_inventory_order(entries: Iterable[ConsumerEntry]) -> tuple[ConsumerEntry, ...]:
     """Sort records as an inventory lists them."""
-    place = attrgetter("segment_state", "log_partition", "segment_base", "record_offset")
-    return tuple(sorted(entries, key=place))
+    sort_key = attrgetter("segment_state", "log_partition", "segment_base", "record_offset")
+    return tuple(sorted(entries, key=sort_key))
 
 
 def _decoder_text(data: bytes) -> str:
+    """Return upstream's message for a record that cannot be decoded."""
     try:
         decode(data)
     except FormatError as error:
@@ -502,7 +511,7 @@ def _decoder_text(data: bytes) -> str:
     return "the record changed while it was being read"
 
 
-def _segment(entry: Entry, scan: SegmentScan) -> Segment:
+def _describe_segment(entry: Entry, scan: SegmentScan) -> Segment:
     return Segment(
         base_offset=scan.segment.base,
         path=entry.path,

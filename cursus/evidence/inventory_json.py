@@ -24,15 +24,15 @@ from cursus.formats.json.canonical import Writable
 
 def inventory_document(inventory: Inventory) -> dict[str, Writable]:
     """Create the document of ``manifest inspect`` (docs/spec/manifest.md, section 8.2)."""
-    found: dict[str, Writable] = {"manifest_present": inventory.manifest_present}
+    document: dict[str, Writable] = {"manifest_present": inventory.manifest_present}
     if inventory.manifest_topics:
-        found["manifest_topics"] = inventory.manifest_topics
-    found["topics"] = [_topic(topic) for topic in inventory.topics]
+        document["manifest_topics"] = inventory.manifest_topics
+    document["topics"] = [_topic(topic) for topic in inventory.topics]
     if inventory.consumer_metadata_records:
-        found["consumer_metadata_records"] = [
+        document["consumer_metadata_records"] = [
             consumer_entry(item) for item in inventory.consumer_metadata_records
         ]
-    return _with_problems(found, inventory.problems)
+    return _with_problems(document, inventory.problems)
 
 
 def consumer_document(inventory: Inventory) -> dict[str, Writable]:
@@ -71,10 +71,12 @@ def problems_document(problems: Iterable[ProblemView]) -> list[Writable]:
     return [{"path": item.path, "message": item.message} for item in problems]
 
 
-def _with_problems(found: dict[str, Writable], problems: Sequence[Problem]) -> dict[str, Writable]:
+def _with_problems(
+    document: dict[str, Writable], problems: Sequence[Problem]
+) -> dict[str, Writable]:
     if problems:
-        found["problems"] = problems_document(problems)
-    return found
+        document["problems"] = problems_document(problems)
+    return document
 
 
 def _topic(topic: Topic) -> Writable:
@@ -83,16 +85,16 @@ def _topic(topic: Topic) -> Writable:
 
 
 def _partition(partition: Partition) -> Writable:
-    found: dict[str, Writable] = {
+    document: dict[str, Writable] = {
         "id": partition.id,
         "segments": [_segment(item) for item in partition.segments] or None,
     }
     if partition.deleted_segments:
-        found["deleted_segments"] = [_segment(item) for item in partition.deleted_segments]
-    found["log_start"] = partition.log_start
-    found["log_end"] = partition.log_end
-    found["hwm"] = partition.hwm
-    return found
+        document["deleted_segments"] = [_segment(item) for item in partition.deleted_segments]
+    document["log_start"] = partition.log_start
+    document["log_end"] = partition.log_end
+    document["hwm"] = partition.hwm
+    return document
 
 
 def _segment(segment: Segment) -> Writable:
@@ -112,7 +114,7 @@ def _segment(segment: Segment) -> Writable:
 def consumer_entry(entry: ConsumerEntry) -> Writable:
     """Create an element of ``consumer_metadata_records``."""
     record = entry.record
-    found: dict[str, Writable] = {
+    document: dict[str, Writable] = {
         "segment_state": entry.segment_state,
         "log_partition": entry.log_partition,
         "segment_base": entry.segment_base,
@@ -136,8 +138,8 @@ def consumer_entry(entry: ConsumerEntry) -> Writable:
             for item in record.initial_offsets
         ],
     }
-    found.update({name: value for name, value in optional.items() if value})
-    return found
+    document.update({name: value for name, value in optional.items() if value})
+    return document
 
 
 def _items(items: Iterable[OffsetItem]) -> list[Writable]:

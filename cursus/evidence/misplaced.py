@@ -1,6 +1,8 @@
-"""Recognise storage under a wrong name by its content, for the ownership rules.
+"""Recognise Cursus storage that was renamed or compressed, by its content.
 
-A spare copy beside its original belongs to whoever made it, so the original must be missing.
+``ownership`` uses this to decide whether a file with an unknown name belongs to the broker, for
+example a log that logrotate has renamed. A file counts as renamed only if nothing is left under its
+proper name. Otherwise it is a spare copy, which belongs to whoever made it.
 """
 
 from __future__ import annotations
@@ -20,61 +22,70 @@ from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, Evidence
 
 #: The number of bytes at the start of a file in which a record must begin.
-_LOOKED_AT: Final = 1 << 20
-#: The number of places at which a first record is tried.
-_TRIES: Final = 8
+_HEAD_BYTES: Final = 1 << 20
+#: The number of positions at which a first record is tried.
+_MAX_CANDIDATES: Final = 8
 
 
 def was_renamed(evidence: Evidence, entry: Entry) -> bool:
-    """Is this a topic folder, log, manifest or journal that was renamed or compressed?"""
-    folder, _, name = entry.path.rpartition("/")
+    """Is this a topic directory, log, manifest or journal that was renamed or compressed?"""
+    directory, _, name = entry.path.rpartition("/")
     if entry.type == "directory":
         topic = topic_in(evidence, entry.path)
         return topic is not None and layout.is_topic_name(topic) and evidence.get(topic) is None
     if entry.type != "file":
         return False
-    former = layout.former_name(name)
-    if not folder:
-        at_top = former in {layout.MANIFEST, layout.JOURNAL}
-        return at_top and bool(entry.size) and _is_gone(evidence, former or "")
-    if name.endswith(_INDEX):
-        log = evidence.get(entry.path.removesuffix(_INDEX) + _LOG)
+    former_name = layout.former_name(name)
+    if not directory:
+        is_top_level_name = former_name in {layout.MANIFEST, layout.JOURNAL}
+        return (
+            is_top_level_name
+            and bool(entry.size)
+            and _is_missing_or_empty(evidence, former_name or "")
+        )
+    if name.endswith(_INDEX_SUFFIX):
+        log = evidence.get(entry.path.removesuffix(_INDEX_SUFFIX) + _LOG_SUFFIX)
         return log is not None and was_renamed(evidence, log)
-    head = _head(evidence, entry.path)
-    _, first = _first_in(head or b"") or (0, None)
-    ours = first is not None and os.fsdecode(first.topic) == folder
-    if (ours or (head or b"").startswith(_HOLE)) and _was_emptied(evidence, f"{folder}/{former}"):
+    head = _read_head(evidence, entry.path)
+    _, record_at_start = _find_first_record(head or b"") or (0, None)
+    is_of_topic = record_at_start is not None and os.fsdecode(record_at_start.topic) == directory
+    if (is_of_topic or (head or b"").startswith(_ZERO_LENGTH)) and _was_copytruncated(
+        evidence, f"{directory}/{former_name}"
+    ):
         return True
-    if first is not None and ours:
-        former = former or layout.segment_log(first.partition, first.offset)
-    elif head != b"" or former in {None, layout.MANIFEST, layout.JOURNAL}:
+    if record_at_start is not None and is_of_topic:
+        former_name = former_name or layout.segment_log(
+            record_at_start.partition, record_at_start.offset
+        )
+    elif head != b"" or former_name in {None, layout.MANIFEST, layout.JOURNAL}:
         return False
-    return _is_gone(evidence, f"{folder}/{former}")
+    return _is_missing_or_empty(evidence, f"{directory}/{former_name}")
 
 
-_LOG, _INDEX = (os.path.splitext(it(0, 0))[1] for it in (layout.segment_log, layout.segment_index))
+_LOG_SUFFIX = os.path.splitext(layout.segment_log(0, 0))[1]
+_INDEX_SUFFIX = os.path.splitext(layout.segment_index(0, 0))[1]
 
 
 #: No record has the length 0.
-_HOLE: Final = bytes(4)
+_ZERO_LENGTH: Final = bytes(4)
 
 
-def _was_emptied(evidence: Evidence, path: str) -> bool:
-    """Does this log begin with the hole that logrotate's ``copytruncate`` leaves under a broker?"""
-    found = evidence.get(path)
-    is_log = found is not None and found.type == "file" and found.kind is FileKind.SEGMENT_LOG
-    return is_log and (_head(evidence, path) or b"").startswith(_HOLE)
+def _was_copytruncated(evidence: Evidence, path: str) -> bool:
+    """Does this log begin with zeros, as after logrotate's ``copytruncate`` of an open log?"""
+    entry = evidence.get(path)
+    is_log = entry is not None and entry.type == "file" and entry.kind is FileKind.SEGMENT_LOG
+    return is_log and (_read_head(evidence, path) or b"").startswith(_ZERO_LENGTH)
 
 
-def _is_gone(evidence: Evidence, path: str) -> bool:
-    """A broker or a rotation of logs may have put an empty file in its place."""
-    found = evidence.get(path)
-    return found is None or (found.type == "file" and not found.size)
+def _is_missing_or_empty(evidence: Evidence, path: str) -> bool:
+    """Is this file missing or empty? A broker or logrotate may have left an empty replacement."""
+    entry = evidence.get(path)
+    return entry is None or (entry.type == "file" and not entry.size)
 
 
-def topic_in(evidence: Evidence, folder: str) -> str | None:
-    """The topic in the first readable record of the logs in a folder."""
-    for entry in evidence.children(folder):
+def topic_in(evidence: Evidence, directory: str) -> str | None:
+    """Return the topic of the first readable record in the logs of a directory."""
+    for entry in evidence.children(directory):
         kind = layout.classify(("topic", os.path.basename(entry.path)), directory=False).kind
         is_log = entry.type == "file" and kind is FileKind.SEGMENT_LOG
         if is_log and (first := first_record(evidence, entry.path)):
@@ -82,15 +93,15 @@ def topic_in(evidence: Evidence, folder: str) -> str | None:
     return None
 
 
-def _head(evidence: Evidence, path: str) -> bytes | None:
-    """Enough of the unpacked content for a first record, or ``None`` if it cannot be read."""
+def _read_head(evidence: Evidence, path: str) -> bytes | None:
+    """Read and decompress enough of a file for its first record. Return ``None`` on an error."""
     from cursus.evidence.fs.decompress import ERRORS, OPENERS
 
     with suppress(OSError, EOFError, zlib.error, *ERRORS):
-        stream = io.BytesIO(evidence.read(path, 2 * _LOOKED_AT + record.MAX_RECORD_BYTES))
-        ending = path.rpartition(".")[2]
-        unpacked = OPENERS[ending](stream) if ending in OPENERS else stream
-        data: bytes = unpacked.read(_LOOKED_AT)
+        stream = io.BytesIO(evidence.read(path, 2 * _HEAD_BYTES + record.MAX_RECORD_BYTES))
+        suffix = path.rpartition(".")[2]
+        unpacked = OPENERS[suffix](stream) if suffix in OPENERS else stream
+        data: bytes = unpacked.read(_HEAD_BYTES)
         if data[4:8] == record.MAGIC:
             length = min(int.from_bytes(data[:4], "big"), record.MAX_RECORD_BYTES)
             data += unpacked.read(max(0, 4 + length - len(data)))
@@ -99,13 +110,13 @@ def _head(evidence: Evidence, path: str) -> bytes | None:
 
 
 def first_record(evidence: Evidence, path: str) -> tuple[int, record.Record] | None:
-    """The first readable record near the start of a file, and its position."""
-    return _first_in(_head(evidence, path) or b"")
+    """Return the position and content of the first readable record near the start of a file."""
+    return _find_first_record(_read_head(evidence, path) or b"")
 
 
-def _first_in(data: bytes) -> tuple[int, record.Record] | None:
-    for found in islice(re.compile(record.MAGIC).finditer(data, 4), _TRIES):
-        start = found.start()
+def _find_first_record(data: bytes) -> tuple[int, record.Record] | None:
+    for match in islice(re.compile(record.MAGIC).finditer(data, 4), _MAX_CANDIDATES):
+        start = match.start()
         end = start + int.from_bytes(data[start - 4 : start], "big")
         with suppress(FormatError):
             return start - 4, record.decode(data[start:end])

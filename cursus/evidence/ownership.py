@@ -1,8 +1,11 @@
-"""Prove, entry by entry, that a directory contains nothing but Cursus storage.
+"""Decide which entries of a directory are Cursus storage, before the directory is emptied.
 
-``layout.classify`` says what a broker would take a name for, and takes almost every folder for a
-topic. That is not enough to delete something, so every entry that is in doubt is foreign here.
-``cursus replace`` deletes by these rules, and the inspector's plans predict it with them.
+``cursus replace`` deletes by these rules, and the inspector uses them to predict what it will do.
+Each entry is *ours* (provably written by a broker), *ignored* (such as ``lost+found``, which stays
+in place) or *foreign* (anything else, which prevents the deletion).
+
+``layout.classify`` is not enough for this, because it looks only at names, and takes almost every
+directory for a topic.
 """
 
 from __future__ import annotations
@@ -31,21 +34,23 @@ if UNIX:
 
 _TOPICS: Final = frozenset({FileKind.TOPIC_DIRECTORY, FileKind.RAFT_DIRECTORY})
 #: Kinds that also match the names of other programs' files, such as ``partition_manager.log``.
-_VAGUE: Final = frozenset({FileKind.UNKNOWN, FileKind.RAFT_FILE, FileKind.NONCANONICAL_LOG})
+_AMBIGUOUS_KINDS: Final = frozenset(
+    {FileKind.UNKNOWN, FileKind.RAFT_FILE, FileKind.NONCANONICAL_LOG}
+)
 _LOGS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.DELETED_LOG, FileKind.NONCANONICAL_LOG})
 #: The number of bytes at the start of a log in which a record must begin.
-_LOOKED_AT: Final = 1 << 16
-#: Maximum number of entries that are named as reasons not to empty the directory.
-_NAMED: Final = 20
+_HEAD_BYTES: Final = 1 << 16
+#: Maximum number of entries that are listed as reasons not to empty the directory.
+_MAX_LISTED_PATHS: Final = 20
 _UNRECOGNISED: Final = "is not recognised as Cursus storage"
 
 
 @dataclass(slots=True)
 class Ownership:
-    """The paths in a directory, by owner. Paths below litter and foreign folders are omitted.
+    """The paths in a directory, by owner. Paths below ignored and foreign directories are omitted.
 
-    ``later`` is the part of ``ours`` that only later releases write. ``foreign`` has the reason for
-    each path.
+    ``later`` is the part of ``ours`` that only later upstream releases write. ``litter`` has the
+    ignored paths. ``foreign`` maps each foreign path to the reason.
     """
 
     ours: set[str] = field(default_factory=set)
@@ -55,74 +60,95 @@ class Ownership:
 
 
 def ownership(evidence: Evidence, plan: Plan) -> Ownership:
-    """Sort all entries except a guard. ``plan`` is the startup check of ``evidence``."""
-    found = Ownership()
+    """Classify all entries, except the in-progress marker of ``cursus replace``.
+
+    ``plan`` is the result of the startup check of ``evidence``.
+    """
+    owners = Ownership()
     device = os.lstat(evidence.log_dir).st_dev
     declared = {*plan.manifest.by_name, *plan.manifest.names_as_evidence}
-    numbered = _numbered(plan)
+    numbered = _numbered_segments(plan)
 
-    def visit(entry: Entry, named: Entry) -> None:
-        """``named`` is the entry with the kind that it had before its folder was renamed."""
-        directory = entry.type == "directory"
-        later = layout.is_later_name(entry.path, directory=directory)
-        ours = later or _is_ours(evidence, named, declared, numbered)
-        renamed = not ours and not _is_litter(entry) and was_renamed(evidence, entry)
+    def visit(entry: Entry, as_classified: Entry) -> None:
+        """Classify ``entry`` and its children.
+
+        Below a renamed topic directory, ``as_classified`` is the entry with the kind that it had
+        before the rename. Elsewhere it is ``entry`` itself.
+        """
+        is_directory = entry.type == "directory"
+        later = layout.is_later_name(entry.path, directory=is_directory)
+        ours = later or _is_ours(evidence, as_classified, declared, numbered)
+        renamed = not ours and not _is_ignored(entry) and was_renamed(evidence, entry)
         if entry.type == "symlink":
-            found.foreign[entry.path] = "is a symbolic link"
-        elif not directory and entry.type != "file":
-            found.foreign[entry.path] = "is not a regular file"
-        elif (_is_litter(entry) and not ours) or _has_only_litter(evidence, entry, declared):
-            found.litter.append(entry.path)
+            owners.foreign[entry.path] = "is a symbolic link"
+        elif not is_directory and entry.type != "file":
+            owners.foreign[entry.path] = "is not a regular file"
+        elif (_is_ignored(entry) and not ours) or _has_only_ignored_files(
+            evidence, entry, declared
+        ):
+            owners.litter.append(entry.path)
         elif not (ours or renamed):
-            found.foreign[entry.path] = _UNRECOGNISED
-        elif directory and entry.dev != device:
-            found.foreign[entry.path] = "is on another file system"
+            owners.foreign[entry.path] = _UNRECOGNISED
+        elif is_directory and entry.dev != device:
+            owners.foreign[entry.path] = "is on another file system"
         else:
-            found.ours.add(entry.path)
+            owners.ours.add(entry.path)
             if later:
-                found.later.append(entry.path)
+                owners.later.append(entry.path)
             for child in evidence.children(entry.path):
-                if renamed or named is not entry:
-                    above = ("topic",) if renamed else ("topic", os.path.basename(entry.path))
-                    visit(child, _as_below(above, child))
+                if renamed or as_classified is not entry:
+                    parents = ("topic",) if renamed else ("topic", os.path.basename(entry.path))
+                    visit(child, _reclassify(parents, child))
                 else:
                     visit(child, child)
 
     for entry in evidence.children(""):
-        if not _is_guard(evidence, entry, declared):
+        if not _is_replace_marker(evidence, entry, declared):
             visit(entry, entry)
-    return found
+    return owners
 
 
-def _numbered(plan: Plan) -> set[str]:
-    """The segments of the first releases whose records a salvage can read.
+def _numbered_segments(plan: Plan) -> set[str]:
+    """Return the paths of the readable segments that the first upstream releases numbered.
 
     Other files with such names are foreign (docs/spec/README.md, decision 66).
     """
     logs = (item.log for item in plan.partitions.values() if plan.release.age == "older")
-    return {it.segment.path for log in logs for it in log.segments if it.segment.number is not None}
+    return {
+        scan.segment.path
+        for log in logs
+        for scan in log.segments
+        if scan.segment.number is not None
+    }
 
 
-def _as_below(above: tuple[str, ...], entry: Entry) -> Entry:
-    parts = (*above, os.path.basename(entry.path))
+def _reclassify(parents: tuple[str, ...], entry: Entry) -> Entry:
+    """Return the entry with the kind that it would have in the directory ``parents``."""
+    parts = (*parents, os.path.basename(entry.path))
     name = layout.classify(parts, directory=entry.type == "directory")
     return replace(entry, kind=name.kind, base=name.base)
 
 
-def _is_guard(evidence: Evidence, entry: Entry, declared: Collection[str]) -> bool:
+def _is_replace_marker(evidence: Evidence, entry: Entry, declared: Collection[str]) -> bool:
     if entry.path != layout.GUARD or entry.type != "directory" or entry.path in declared:
         return False
-    return {os.path.basename(it.path) for it in evidence.children(entry.path)} <= layout.IN_GUARD
+    return {
+        os.path.basename(child.path) for child in evidence.children(entry.path)
+    } <= layout.IN_GUARD
 
 
-def _has_only_litter(evidence: Evidence, entry: Entry, declared: Collection[str]) -> bool:
-    """Such a folder remains of a topic after its directory was replaced."""
+def _has_only_ignored_files(evidence: Evidence, entry: Entry, declared: Collection[str]) -> bool:
+    """Does this undeclared directory contain only ignored files?
+
+    Such a directory is left over from a topic after ``cursus replace``.
+    """
     children = evidence.children(entry.path)
     if not children or entry.path.partition("/")[0] in declared:
         return False
     return all(
-        (it.type == "file" and _is_litter(it)) or _has_only_litter(evidence, it, declared)
-        for it in children
+        (child.type == "file" and _is_ignored(child))
+        or _has_only_ignored_files(evidence, child, declared)
+        for child in children
     )
 
 
@@ -134,7 +160,7 @@ def _is_ours(
             return True
         if entry.kind is FileKind.COMPACTION_MARKER and entry.base is None:
             return layout.is_misspelt_marker(entry.path)
-        return entry.kind not in _VAGUE and entry.kind not in _TOPICS
+        return entry.kind not in _AMBIGUOUS_KINDS and entry.kind not in _TOPICS
     if entry.kind not in _TOPICS:
         return entry.kind is FileKind.AGGREGATE_DIRECTORY
     return (
@@ -153,30 +179,34 @@ def _is_ours(
 
 
 def _has_our_content(evidence: Evidence, children: Sequence[Entry]) -> bool:
-    """Names prove nothing. One valid file does, because the others may be damaged."""
+    """Does the content of these files show that a broker wrote them?
+
+    One valid file is enough, because the others may be damaged.
+    """
     files = [child for child in children if child.type == "file" and child.size]
     return any(_is_valid(evidence, child) for child in files) or all(
-        _is_unused_index(evidence, child) or _is_litter(child) for child in files
+        _is_unused_index(evidence, child) or _is_ignored(child) for child in files
     )
 
 
 def _is_unused_index(evidence: Evidence, entry: Entry) -> bool:
-    """Older releases filled the index of a new segment with zeros."""
+    """Is this an index of only zeros, as older releases created for a new segment?"""
     if entry.kind is not FileKind.SEGMENT_INDEX:
         return False
     try:
         with evidence.open(entry.path) as source:
-            at = 0
-            while data := source.pread(_LOOKED_AT, at := source.data_from(at)):
+            position = 0
+            while data := source.pread(_HEAD_BYTES, position := source.data_from(position)):
                 if data.count(0) < len(data):
                     return False
-                at += len(data)
+                position += len(data)
     except OSError:
         return False
     return True
 
 
 def _is_valid(evidence: Evidence, entry: Entry) -> bool:
+    """Is this a checkpoint that decodes, or a log with a record of its own partition?"""
     decoders = {
         FileKind.HWM: checkpoints.decode_hwm,
         FileKind.LIFECYCLE_EPOCH: checkpoints.decode_lifecycle_epoch,
@@ -188,13 +218,15 @@ def _is_valid(evidence: Evidence, entry: Entry) -> bool:
         if entry.kind not in _LOGS:
             return False
         # Records of every format begin with their topic and partition, after an optional magic.
-        address = record_prefix(os.fsencode(entry.topic or ""), entry.partition or 0)[4:]
-        return address in evidence.read(entry.path, _LOOKED_AT)
+        topic_and_partition = record_prefix(os.fsencode(entry.topic or ""), entry.partition or 0)[
+            4:
+        ]
+        return topic_and_partition in evidence.read(entry.path, _HEAD_BYTES)
     except (UnreadableError, FormatError):
         return False
 
 
-def _is_litter(entry: Entry) -> bool:
+def _is_ignored(entry: Entry) -> bool:
     return layout.is_litter_path(entry.path, directory=entry.type == "directory")
 
 
@@ -202,7 +234,7 @@ def _is_litter(entry: Entry) -> bool:
 
 
 def forbidden_place(path: str) -> str | None:
-    """Why this resolved path, such as ``/``, cannot be a log directory, or ``None``."""
+    """Return why this resolved path, such as ``/``, must never be emptied, or ``None``."""
     homes = {os.path.realpath(user.pw_dir) for user in pwd.getpwall()}
     homes.add(os.path.realpath(os.path.expanduser("~")))
     if path == "/":
@@ -218,12 +250,12 @@ def forbidden_place(path: str) -> str | None:
 
 
 def later_formats(plan: Plan, owners: Ownership) -> Sequence[str]:
-    """What shows that a later release wrote the directory. The result is empty for any other."""
+    """Return the formats or paths that show that a later upstream release wrote the directory."""
     return plan.release.formats if plan.release.age == "later" else owners.later
 
 
 def later_danger(formats: Sequence[str]) -> str:
-    """The reason not to empty a directory that has :func:`later_formats`."""
+    """Return the reason not to empty a directory that has :func:`later_formats`."""
     return (
         f"a later release of Cursus wrote this directory ({', '.join(formats[:3])}). This is "
         "not damage: start that release. This release may be unable to save the records. "
@@ -232,26 +264,31 @@ def later_danger(formats: Sequence[str]) -> str:
 
 
 def dangers(evidence: Evidence, owners: Ownership) -> Iterator[str]:
-    """The reasons in the entries of a directory not to empty it. An empty one has none."""
+    """Yield each reason why the entries of this directory forbid emptying it."""
     if unfinished := guard.interrupted_replace(evidence):
         yield guard.refusal(unfinished)
         return
-    found = detect.recognise(evidence.log_dir)
-    # A new volume may have snapshots of log directories in its litter.
-    if found.mistake and (owners.foreign or found.kind in {"inside", "topic"}):
-        yield found.mistake
-    unproven = owners.foreign | dict(unreadable(evidence, owners))
-    unproven |= dict.fromkeys(_locked(evidence, owners), "is not writable, so it would remain")
-    for path, reason in islice(unproven.items(), _NAMED):
+    folder = detect.recognise(evidence.log_dir)
+    # A new volume may have snapshots of log directories among its ignored files.
+    if folder.mistake and (owners.foreign or folder.kind in {"inside", "topic"}):
+        yield folder.mistake
+    obstacles = owners.foreign | dict(unreadable(evidence, owners))
+    obstacles |= dict.fromkeys(
+        _read_only_directories(evidence, owners), "is not writable, so it would remain"
+    )
+    for path, reason in islice(obstacles.items(), _MAX_LISTED_PATHS):
         # A link or a mount may lead to data of the broker, and a wrong directory must stay whole.
-        movable = reason == _UNRECOGNISED and not found.mistake
+        movable = reason == _UNRECOGNISED and not folder.mistake
         yield f"{path} {reason}{', and must be moved out of the log directory' * movable}"
-    if len(unproven) > _NAMED:
-        yield f"and {len(unproven) - _NAMED:,} more of this kind"
+    if len(obstacles) > _MAX_LISTED_PATHS:
+        yield f"and {len(obstacles) - _MAX_LISTED_PATHS:,} more of this kind"
 
 
 def unreadable(evidence: Evidence, owners: Ownership) -> Iterator[tuple[str, str]]:
-    """An unreadable folder can hide foreign files, and an unreadable file cannot be archived."""
+    """Yield the path and error message of each entry that cannot be read.
+
+    An unreadable directory can hide foreign files, and an unreadable file cannot be archived.
+    """
     for item in evidence.walk_findings:
         hidden = item.code in {"file_unreadable", "file_changed_while_reading"}
         if hidden and item.path.partition("/")[0] not in owners.litter:
@@ -265,8 +302,11 @@ def unreadable(evidence: Evidence, owners: Ownership) -> Iterator[tuple[str, str
                 yield entry.path, error.finding.message
 
 
-def _locked(evidence: Evidence, owners: Ownership) -> list[str]:
-    """The folders that would make a deletion partial. A wholly read-only copy has none."""
-    folders = [".", *(path for path in sorted(owners.ours) if evidence.children(path))]
-    locked = [path for path in folders if not can_write_in(f"{evidence.log_dir}/{path}")]
-    return locked if locked != folders else []
+def _read_only_directories(evidence: Evidence, owners: Ownership) -> list[str]:
+    """Return the read-only directories, which would make a deletion partial.
+
+    If all directories are read-only, as in a snapshot, the result is empty.
+    """
+    directories = [".", *(path for path in sorted(owners.ours) if evidence.children(path))]
+    read_only = [path for path in directories if not can_write_in(f"{evidence.log_dir}/{path}")]
+    return read_only if read_only != directories else []

@@ -1,7 +1,7 @@
 """Share the large segments of a startup check between several processes.
 
 Each forked child scans its share with the same code and the same open directory as the parent, and
-sends the results through a pipe. The parent scans its own share in the meantime, and judges all
+sends the results through a pipe. The parent scans its own share in the meantime, and checks all
 results in the usual order. If a child fails, the parent scans the rest of its share. So the plan
 never depends on the children.
 
@@ -32,9 +32,9 @@ MIN_SEGMENT: Final = 32 << 10
 
 def plan(evidence: Evidence, config: StartupConfig | None = None, as_of: int = 0) -> Plan:
     """Return the same plan as :func:`cursus.replay.startup.plan`, using several cores."""
-    found = survey(evidence)
-    with scanning(evidence, list(found.segments), usable_processes()) as scans:
-        return startup.judge(evidence, found, scans, config, as_of)
+    surveyed = survey(evidence)
+    with scanning(evidence, list(surveyed.segments), usable_processes()) as scans:
+        return startup.judge(evidence, surveyed, scans, config, as_of)
 
 
 @contextmanager
@@ -42,19 +42,26 @@ def scanning(
     evidence: Evidence, segments: Sequence[SegmentFiles], processes: int
 ) -> Iterator[Iterator[Scanned]]:
     """Yield the scans of ``segments`` in order. No child outlives the ``with`` block."""
-    owners = _owners(segments, processes)
+    owners = _assign_processes(segments, processes)
     with ExitStack() as children:
         scans = {}
         for owner in set(owners):
-            share = [item for item, at in zip(segments, owners, strict=True) if at == owner]
-            scans[owner] = _in_child(evidence, share, children) if owner else scan(evidence, share)
+            share = [
+                segment
+                for segment, assigned in zip(segments, owners, strict=True)
+                if assigned == owner
+            ]
+            scans[owner] = (
+                _scan_in_child(evidence, share, children) if owner else scan(evidence, share)
+            )
         yield (next(scans[owner]) for owner in owners)
 
 
-def _owners(segments: Sequence[SegmentFiles], processes: int) -> list[int]:
+def _assign_processes(segments: Sequence[SegmentFiles], processes: int) -> list[int]:
     """Return the number of the process that scans each segment. The parent is number 0.
 
-    The processes take turns, so that the parent needs each result soon after it is ready.
+    Consecutive segments go to different processes, so that the parent needs each result soon after
+    it is ready.
     """
     sizes = [item.ref.size if item.ref.size >= MIN_SEGMENT else 0 for item in segments]
     loads = [0] * max(min(processes, sum(sizes) // MIN_SHARE), 1)
@@ -66,7 +73,7 @@ def _owners(segments: Sequence[SegmentFiles], processes: int) -> list[int]:
     return owners
 
 
-def _in_child(
+def _scan_in_child(
     evidence: Evidence, share: Sequence[SegmentFiles], children: ExitStack
 ) -> Iterator[Scanned]:
     """Start a child that scans ``share``, and return its results."""
@@ -76,17 +83,20 @@ def _in_child(
             parent.send(Scanned(scanned.report, list(scanned.rows)))
 
     try:
-        return _received(evidence, share, fork_child(work, children))
+        return _receive_scans(evidence, share, fork_child(work, children))
     except OSError:  # no more processes or descriptors are allowed
         return scan(evidence, share)
 
 
-def _received(evidence: Evidence, share: Sequence[SegmentFiles], child: Child) -> Iterator[Scanned]:
-    for done in range(len(share)):
+def _receive_scans(
+    evidence: Evidence, share: Sequence[SegmentFiles], child: Child
+) -> Iterator[Scanned]:
+    """Yield the child's results. If the child exits early, scan the rest of its share here."""
+    for received_count in range(len(share)):
         try:
             scanned: Scanned = child.receive()
         except EOFError:
             # If the child has ended because of an error, the same error is now raised here.
-            yield from scan(evidence, share[done:])
+            yield from scan(evidence, share[received_count:])
             return
         yield scanned

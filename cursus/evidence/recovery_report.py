@@ -1,7 +1,9 @@
-"""What ``cursus replace`` takes from the report beside a recovery.
+"""Read the JSON report that ``inspect-db recover`` writes next to a recovered directory.
 
-The report has the state of its source. So a rehearsal cannot later take the place of records that a
-broker has accepted since. It also has warnings about access, which a lost manifest cannot give.
+``cursus replace`` needs two things from it. The first is a digest of the source directory at the
+time of the recovery. It prevents the result of an old trial run from replacing records that the
+broker has accepted since. The second is the list of topics that may have lost their access
+restrictions, which the damaged directory cannot show if its manifest is lost.
 """
 
 from __future__ import annotations
@@ -21,56 +23,80 @@ from cursus.layout import FileClass
 from cursus.replay.interfaces import Evidence
 
 _DATA: Final = frozenset({FileClass.AUTHORITATIVE, FileClass.CLIENT_DATA})
-_REPORT_BYTES: Final = 256 << 20
-#: A backup has no report, and those of earlier releases lack members.
-_UNUSABLE: Final = (OSError, ValueError, RecursionError, TypeError, KeyError, msgspec.MsgspecError)
+_MAX_REPORT_BYTES: Final = 256 << 20
+#: Errors for a missing report, as with a backup, or for fields that earlier releases omitted.
+_REPORT_ERRORS: Final = (
+    OSError,
+    ValueError,
+    RecursionError,
+    TypeError,
+    KeyError,
+    msgspec.MsgspecError,
+)
 
 
 def report_path(new_dir: str) -> str:
-    """The JSON report of the recovery that has made ``new_dir``."""
+    """Return the path of the report that belongs to the recovered directory ``new_dir``."""
     return f"{new_dir}-report.json"
 
 
 def state_of(evidence: Evidence) -> str:
-    """A digest of the names, sizes and times of the files that a broker cannot rebuild."""
-    files = (it for it in evidence.entries if it.type == "file" and it.size)
-    data = [(it.path, it.size, it.mtime_ns) for it in files if layout.file_class(it.kind) in _DATA]
+    """Return a digest of the names, sizes and times of the files that a broker cannot rebuild."""
+    files = (entry for entry in evidence.entries if entry.type == "file" and entry.size)
+    data = [
+        (entry.path, entry.size, entry.mtime_ns)
+        for entry in files
+        if layout.file_class(entry.kind) in _DATA
+    ]
     return hashlib.sha256(ascii(data).encode()).hexdigest()
 
 
 def is_outdated(new_dir: str, evidence: Evidence) -> bool:
-    """Is ``new_dir`` a recovery of an earlier state of this directory, whose path is resolved?"""
-    with suppress(*_UNUSABLE):
-        path, state = _report(new_dir)["source_state"]
+    """Was ``new_dir`` recovered from an earlier state of this log directory?
+
+    The path of ``evidence`` must be resolved.
+    """
+    with suppress(*_REPORT_ERRORS):
+        path, state = _read_report(new_dir)["source_state"]
         return bool(path == evidence.log_dir and state != state_of(evidence))
     return False
 
 
 def about_access(new_dir: str) -> tuple[tuple[Risk, ...], tuple[str, ...]] | None:
-    """The members ``access`` and ``borrowed`` of the report about ``new_dir``, if it has one."""
-    with suppress(*_UNUSABLE):
-        report = _report(new_dir)
+    """Return the fields ``access`` and ``borrowed`` of the report, or ``None`` without a report."""
+    with suppress(*_REPORT_ERRORS):
+        report = _read_report(new_dir)
         risks = report["access"] if "access" in report else _derive_risks(report)
-        members = risks, report["borrowed"]
-        return msgspec.convert(members, tuple[tuple[Risk, ...], tuple[str, ...]])
+        fields = risks, report["borrowed"]
+        return msgspec.convert(fields, tuple[tuple[Risk, ...], tuple[str, ...]])
     return None
 
 
 def names_every_risk(new_dir: str) -> bool:
-    """Has ``new_dir`` a report with ``access``? Earlier ones are silent after ``--expect``."""
-    with suppress(*_UNUSABLE):
-        return "access" in _report(new_dir) and about_access(new_dir) is not None
+    """Does the report list all access risks?
+
+    Reports without the field ``access`` omit the risks of settings that came from ``--expect``.
+    """
+    with suppress(*_REPORT_ERRORS):
+        return "access" in _read_report(new_dir) and about_access(new_dir) is not None
     return False
 
 
 def _derive_risks(report: dict[str, Any]) -> list[dict[str, object]]:
-    """Before 0.5.0, a report named only the topics whose settings the recovery had guessed."""
-    opened = list(report.get("open_topics", ()))
-    lacks = (item["details"] for item in report.get("missing", ()) if item["kind"] == "settings")
-    names = dict.fromkeys(chain(opened, *lacks))
-    return [{"topic": name, "kind": "unknown_settings", "open": name in opened} for name in names]
+    """Build the field ``access`` for a report from before 0.5.0.
+
+    Such a report lists only the topics whose settings the recovery had to guess.
+    """
+    open_topics = list(report.get("open_topics", ()))
+    without_settings = (
+        item["details"] for item in report.get("missing", ()) if item["kind"] == "settings"
+    )
+    names = dict.fromkeys(chain(open_topics, *without_settings))
+    return [
+        {"topic": name, "kind": "unknown_settings", "open": name in open_topics} for name in names
+    ]
 
 
-def _report(new_dir: str) -> dict[str, Any]:
+def _read_report(new_dir: str) -> dict[str, Any]:
     with open_file(report_path(new_dir)) as file:
-        return {**json.loads(file.pread(min(file.size, _REPORT_BYTES), 0))}
+        return {**json.loads(file.pread(min(file.size, _MAX_REPORT_BYTES), 0))}

@@ -23,7 +23,7 @@ from support.upkeep_help import COMPACTS, DELETES, Store, World, store
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.evidence import confirm
-from cursus.evidence.confirm import Concern, judged, reported
+from cursus.evidence.confirm import Concern, confirmed_report, judged
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.fs import listing
 from cursus.evidence.inventory import Inventory, InventoryError, take_inventory
@@ -237,7 +237,7 @@ def concerns(found: Inventory) -> list[Concern]:
 def complaint(log_dir: Path, *, inventory: bool) -> str:
     """What a command has against a directory in which nothing is wrong."""
     if inventory:
-        found = reported(
+        found = confirmed_report(
             str(log_dir),
             take_inventory,
             lambda it: [Concern(i.path, i.message) for i in it.problems],
@@ -320,11 +320,11 @@ def test_what_never_holds_still_is_undetermined(
         with judged(str(tmp_path)) as (_, plan):
             cause = plan.first_cause
         with pytest.raises(InventoryError, match="kept changing"):
-            reported(str(tmp_path), take_inventory, lambda _: [Concern("stray", "wrong")])
+            confirmed_report(str(tmp_path), take_inventory, lambda _: [Concern("stray", "wrong")])
     assert plan.verdict == "undetermined"
     assert cause is not None
     assert "undeclared_persisted_topic, but the directory kept changing" in cause.message
-    assert len(waits) == 2 * (confirm.LOOKS - 1)
+    assert len(waits) == 2 * (confirm.MAX_ATTEMPTS - 1)
 
 
 def stray(log_dir: Path) -> None:
@@ -387,12 +387,12 @@ class ListsOnce(listing._Walk):
         super().__init__(False)
 
     def root(self, log_dir: int) -> listing.Listing:
-        return self._look_at(log_dir, (), os.listdir(log_dir))
+        return self._read_entries(log_dir, (), os.listdir(log_dir))
 
-    def _directory(self, parent: int, parts: tuple[str, ...]) -> listing.Listing:
+    def _list_directory(self, parent: int, parts: tuple[str, ...]) -> listing.Listing:
         fd = os.open(parts[-1], os.O_RDONLY, dir_fd=parent)
         try:
-            return self._look_at(fd, parts, os.listdir(fd))
+            return self._read_entries(fd, parts, os.listdir(fd))
         finally:
             os.close(fd)
 

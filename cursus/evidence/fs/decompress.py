@@ -1,7 +1,7 @@
-"""Read compressed files as their own tools do.
+"""Open compressed archives and logs for reading. :data:`OPENERS` maps a suffix to its opener.
 
-The file classes of the standard library fail on the zeros with which bsdtar pads its output, and
-on the long windows of ``zstd --long``.
+The file classes of the standard library are not enough. They fail on the zeros with which bsdtar
+pads its output, and on the long windows of ``zstd --long``.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ _ZSTD_MAGIC: Final = (
 ERRORS: Final = (lzma.LZMAError, zstd.ZstdError)
 
 
-class _Streams(io.RawIOBase):
+class _ConcatenatedStreams(io.RawIOBase):
     """The content of compressed streams that follow each other, with or without padding.
 
     Raises ``EOFError`` if the file ends inside a stream.
     """
 
-    def __init__(self, file: IO[bytes], begin: Callable[[], Any], *magic: bytes) -> None:
-        self._file, self._begin, self._magic = file, begin, magic
-        self._stream = begin()
+    def __init__(self, file: IO[bytes], new_decompressor: Callable[[], Any], *magic: bytes) -> None:
+        self._file, self._new_decompressor, self._magic = file, new_decompressor, magic
+        self._decompressor = new_decompressor()
         self._ended = False
 
     def readable(self) -> bool:
@@ -46,18 +46,21 @@ class _Streams(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         while not self._ended:
-            packed = b""
-            if self._stream.eof:
-                packed = self._after_padding()
-                # Other bytes are no data. If they replace a stream, the tar archive has no end.
-                self._ended = not packed.startswith(self._magic)
+            compressed = b""
+            if self._decompressor.eof:
+                compressed = self._skip_padding()
+                # Trailing garbage is ignored. If it replaces a stream, the tar reader will
+                # notice that the end of the archive is missing.
+                self._ended = not compressed.startswith(self._magic)
                 if self._ended:
                     break
-                self._stream = self._begin()
-            elif self._stream.needs_input and not (packed := self._file.read(_READ_BYTES)):
+                self._decompressor = self._new_decompressor()
+            elif self._decompressor.needs_input and not (
+                compressed := self._file.read(_READ_BYTES)
+            ):
                 raise EOFError("the compressed data ends too early")
             try:
-                data = self._stream.decompress(packed, len(buffer))
+                data = self._decompressor.decompress(compressed, len(buffer))
             except zstd.ZstdError as error:
                 if "Allocation error" in str(error):
                     raise MemoryError from None
@@ -67,15 +70,18 @@ class _Streams(io.RawIOBase):
                 return len(data)
         return 0
 
-    def _after_padding(self) -> bytes:
-        found: bytes = self._stream.unused_data.lstrip(b"\0")
-        while len(found) < _MAGIC_BYTES and (more := self._file.read(_READ_BYTES)):
-            found = (found + more).lstrip(b"\0")
-        return found
+    def _skip_padding(self) -> bytes:
+        """Skip the zeros after a stream, and return the first bytes that follow them."""
+        data: bytes = self._decompressor.unused_data.lstrip(b"\0")
+        while len(data) < _MAGIC_BYTES and (more := self._file.read(_READ_BYTES)):
+            data = (data + more).lstrip(b"\0")
+        return data
 
 
-def _opener(begin: Callable[[], Any], *magic: bytes) -> Callable[[IO[bytes]], Any]:
-    return lambda file: io.BufferedReader(_Streams(file, begin, *magic), _READ_BYTES)
+def _opener(new_decompressor: Callable[[], Any], *magic: bytes) -> Callable[[IO[bytes]], Any]:
+    return lambda file: io.BufferedReader(
+        _ConcatenatedStreams(file, new_decompressor, *magic), _READ_BYTES
+    )
 
 
 OPENERS: Final[dict[str, Callable[[IO[bytes]], Any]]] = {

@@ -18,7 +18,7 @@ from cursus.replay.interfaces import Entry
 _NOT_PERMITTED: Final = {errno.EACCES, errno.EPERM}
 #: The broker does not read these files at startup, so it does not matter if they are unreadable.
 _NOT_READ: Final = {FileClass.FOREIGN, FileClass.LOCK, FileClass.TEMPORARY}
-#: The recovery step that has to read each kind of file or directory. The default is 3 inside
+#: The startup step that has to read each kind of file or directory. The default is 3 inside
 #: ``__consumer_offsets``, otherwise 2.
 _STEPS: Final[dict[FileKind, Step]] = {
     FileKind.TOPIC_MANIFEST: 1,
@@ -62,7 +62,7 @@ _NOTEWORTHY: Final[dict[FileKind, tuple[str, str]]] = {
         "the state of a distributed broker: __consumer_offsets is not authoritative here",
     ),
 }
-#: What the files of later releases are for (docs/spec/later-generations.md, section 5).
+#: The purpose of each kind of file of later releases (docs/spec/later-generations.md, section 5).
 _LATER: Final = {
     FileKind.AGGREGATE_SNAPSHOTS_V2: "aggregate snapshots, which this broker does not read",
     FileKind.BOOTSTRAP_PENDING: "the replacement of this replica is unfinished",
@@ -78,20 +78,20 @@ assert _LATER.keys() == layout.LATER_KINDS
 def unreadable(path: str, error: OSError, kind: FileKind | None = None) -> Finding:
     """Create the finding ``file_unreadable``.
 
-    It names the recovery step that has to read this file or directory.
+    It includes the startup step that has to read this file or directory.
 
     Source: docs/spec/README.md, decision 24.
     """
     parts = tuple(path.split("/"))
     if kind is None or (kind is FileKind.UNKNOWN and len(parts) == 1):
         kind = layout.classify(parts, directory=True).kind
-    needed = layout.file_class(kind)
+    file_class = layout.file_class(kind)
     effect: Effect = "refuses"
-    if kind is not FileKind.RAFT_DIRECTORY and needed in _NOT_READ:
+    if kind is not FileKind.RAFT_DIRECTORY and file_class in _NOT_READ:
         effect = "ignores"
     elif error.errno in _NOT_PERMITTED:
         effect = "unknown"
-    elif needed in {FileClass.DERIVED, FileClass.CLIENT_DATA}:
+    elif file_class in {FileClass.DERIVED, FileClass.CLIENT_DATA}:
         effect = "recovers"
     return finding(
         "file_unreadable",
@@ -122,23 +122,27 @@ class _EntryFindings:
         if self._limit.admits(code):
             self.items.append(finding(code, path, message=message, **detail))
 
-    def look(self, entry: Entry, parent: FileKind | None) -> None:
-        known = _NOTEWORTHY.get(entry.kind)
-        if known is not None:
-            code, message = known
+    def check_entry(self, entry: Entry, parent: FileKind | None) -> None:
+        code_and_message = _NOTEWORTHY.get(entry.kind)
+        if code_and_message is not None:
+            code, message = code_and_message
             if self.in_use and layout.file_class(entry.kind) is FileClass.TEMPORARY:
                 message = "a broker may be writing it right now"
             self.add(code, entry.path, message)
         elif entry.kind in _LATER and parent is not FileKind.BOOTSTRAP:
-            named = f"{entry.kind.replace('_', ' ')} files"
-            self.add("newer_storage", entry.path, _LATER[entry.kind], later_format=named)
+            format_name = f"{entry.kind.replace('_', ' ')} files"
+            self.add("newer_storage", entry.path, _LATER[entry.kind], later_format=format_name)
         elif entry.kind is FileKind.UNKNOWN and parent is not FileKind.UNKNOWN:
             if entry.type == "symlink" and layout.is_topic_name(entry.path):
                 return  # another check reports links whose name is a topic name
             what = "a file of this name" if entry.type == "file" else f"a {type_name(entry.type)}"
-            folder, _, name = entry.path.partition("/")
-            left = folder == layout.GUARD and name in layout.IN_GUARD
-            text = "`cursus replace` has left this" if left else f"no broker writes {what} here"
+            directory, _, name = entry.path.partition("/")
+            is_from_replace = directory == layout.GUARD and name in layout.IN_GUARD
+            text = (
+                "`cursus replace` has left this"
+                if is_from_replace
+                else f"no broker writes {what} here"
+            )
             self.add("unknown_file", entry.path, text)
 
     def close(self) -> list[Finding]:
@@ -149,14 +153,16 @@ class _EntryFindings:
 
 def findings_of_names(by_path: Mapping[str, Entry], in_use: bool | None) -> list[Finding]:
     """Return the findings that are based on entry names, in the order of ``by_path``."""
-    found = _EntryFindings(in_use)
+    collector = _EntryFindings(in_use)
     if in_use:
-        found.add("storage_in_use", layout.LOG_DIR_LOCK, "a broker holds this lock")
+        collector.add("storage_in_use", layout.LOG_DIR_LOCK, "a broker holds this lock")
     for path, entry in by_path.items():
-        for moment in (entry.mtime_ns, entry.ctime_ns):
-            if not -(2**63) <= moment < 2**63:
-                found.add("file_time_out_of_range", path, f"its time is {moment} ns after 1970")
+        for timestamp in (entry.mtime_ns, entry.ctime_ns):
+            if not -(2**63) <= timestamp < 2**63:
+                collector.add(
+                    "file_time_out_of_range", path, f"its time is {timestamp} ns after 1970"
+                )
         if entry.kind is FileKind.UNKNOWN or entry.kind in _NOTEWORTHY or entry.kind in _LATER:
             parent = by_path.get(path.rpartition("/")[0])
-            found.look(entry, parent.kind if parent else None)
-    return found.close()
+            collector.check_entry(entry, parent.kind if parent else None)
+    return collector.close()

@@ -31,21 +31,22 @@ else:  # Windows opens no directory, and would otherwise read a file as text
     DIRECTORY_FLAGS = FILE_FLAGS = os.O_RDONLY | vars(os)["O_BINARY"]
 #: Linux only.
 _NOATIME: Final = getattr(os, "O_NOATIME", 0)
-#: A file system that answers every call with EINTR must not cause a hang.
-_REPETITIONS: Final = 100
-#: A longer hole would delay a search by seconds, and one of a terabyte by many minutes.
+#: A file system that fails every call with EINTR must not cause a hang.
+_MAX_RETRIES: Final = 100
+#: Holes of a sparse file are read up to this size. A longer hole would delay a search by seconds,
+#: and one of a terabyte by many minutes.
 _LONGEST_READ_HOLE: Final = 1 << 30
 _ZEROS: Final = bytes(1 << 16)
 _T = TypeVar("_T")
 
 
-def _repeated(call: Callable[[], _T]) -> _T:
-    """Repeat a call that a signal has interrupted, as even Ctrl-Z does on a FUSE mount.
+def _retry_on_eintr(call: Callable[[], _T]) -> _T:
+    """Retry a call that a signal has interrupted, as even Ctrl-Z does on a FUSE mount.
 
-    Python repeats ``open``, ``read`` and ``fstat`` itself, but not the calls below.
+    Python retries ``open``, ``read`` and ``fstat`` itself, but not ``lstat`` or directory listings.
     """
     progress.tick()
-    for _ in range(_REPETITIONS):
+    for _ in range(_MAX_RETRIES):
         try:
             return call()
         except InterruptedError:
@@ -55,28 +56,29 @@ def _repeated(call: Callable[[], _T]) -> _T:
 
 def status_of(path: str, dir_fd: int | None = None) -> os.stat_result:
     """Call ``lstat``. Raises ``OSError``."""
-    return _repeated(lambda: os.lstat(path, dir_fd=dir_fd))
+    return _retry_on_eintr(lambda: os.lstat(path, dir_fd=dir_fd))
 
 
 def names_at(fd: int) -> list[str]:
     """List the names in an open directory. Raises ``OSError``."""
-    return _repeated(lambda: os.listdir(fd))
+    return _retry_on_eintr(lambda: os.listdir(fd))
 
 
 def entries_at(directory: int | str) -> dict[str, bool]:
-    """Say for each name in a directory whether it is a directory. Raises ``OSError``."""
+    """Map each name in a directory to whether it is a directory. Raises ``OSError``."""
 
-    def listed() -> dict[str, bool]:
+    def list_entries() -> dict[str, bool]:
         with os.scandir(directory) as entries:
             return {entry.name: entry.is_dir(follow_symlinks=False) for entry in entries}
 
-    return _repeated(listed)
+    return _retry_on_eintr(list_entries)
 
 
 class EvidenceFile:
     """An open regular file for positioned reads. ``size`` is the number of bytes to read.
 
-    The name in ``path`` decides whether the holes of the file are trusted.
+    Some file systems report holes where a file has data. So the name in ``path`` decides whether
+    reported holes are skipped.
     """
 
     __slots__ = ("_fd", "_path", "size")
@@ -115,23 +117,25 @@ class EvidenceFile:
         if end <= position or layout.may_skip_holes(self._path):
             return end
         with suppress(OSError):
-            ends = (os.pread(self._fd, len(_ZEROS), at) for at in (position, end - len(_ZEROS)))
-            if end - position > _LONGEST_READ_HOLE and all(data == _ZEROS for data in ends):
+            samples = (
+                os.pread(self._fd, len(_ZEROS), start) for start in (position, end - len(_ZEROS))
+            )
+            if end - position > _LONGEST_READ_HOLE and all(data == _ZEROS for data in samples):
                 return end
         return position
 
     def copied_from(self, position: int) -> int:
-        """Like :meth:`data_from`, but it skips only what ``layout.may_skip_holes`` permits."""
+        """Like :meth:`data_from`, but skip holes only where ``layout.may_skip_holes`` permits."""
         return self.reported_from(position) if layout.may_skip_holes(self._path) else position
 
     def reported_from(self, position: int) -> int:
-        """Like :meth:`data_from`, but it believes whatever the file system says."""
+        """Like :meth:`data_from`, but trust every hole that the file system reports."""
         try:
             return min(os.lseek(self._fd, position, os.SEEK_DATA), self.size)
         except OSError as error:
             # ENXIO means that only a hole follows, or that the file has become shorter.
-            whole = error.errno == errno.ENXIO and self.stat().st_size >= self.size
-            return self.size if whole else position
+            only_hole_follows = error.errno == errno.ENXIO and self.stat().st_size >= self.size
+            return self.size if only_hole_follows else position
 
     def close(self) -> None:
         """Close the file. You can call this twice."""

@@ -1,4 +1,4 @@
-"""The SHA-256 of the files of a log directory, on several cores."""
+"""Compute the SHA-256 of the files of a log directory in several threads, for checksum lists."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from cursus.host.processes import count_cores
 from cursus.host.threads import FileThreads
 from cursus.replay.interfaces import ByteSource, Evidence, OpenSource
 
-_PIECE: Final = 1 << 20
-_ZEROS: Final = memoryview(bytes(_PIECE))
-#: A smaller file is hashed sooner than a thread has woken.
-_WORTH_A_THREAD: Final = 1 << 18
+_CHUNK_BYTES: Final = 1 << 20
+_ZEROS: Final = memoryview(bytes(_CHUNK_BYTES))
+#: Hashing a smaller file takes less time than waking a thread.
+_MIN_THREAD_BYTES: Final = 1 << 18
 _THREADS: Final = min(count_cores(), 4)
 
 #: A digest, or why the file could not be read.
@@ -28,12 +28,15 @@ Digest = bytes | OSError
 
 def zeros(count: int) -> Iterator[memoryview]:
     """Yield ``count`` zero bytes in pieces."""
-    return (_ZEROS[: count - start] for start in range(0, count, _PIECE))
+    return (_ZEROS[: count - start] for start in range(0, count, _CHUNK_BYTES))
 
 
 @lru_cache(maxsize=8)
 def digest_of_hole(size: int) -> bytes:
-    """Most indexes of a quiet broker are one hole of the same size."""
+    """Return the digest of ``size`` zero bytes.
+
+    The result is cached, because most indexes of an idle broker are empty sparse files of one size.
+    """
     digest = hashlib.sha256()
     for piece in zeros(size):
         digest.update(piece)
@@ -45,48 +48,48 @@ def digests(evidence: Evidence, paths: Iterable[str]) -> Generator[tuple[str, Di
 
     Close the generator, because a scan cannot fork while its threads exist.
     """
-    begun: deque[tuple[str, Future[Digest]]] = deque()
+    pending: deque[tuple[str, Future[Digest]]] = deque()
     stop = Event()
     with FileThreads(_THREADS) as pool:
         try:
             for path in paths:
-                begun.append((path, _begin(pool, evidence, path, stop)))
-                while begun and (begun[0][1].done() or len(begun) > 8 * _THREADS):
-                    yield _result(*begun.popleft())
-            while begun:
-                yield _result(*begun.popleft())
+                pending.append((path, _start_hashing(pool, evidence, path, stop)))
+                while pending and (pending[0][1].done() or len(pending) > 8 * _THREADS):
+                    yield _wait_for_digest(*pending.popleft())
+            while pending:
+                yield _wait_for_digest(*pending.popleft())
         finally:
             stop.set()
 
 
-def _begin(pool: FileThreads, evidence: Evidence, path: str, stop: Event) -> Future[Digest]:
-    found: Future[Digest] = Future()
+def _start_hashing(pool: FileThreads, evidence: Evidence, path: str, stop: Event) -> Future[Digest]:
+    future: Future[Digest] = Future()
     try:
         source = evidence.open(path)  # only one thread may open files of the evidence
     except OSError as error:
-        found.set_result(error)
-        return found
+        future.set_result(error)
+        return future
     sparse = layout.may_skip_holes(path)
-    if source.size >= _WORTH_A_THREAD:
-        return pool.submit(_digest, source, stop, sparse=sparse)
-    found.set_result(_digest(source, stop, sparse=sparse))
-    return found
+    if source.size >= _MIN_THREAD_BYTES:
+        return pool.submit(_hash_file, source, stop, sparse=sparse)
+    future.set_result(_hash_file(source, stop, sparse=sparse))
+    return future
 
 
-def _result(path: str, found: Future[Digest]) -> tuple[str, Digest]:
-    while not wait([found], progress.INTERVAL).done:
+def _wait_for_digest(path: str, future: Future[Digest]) -> tuple[str, Digest]:
+    while not wait([future], progress.INTERVAL).done:
         progress.tick()
-    return path, found.result()
+    return path, future.result()
 
 
-def _digest(source: OpenSource, stop: Event, *, sparse: bool) -> Digest:
+def _hash_file(source: OpenSource, stop: Event, *, sparse: bool) -> Digest:
     digest = hashlib.sha256()
     try:
         with source:
             if sparse and source.data_from(0) >= source.size > 0:
                 progress.count(source.size)
                 return digest_of_hole(source.size)
-            for piece in _content(source, sparse=sparse):
+            for piece in _read_chunks(source, sparse=sparse):
                 if stop.is_set():
                     break
                 digest.update(piece)
@@ -95,13 +98,14 @@ def _digest(source: OpenSource, stop: Event, *, sparse: bool) -> Digest:
     return digest.digest()
 
 
-def _content(source: ByteSource, *, sparse: bool) -> Iterator[bytes | memoryview]:
+def _read_chunks(source: ByteSource, *, sparse: bool) -> Iterator[bytes | memoryview]:
+    """Yield the content of a file. With ``sparse``, holes are yielded as zeros without a read."""
     position = 0
     while True:
         hole = max(source.data_from(position) - position, 0) if sparse else 0
         progress.count(hole)
         yield from zeros(hole)
-        if not (piece := source.pread(_PIECE, position + hole)):
+        if not (piece := source.pread(_CHUNK_BYTES, position + hole)):
             return
         yield piece
         position += hole + len(piece)

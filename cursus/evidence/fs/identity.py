@@ -1,7 +1,7 @@
-"""Whether a path lies in a folder, under any of the folder's names.
+"""Test whether a path is inside a directory, even if the directory has several names.
 
-A second mount, or a volume that ignores case, gives a folder a name that its path does not show.
-Every command that must not write in a directory asks here.
+A second mount, or a volume that ignores case, gives a directory a name that its path does not show.
+Every command that must not write in a log directory checks its output path here.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 from cursus import layout
 from cursus.evidence.fs.files import entries_at, open_untouched
 
-#: A broker's folders are two deep. The limit ends the search if somebody names a whole disk.
+#: A broker's directories are two deep. The limit ends the search if the user passes a whole disk.
 _DEPTH: Final = 4
 
 
@@ -27,12 +27,12 @@ def is_inside(path: str | Path, folder: str | Path) -> bool:
     path, folder = Path(os.path.realpath(path)), os.path.realpath(folder)
     if path.is_relative_to(folder):
         return True
-    above = {_identify(str(step)) for step in (path, *path.parents)} - {None}
-    # A mount can also give a second name to one folder below ``folder``.
-    return any(_identify(inner) in above for inner in _list_folders(folder, _DEPTH))
+    ancestors = {_device_and_inode(str(ancestor)) for ancestor in (path, *path.parents)} - {None}
+    # A mount can also give a second name to one directory below ``folder``.
+    return any(_device_and_inode(inner) in ancestors for inner in _list_directories(folder, _DEPTH))
 
 
-def _identify(path: str) -> tuple[int, int] | None:
+def _device_and_inode(path: str) -> tuple[int, int] | None:
     with suppress(OSError):
         status = os.stat(path)
         if status.st_ino:  # some shares give every file the number 0
@@ -40,8 +40,8 @@ def _identify(path: str) -> tuple[int, int] | None:
     return None
 
 
-def _list_folders(top: str, depth: int) -> Iterator[str]:
-    """Yield ``top`` and the folders below it, but not the content of litter, such as snapshots."""
+def _list_directories(top: str, depth: int) -> Iterator[str]:
+    """Yield ``top`` and the directories below it, without entering snapshots and the like."""
     yield top
     if not depth:
         return
@@ -53,6 +53,6 @@ def _list_folders(top: str, depth: int) -> Iterator[str]:
             os.close(descriptor)
     except OSError:
         return
-    for name in (name for name, is_folder in entries.items() if is_folder):
-        litter = depth == _DEPTH and layout.is_litter(name, directory=True)
-        yield from _list_folders(os.path.join(top, name), 0 if litter else depth - 1)
+    for name in (name for name, is_directory in entries.items() if is_directory):
+        is_ignored = depth == _DEPTH and layout.is_litter(name, directory=True)
+        yield from _list_directories(os.path.join(top, name), 0 if is_ignored else depth - 1)

@@ -46,13 +46,13 @@ from cursus.system import raise_descriptor_limit
 #: Maximum depth of the listing. A broker creates nothing below depth 3.
 MAX_DEPTH: Final = 16
 #: Maximum time, in seconds, to keep repeating the listing while the directory is changing.
-PATIENCE: Final = 1.0
+RETRY_SECONDS: Final = 1.0
 #: Maximum number of times that one directory is listed again because it changes.
-_TRIES: Final = 20
+_MAX_RELISTINGS: Final = 20
 #: File descriptors that are reserved for other purposes, and the maximum number of files that are
 #: held open.
-_RESERVED: Final = 256
-_MOST_HELD: Final = 1 << 18
+_RESERVED_DESCRIPTORS: Final = 256
+_MAX_HELD_FILES: Final = 1 << 18
 
 
 @dataclass(slots=True)
@@ -87,30 +87,30 @@ def take_listing(log_dir: int, *, hold: bool, topic: str | None = None) -> Listi
     """List everything below the open directory ``log_dir``.
 
     Set ``hold`` if a broker may be writing. The files then remain open. With ``topic``, the open
-    directory is listed as the folder of this topic. Raises ``OSError`` if ``log_dir`` itself cannot
-    be listed.
+    directory is listed as the directory of this topic. Raises ``OSError`` if ``log_dir`` itself
+    cannot be listed.
     """
-    patience = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + RETRY_SECONDS
     while True:
         walk = _Walk(hold)
         listing = walk.root(log_dir) if topic is None else walk.as_topic(log_dir, topic)
-        if listing.steady or time.monotonic() > patience:
+        if listing.steady or time.monotonic() > deadline:
             return listing
         listing.release()
 
 
-def _entry(path: str, name: Name | Entry, found: os.stat_result) -> Entry:
+def _entry(path: str, name: Name | Entry, status: os.stat_result) -> Entry:
     """Create the entry at ``path`` from its ``name`` and its ``lstat`` result."""
     return Entry(
         path=path,
         kind=name.kind,
-        type=entry_type(found.st_mode),
-        size=found.st_size,
-        mtime_ns=found.st_mtime_ns,
-        ctime_ns=found.st_ctime_ns,
-        mode=stat.S_IMODE(found.st_mode),
-        dev=found.st_dev,
-        ino=found.st_ino,
+        type=entry_type(status.st_mode),
+        size=status.st_size,
+        mtime_ns=status.st_mtime_ns,
+        ctime_ns=status.st_ctime_ns,
+        mode=stat.S_IMODE(status.st_mode),
+        dev=status.st_dev,
+        ino=status.st_ino,
         topic=name.topic,
         partition=name.partition,
         base=name.base,
@@ -121,29 +121,29 @@ def _entry(path: str, name: Name | Entry, found: os.stat_result) -> Entry:
 class _Walk:
     """A walk through the whole directory.
 
-    ``room`` is the number of additional files that can be held open. ``top`` is the path of the
-    directory at which the walk begins.
+    ``free_slots`` is the number of additional files that can be held open. ``top`` is the path of
+    the directory at which the walk begins.
     """
 
     def __init__(self, hold: bool) -> None:
-        self.room = _room() if hold else 0
+        self.free_slots = _count_free_slots() if hold else 0
         self.top: tuple[str, ...] = ()
 
     def root(self, log_dir: int) -> Listing:
         names = names_at(log_dir)
-        listing = self._look_at(log_dir, (), names)
-        if set(names_at(log_dir)) != set(names) or not _as_before(log_dir, listing):
+        listing = self._read_entries(log_dir, (), names)
+        if set(names_at(log_dir)) != set(names) or not _are_root_files_unchanged(log_dir, listing):
             listing.steady = False
         return listing
 
-    def as_topic(self, folder: int, name: str) -> Listing:
+    def as_topic(self, fd: int, name: str) -> Listing:
         self.top = (name,)
-        listing = self._directory(folder, self.top)
-        entry = _entry(name, layout.classify((name,), directory=True), os.fstat(folder))
+        listing = self._list_directory(fd, self.top)
+        entry = _entry(name, layout.classify((name,), directory=True), os.fstat(fd))
         listing.entries[name], listing.children[""] = entry, [entry]
         return listing
 
-    def _directory(self, parent: int, parts: tuple[str, ...]) -> Listing:
+    def _list_directory(self, parent: int, parts: tuple[str, ...]) -> Listing:
         path = "/".join(parts)
         listing = Listing()
         try:
@@ -155,13 +155,13 @@ class _Walk:
             return Listing(findings=[_cannot_list(parts, error)])
         try:
             names = names_at(fd)
-            for _ in range(_TRIES):
-                listing = self._look_at(fd, parts, names)
+            for _ in range(_MAX_RELISTINGS):
+                listing = self._read_entries(fd, parts, names)
                 before, names = names, names_at(fd)
                 if set(before) == set(names):
                     return listing
                 listing.release()
-            listing = self._look_at(fd, parts, names)
+            listing = self._read_entries(fd, parts, names)
             listing.steady = False
         except OSError as error:
             listing.release()
@@ -170,70 +170,69 @@ class _Walk:
             os.close(fd)
         return listing
 
-    def _look_at(self, fd: int, parts: tuple[str, ...], names: list[str]) -> Listing:
+    def _read_entries(self, fd: int, parts: tuple[str, ...], names: list[str]) -> Listing:
         """Read the entries of a directory and everything below it."""
         path = "/".join(parts)
-        above = f"{path}/" if path else ""
+        prefix = f"{path}/" if path else ""
         listing = Listing()
-        found: list[Entry] = []
+        entries: list[Entry] = []
         for name in names:
-            entry = _look(fd, above + name, (*parts, name), listing)
+            entry = _stat_entry(fd, prefix + name, (*parts, name), listing)
             if entry is not None:
-                found.append(entry)
-        if self.room:
-            found.sort(key=_before_what_they_refer_to)
+                entries.append(entry)
+        if self.free_slots:
+            entries.sort(key=_reading_order)
         children = listing.children[path] = []
-        for entry in found:
+        for entry in entries:
             if entry.type == "directory":
-                inner = (*parts, entry.path.removeprefix(above))
+                inner = (*parts, entry.path.removeprefix(prefix))
                 if len(inner) < MAX_DEPTH:
-                    listing.add(self._directory(fd, inner))
+                    listing.add(self._list_directory(fd, inner))
                 else:
                     text = f"directory at depth {MAX_DEPTH}; not examined further"
                     listing.findings.append(finding("unknown_file", entry.path, message=text))
-            elif self.room and entry.type == "file":
-                entry = self._hold(fd, entry, above, listing)
+            elif self.free_slots and entry.type == "file":
+                entry = self._hold(fd, entry, prefix, listing)
             listing.entries[entry.path] = entry
             children.append(entry)
         return listing
 
-    def _hold(self, directory: int, entry: Entry, above: str, listing: Listing) -> Entry:
+    def _hold(self, directory: int, entry: Entry, prefix: str, listing: Listing) -> Entry:
         """Open a file and keep it open. Return its entry."""
         try:
-            fd = open_untouched(entry.path.removeprefix(above), FILE_FLAGS, directory)
+            fd = open_untouched(entry.path.removeprefix(prefix), FILE_FLAGS, directory)
         except OSError as error:
             if error.errno in {errno.EMFILE, errno.ENFILE}:
-                self.room = 0
+                self.free_slots = 0
             return entry  # the error is reported when the file is read
-        now = os.fstat(fd)
-        if not stat.S_ISREG(now.st_mode):
+        status = os.fstat(fd)
+        if not stat.S_ISREG(status.st_mode):
             os.close(fd)
             return entry
-        self.room -= 1
+        self.free_slots -= 1
         listing.held[entry.path] = fd
-        return _entry(entry.path, entry, now)
+        return _entry(entry.path, entry, status)
 
 
-def _look(directory: int, path: str, parts: tuple[str, ...], listing: Listing) -> Entry | None:
+def _stat_entry(
+    directory: int, path: str, parts: tuple[str, ...], listing: Listing
+) -> Entry | None:
     try:
-        found = status_of(parts[-1], dir_fd=directory)
+        status = status_of(parts[-1], dir_fd=directory)
     except FileNotFoundError:
         return None  # removed after it was listed; the next listing will show this
     except OSError as error:
         listing.findings.append(unreadable(path, error))
         return None
-    return _entry(path, layout.classify(parts, directory=stat.S_ISDIR(found.st_mode)), found)
+    return _entry(path, layout.classify(parts, directory=stat.S_ISDIR(status.st_mode)), status)
 
 
 def _cannot_list(parts: tuple[str, ...], error: OSError) -> Finding:
     return unreadable("/".join(parts), error, layout.classify(parts, directory=True).kind)
 
 
-def _before_what_they_refer_to(entry: Entry) -> int:
-    """Return the position of an entry in the reading order.
-
-    The docstring of this module describes this order.
-    """
+def _reading_order(entry: Entry) -> int:
+    """Return the rank of an entry in the reading order that the module docstring describes."""
     if "/" not in entry.path:
         return 0 if entry.type != "directory" else 1 if entry.path == layout.INTERNAL_TOPIC else 2
     if entry.type == "directory":
@@ -241,25 +240,25 @@ def _before_what_they_refer_to(entry: Entry) -> int:
     return 2 if entry.kind is FileKind.SEGMENT_LOG else 1
 
 
-def _as_before(log_dir: int, listing: Listing) -> bool:
+def _are_root_files_unchanged(log_dir: int, listing: Listing) -> bool:
     """Are the manifest and the journal unchanged since the walk read them?"""
     for path in (layout.MANIFEST, layout.JOURNAL):
         entry = listing.entries.get(path)
         try:
-            now = status_of(path, dir_fd=log_dir)
+            status = status_of(path, dir_fd=log_dir)
         except OSError:
-            now = None
-        if entry is None or now is None:
-            if entry is not None or now is not None:
+            status = None
+        if entry is None or status is None:
+            if entry is not None or status is not None:
                 return False
-        elif (now.st_dev, now.st_ino, now.st_size) != (entry.dev, entry.ino, entry.size):
+        elif (status.st_dev, status.st_ino, status.st_size) != (entry.dev, entry.ino, entry.size):
             return False
     return True
 
 
-def _room() -> int:
+def _count_free_slots() -> int:
     """Return the number of files that can be held open.
 
     The function also raises the soft limit of the process for open files.
     """
-    return max(raise_descriptor_limit(_MOST_HELD) - _RESERVED, 0)
+    return max(raise_descriptor_limit(_MAX_HELD_FILES) - _RESERVED_DESCRIPTORS, 0)

@@ -1,4 +1,4 @@
-"""Where the files of a log directory are, and what the user calls them."""
+"""The location of a log directory: where its files are read, and the name that messages use."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Archived:
-    """What an archive says about its copy of a log directory.
+    """What the metadata of an archive shows about the log directory in it.
 
     ``omitted`` has the paths that an incremental archive lists but does not contain. ``written``
     quotes the times that suggest that a broker was writing during the copy, or is empty. With
@@ -24,7 +24,8 @@ class Location:
     """Files are read below ``path``. Messages and databases use ``name``. Both are absolute.
 
     The two differ for a log directory that was unpacked from an archive. If ``topic`` is set,
-    ``path`` is the folder of this topic. It is read as a log directory that contains nothing else.
+    ``path`` is the directory of this topic. It is read as a log directory that contains nothing
+    else.
     """
 
     path: str
@@ -34,5 +35,5 @@ class Location:
 
     @property
     def is_copy(self) -> bool:
-        """Are the files a temporary copy, whose inodes say nothing about the original?"""
+        """Are the files a temporary copy, whose inodes say nothing about their source?"""
         return self.path != self.name

@@ -41,7 +41,7 @@ def is_in_use(log_dir: int) -> bool | None:
         namespace = os.stat(_PROC_PID_NAMESPACE).st_ino
     except OSError:
         return None
-    doubtful = namespace != _INITIAL_PID_NAMESPACE
+    may_be_hidden = namespace != _INITIAL_PID_NAMESPACE
     for line in lines:
         # Format: "1: FLOCK  ADVISORY  WRITE 1234 08:01:5678 0 EOF".
         # The lines of waiting processes contain "->".
@@ -55,8 +55,8 @@ def is_in_use(log_dir: int) -> bool | None:
             continue
         if held_device == device:
             return True
-        doubtful = True
-    return None if doubtful else False
+        may_be_hidden = True
+    return None if may_be_hidden else False
 
 
 def is_path_in_use(log_dir: str) -> bool | None:

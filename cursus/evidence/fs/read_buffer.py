@@ -1,7 +1,8 @@
-"""Positioned reads through a reused window.
+"""Buffered reads of segment files, for the scans in ``cursus.evidence.scan``.
 
 Files are never mapped into memory. If a mapped file shrinks, the process dies, but a short read can
-be reported as a finding. A window has :data:`CHUNK` bytes, or contains one record if the record is
+be reported as a finding. A *window* is the part of a file that is in memory. It has
+:data:`CHUNK` bytes, or contains one record if the record is
 larger (up to 64 MiB plus its length field).
 
 :class:`Window` returns bytes for decoding single records. :class:`FrameWindow` is a reused buffer
@@ -24,13 +25,13 @@ from cursus.replay.interfaces import ByteSource
 
 #: Called once for each part of a file, in order, with its position and its bytes.
 OnBytes = Callable[[int, memoryview], None]
-#: Called for a hole instead of ``OnBytes``, with its position and length. A hole reads as
-#: zeros.
+#: Called for a hole of a sparse file instead of ``OnBytes``, with its position and length. A hole
+#: reads as zeros.
 OnHole = Callable[[int, int], None]
 
 CHUNK: Final = 1 << 20
 #: A buffer of up to this size is reused, even if the next file is small.
-_SMALL: Final = 8 << 20
+_ALWAYS_REUSED_BYTES: Final = 8 << 20
 
 
 class ShortReadError(OSError):
@@ -68,8 +69,8 @@ class Window:
     def probe(self, position: int, length: int) -> bytes:
         """Return bytes like :meth:`get`, but without moving the window.
 
-        Invalid lengths can point to places far ahead. If the window moved to each of them, the file
-        would be read many times.
+        Invalid lengths can point to positions far ahead. If the window moved to each of them, the
+        file would be read many times.
         """
         offset = position - self._start
         if offset < 0 or offset + length > len(self._buffer):
@@ -89,44 +90,44 @@ class Window:
                     break
                 self.fill(position, len(prefix))
                 offset = 0
-            at = self._buffer.find(prefix, offset)
-            if at >= 0:
-                return self._start + at
+            index = self._buffer.find(prefix, offset)
+            if index >= 0:
+                return self._start + index
             position = self._start + len(self._buffer) - len(prefix) + 1
         return None
 
     def fill(self, position: int, length: int) -> tuple[bytes, int]:
         """Move the window so that it begins at ``position`` and has at least ``length`` bytes."""
-        want = min(max(length, CHUNK), self.size - position)
+        preferred = min(max(length, CHUNK), self.size - position)
         self._buffer, self._start = b"", position  # free the old buffer before reading the new one
-        self._buffer = _read_at_least(self._source, length, want, position)
+        self._buffer = _read_at_least(self._source, length, preferred, position)
         return self._buffer, position
 
 
-def _read_at_least(source: ByteSource, least: int, want: int, position: int) -> bytes:
-    """Read up to ``want`` bytes, but no fewer than ``least``.
+def _read_at_least(source: ByteSource, minimum: int, preferred: int, position: int) -> bytes:
+    """Read up to ``preferred`` bytes, but no fewer than ``minimum``.
 
     If the file shrinks or the disk fails, the bytes before the error are used. Raises
     :class:`ShortReadError` and ``OSError``.
     """
-    data = source.pread(want, position)
-    if len(data) == want:
+    data = source.pread(preferred, position)
+    if len(data) == preferred:
         return data
     parts = [data]
-    got = len(data)
-    while got < want:
+    received = len(data)
+    while received < preferred:
         try:
-            more = source.pread(want - got, position + got)
+            chunk = source.pread(preferred - received, position + received)
         except OSError:
-            if got < least:
+            if received < minimum:
                 raise
             break
-        if not more:
-            if got < least:
-                raise ShortReadError(position + got)
+        if not chunk:
+            if received < minimum:
+                raise ShortReadError(position + received)
             break
-        parts.append(more)
-        got += len(more)
+        parts.append(chunk)
+        received += len(chunk)
     return b"".join(parts)
 
 
@@ -140,30 +141,34 @@ class ScanBuffer:
         self.data: Bytes = np.frombuffer(self.raw, np.uint8)
 
     def reserve(self, size: int, keep: slice | None = None) -> None:
-        """Make room for ``size`` bytes and SLACK, and copy the bytes of ``keep`` to the start.
+        """Allocate ``size`` bytes and SLACK, and copy the bytes of ``keep`` to the start.
 
         The memory is reused unless it is too small, far too large, or still referenced by a batch.
         """
-        wanted = size + SLACK
+        capacity = size + SLACK
         kept = self.raw[keep] if keep is not None else b""
-        if wanted <= len(self.raw) <= max(4 * wanted, _SMALL) and not self._watched():
+        if (
+            capacity <= len(self.raw) <= max(4 * capacity, _ALWAYS_REUSED_BYTES)
+            and not self._is_referenced()
+        ):
             self.raw[: len(kept)] = kept
             return
         del self.data  # free the old buffer first, unless a batch refers to it
         self.raw = bytearray()
-        self.raw = bytearray(wanted)
+        self.raw = bytearray(capacity)
         self.raw[: len(kept)] = kept
         self.data = np.frombuffer(self.raw, np.uint8)
 
-    def _watched(self) -> bool:
-        return self._references() > _UNWATCHED
+    def _is_referenced(self) -> bool:
+        return self._references() > _IDLE_REFERENCES
 
     def _references(self) -> int:
         # Every column and every view of the window refers to this array.
         return sys.getrefcount(self.data)
 
 
-_UNWATCHED: Final = ScanBuffer()._references()
+#: The reference count of a buffer to which no batch refers.
+_IDLE_REFERENCES: Final = ScanBuffer()._references()
 
 
 class FrameWindow:
@@ -209,13 +214,13 @@ class FrameWindow:
         self.start += used
         self.filled = rest
         while self.filled < capacity:
-            got = self._read(capacity)
-            if not got:
+            received = self._read(capacity)
+            if not received:
                 break
             if self._on_bytes is not None:
-                with memoryview(self.buffer.raw)[self.filled : self.filled + got] as part:
+                with memoryview(self.buffer.raw)[self.filled : self.filled + received] as part:
                     self._on_bytes(self.start + self.filled, part.toreadonly())
-            self.filled += got
+            self.filled += received
         return self.filled > rest
 
     def jump(self, position: int, window: int) -> None:
@@ -228,11 +233,11 @@ class FrameWindow:
         while self.advance(self.filled):
             if on_hole is None:
                 continue
-            at = self.start + self.filled
-            length = self._source.data_from(at) - at
+            position = self.start + self.filled
+            length = self._source.data_from(position) - position
             if length > 0:
-                on_hole(at, length)
-                self.start, self.filled = at + length, 0
+                on_hole(position, length)
+                self.start, self.filled = position + length, 0
 
     def _read(self, capacity: int) -> int:
         position = self.start + self.filled

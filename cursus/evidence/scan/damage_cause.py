@@ -22,15 +22,15 @@ from cursus.replay.interfaces import SegmentRef, UnreachableRun
 
 #: Maximum number of bytes that are examined in a damaged part. A longer run of zeros is reported
 #: with this length.
-LOOKED_AT: Final = 1 << 20
+MAX_EXAMINED_BYTES: Final = 1 << 20
 #: A shorter run of zero bytes may belong to a valid record.
-_FEWEST_ZEROS: Final = 64
+_MIN_ZERO_RUN: Final = 64
 SECTOR: Final = 512
 #: Maximum number of printable characters that a message quotes.
-_SHOWN: Final = 40
-_FEWEST_CHARACTERS: Final = 8
+_MAX_QUOTED_CHARACTERS: Final = 40
+_MIN_TEXT_CHARACTERS: Final = 8
 #: Maximum number of ranges of damaged records that a message lists separately.
-_PIECES: Final = 2
+_MAX_LISTED_RANGES: Final = 2
 #: The first bytes of files that other programs write.
 _HEADERS: Final[Mapping[bytes, str]] = {
     b"\x1f\x8b\x08": "gzip data",
@@ -45,18 +45,18 @@ _HEADERS: Final[Mapping[bytes, str]] = {
     b"SQLite format 3\0": "a SQLite database",
 }
 #: The advice for a damaged segment. It is the same for every error code.
-DAMAGED: Final = FINDINGS["corrupt_non_tail"].action
+DAMAGE_ADVICE: Final = FINDINGS["corrupt_non_tail"].action
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class DamagedRegion:
     """A damaged part of a segment.
 
-    ``data`` contains the first bytes of this part, up to :data:`LOOKED_AT` bytes. ``before``
-    contains the bytes from the start of the disk sector up to this part. ``expected`` is the offset
-    of the record that should begin here. ``runs`` contains the complete frames after this part.
-    ``length`` is the length of the record according to its own fields, or ``None`` if they are
-    invalid. ``ordered`` is False if older records do not show which offsets are damaged.
+    ``data`` contains the first bytes of this part, up to :data:`MAX_EXAMINED_BYTES` bytes.
+    ``before`` contains the bytes from the start of the disk sector up to this part. ``expected`` is
+    the offset of the record that should begin here. ``runs`` contains the complete frames after
+    this part. ``length`` is the length of the record according to its own fields, or ``None`` if
+    they are invalid. ``ordered`` is False if older records do not show which offsets are damaged.
     """
 
     ref: SegmentRef
@@ -71,10 +71,10 @@ class Place:
     @property
     def end(self) -> int | None:
         """The offset after the last record of the segment, or ``None`` if unknown."""
-        read = max((run.last_offset + 1 for run in self.runs), default=None)
-        if read is None or self.ref.following is None:
-            return self.ref.following if read is None else read
-        return max(read, self.ref.following)
+        readable_end = max((run.last_offset + 1 for run in self.runs), default=None)
+        if readable_end is None or self.ref.following is None:
+            return self.ref.following if readable_end is None else readable_end
+        return max(readable_end, self.ref.following)
 
     @property
     def damaged(self) -> tuple[tuple[int, int], ...]:
@@ -85,16 +85,16 @@ class Place:
         """
         if self.ref.gaps_allowed or self.end is None or not self.ordered:
             return ()
-        found, at = [], self.expected
+        ranges, next_offset = [], self.expected
         for run in self.runs:
-            if run.first_offset < at or run.last_offset - run.first_offset >= run.records:
+            if run.first_offset < next_offset or run.last_offset - run.first_offset >= run.records:
                 return ()
-            if run.first_offset > at:
-                found.append((at, run.first_offset - 1))
-            at = run.last_offset + 1
-        if at < self.end:
-            found.append((at, self.end - 1))
-        return tuple(found)
+            if run.first_offset > next_offset:
+                ranges.append((next_offset, run.first_offset - 1))
+            next_offset = run.last_offset + 1
+        if next_offset < self.end:
+            ranges.append((next_offset, self.end - 1))
+        return tuple(ranges)
 
     @property
     def lost(self) -> Lost:
@@ -120,37 +120,37 @@ class Damage:
     action: str | None = None
 
 
-def explain(place: Place, found: str) -> Damage:
-    """Describe a damaged part of a segment. Name the cause if it can be proved.
+def explain_damage(region: DamagedRegion, cause: str) -> Damage:
+    """Describe a damaged part of a segment, with its cause if the bytes prove one.
 
-    Otherwise, use ``found``, which is the description from the scan.
+    Otherwise the message uses ``cause``, which is the scan's description of the broken rule.
     """
-    detail = _offsets(place)
-    action = DAMAGED
-    if _was_copied_as_text(place.data):
-        found, action = crlf.CAUSE, crlf.ADVICE
-    elif (length := _flipped_length(place)) is not None:
-        found = f"its length differs from {length} in a single bit"
-    elif _is_complete(place):
+    detail = _offset_details(region)
+    action = DAMAGE_ADVICE
+    if _was_copied_as_text(region.data):
+        cause, action = crlf.CAUSE, crlf.ADVICE
+    elif (length := _flipped_length(region)) is not None:
+        cause = f"its length differs from {length} in a single bit"
+    elif _is_complete(region):
         pass  # only the length is wrong, so zeros in the payload are not damage
-    elif place.length == int.from_bytes(place.data[:4], "big"):
+    elif region.length == int.from_bytes(region.data[:4], "big"):
         pass  # all lengths are right, so nothing shows which bytes have changed
-    elif (zeros := _zeros(place)) is not None:
-        at, count = zeros
-        detail["zeros"] = [at, count]
-        what = "disk sector" if at % SECTOR == count % SECTOR == 0 else "write"
-        found = f"a {what} was lost: the {count:,} bytes from byte {at} on are zeros"
-        if at < place.position:
-            record = f"record {place.expected - 1}" if place.ordered else "the record before it"
-            found += f". The end of {record} is among them"
-    elif (foreign := _foreign(place.data)) is not None:
-        found = f"another program wrote {foreign} into the file"
-    sentences = (_subject(place), found, _readable(place))
+    elif (zeros := _find_zero_run(region)) is not None:
+        position, count = zeros
+        detail["zeros"] = [position, count]
+        what = "disk sector" if position % SECTOR == count % SECTOR == 0 else "write"
+        cause = f"a {what} was lost: the {count:,} bytes from byte {position} on are zeros"
+        if position < region.position:
+            record = f"record {region.expected - 1}" if region.ordered else "the record before it"
+            cause += f". The end of {record} is among them"
+    elif (foreign := _identify_foreign_data(region.data)) is not None:
+        cause = f"another program wrote {foreign} into the file"
+    sentences = (_describe_damaged_records(region), cause, _describe_readable_records(region))
     message = ". ".join(text[0].upper() + text[1:] for text in sentences if text)
     return Damage(message[0].lower() + message[1:], detail, action)
 
 
-def unreadable_record(error: FormatError) -> str:
+def explain_decode_error(error: FormatError) -> str:
     """Return a clause that explains why a record cannot be decoded."""
     match error.code, error.detail:
         case "record_field_truncated", {"field": field}:
@@ -167,33 +167,33 @@ def unreadable_record(error: FormatError) -> str:
 # -- affected records ---------------------------------------------------------------------
 
 
-def _offsets(place: Place) -> dict[str, object]:
+def _offset_details(region: DamagedRegion) -> dict[str, object]:
     """Return the first range of damaged offsets, and the range of readable offsets after it."""
-    if not place.damaged or not place.runs:
+    if not region.damaged or not region.runs:
         return {}
-    after = [place.runs[0].first_offset, place.runs[-1].last_offset]
-    return {"damaged_offsets": list(place.damaged[0]), "readable_offsets_after": after}
+    after = [region.runs[0].first_offset, region.runs[-1].last_offset]
+    return {"damaged_offsets": list(region.damaged[0]), "readable_offsets_after": after}
 
 
-def _subject(place: Place) -> str:
-    count = sum(last - first + 1 for first, last in place.damaged)
+def _describe_damaged_records(region: DamagedRegion) -> str:
+    count = sum(last - first + 1 for first, last in region.damaged)
     if not count:
-        return f"no record can be read at byte {place.position}"
-    if len(place.damaged) > _PIECES:
-        first, last = place.damaged[0][0], place.damaged[-1][1]
+        return f"no record can be read at byte {region.position}"
+    if len(region.damaged) > _MAX_LISTED_RANGES:
+        first, last = region.damaged[0][0], region.damaged[-1][1]
         return f"{counted(count, 'record')} between offsets {first} and {last} are damaged"
-    pieces = [spanned("record", *piece) for piece in place.damaged]
-    return f"{' and '.join(pieces)} {'is' if count == 1 else 'are'} damaged"
+    ranges = [spanned("record", *bounds) for bounds in region.damaged]
+    return f"{' and '.join(ranges)} {'is' if count == 1 else 'are'} damaged"
 
 
-def _readable(place: Place) -> str:
+def _describe_readable_records(region: DamagedRegion) -> str:
     """Describe the records after the damaged part that can still be read."""
-    if not place.runs:
+    if not region.runs:
         return ""
-    count = sum(run.records for run in place.runs)
-    first, last = place.runs[0].first_offset, place.runs[-1].last_offset
+    count = sum(run.records for run in region.runs)
+    first, last = region.runs[0].first_offset, region.runs[-1].last_offset
     what = counted(count, "complete record") + " after it"
-    if last - first + 1 == count and place.ordered:
+    if last - first + 1 == count and region.ordered:
         what = spanned("record", first, last)
     return f"{what} can still be read, but no broker will read {'it' if count == 1 else 'them'}"
 
@@ -203,60 +203,60 @@ def _readable(place: Place) -> str:
 
 def _was_copied_as_text(data: bytes) -> bool:
     """Is the record valid if every CR LF is replaced with LF?"""
-    original = crlf.original(data)
-    if original is None:
+    restored = crlf.original(data)
+    if restored is None:
         return False
-    length = int.from_bytes(original[:4], "big")
+    length = int.from_bytes(restored[:4], "big")
     try:
-        decode(original[4 : 4 + length])
+        decode(restored[4 : 4 + length])
     except FormatError:
         return False
-    return 4 + length <= len(original)
+    return 4 + length <= len(restored)
 
 
-def _flipped_length(place: Place) -> int | None:
+def _flipped_length(region: DamagedRegion) -> int | None:
     """Return the true length of a complete record if the stored length differs in one bit."""
-    true = place.length
-    if true is None and place.runs:
-        true = place.runs[0].position - place.position - 4
-    stored = int.from_bytes(place.data[:4], "big")
-    if true is None or true <= 0 or (stored ^ true).bit_count() != 1:
+    true_length = region.length
+    if true_length is None and region.runs:
+        true_length = region.runs[0].position - region.position - 4
+    stored = int.from_bytes(region.data[:4], "big")
+    if true_length is None or true_length <= 0 or (stored ^ true_length).bit_count() != 1:
         return None
     try:
-        decode(place.data[4 : 4 + true])
+        decode(region.data[4 : 4 + true_length])
     except FormatError:
         return None
-    return true
+    return true_length
 
 
-def _is_complete(place: Place) -> bool:
+def _is_complete(region: DamagedRegion) -> bool:
     """Is the record valid if it extends to the next readable record, or to the end of the file?"""
-    end = place.runs[0].position if place.runs else place.ref.size
+    end = region.runs[0].position if region.runs else region.ref.size
     try:
-        decode(place.data[4 : end - place.position])
+        decode(region.data[4 : end - region.position])
     except FormatError:
         return False
     return True
 
 
-def _zeros(place: Place) -> tuple[int, int] | None:
+def _find_zero_run(region: DamagedRegion) -> tuple[int, int] | None:
     """Return the position and length of the first long run of zeros."""
-    data = place.data
-    begin = data.find(bytes(_FEWEST_ZEROS))
+    data = region.data
+    begin = data.find(bytes(_MIN_ZERO_RUN))
     if begin < 0:
         return None
     length = len(data) - begin - len(data[begin:].lstrip(b"\0"))
     # The previous record can end with a few valid zeros, so only a long run of zeros counts.
-    if begin == 0 and len(place.before) >= _FEWEST_ZEROS and not place.before.strip(b"\0"):
-        begin, length = -len(place.before), length + len(place.before)
-    return place.position + begin, length
+    if begin == 0 and len(region.before) >= _MIN_ZERO_RUN and not region.before.strip(b"\0"):
+        begin, length = -len(region.before), length + len(region.before)
+    return region.position + begin, length
 
 
-def _foreign(data: bytes) -> str | None:
+def _identify_foreign_data(data: bytes) -> str | None:
     """Return the kind of data that another program wrote here, based on the first bytes."""
     for header, name in _HEADERS.items():
         if data.startswith(header):
             return name
-    text = data[:_SHOWN].decode("latin-1")
-    end = next((at for at, char in enumerate(text) if not " " <= char <= "~"), len(text))
-    return f'the text "{text[:end]}"' if end >= _FEWEST_CHARACTERS else None
+    text = data[:_MAX_QUOTED_CHARACTERS].decode("latin-1")
+    end = next((index for index, char in enumerate(text) if not " " <= char <= "~"), len(text))
+    return f'the text "{text[:end]}"' if end >= _MIN_TEXT_CHARACTERS else None

@@ -1,4 +1,4 @@
-"""Findings about one segment file, limited in number.
+"""Collect the findings of a segment scan. Beyond a limit for each code, they are only counted.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from cursus.evidence.scan.damage_cause import DAMAGED
+from cursus.evidence.scan.damage_cause import DAMAGE_ADVICE
 from cursus.findings import Effect, Finding, Lost, Severity, Step, finding
 from cursus.formats.segment.compaction_marker import follows
 from cursus.replay.finding_limits import Limit
@@ -44,7 +44,7 @@ class ScanFindings:
             # The segment is no longer part of the log, so its damage cannot prevent startup.
             effect, severity = "ignores", "info"
             message = f"in a segment that retention removed, {message}"
-        found = finding(
+        item = finding(
             code,
             ref.path,
             position=position,
@@ -58,15 +58,15 @@ class ScanFindings:
             partition=ref.partition,
             **(detail or {}),
         )
-        if code.startswith("torn_") and found.effect == "refuses":
+        if code.startswith("torn_") and item.effect == "refuses":
             # The advice in the catalogue applies only to an active log, whose tail the broker
             # truncates.
-            action = DAMAGED
+            action = DAMAGE_ADVICE
         if action is not None:
-            found = replace(found, action=action)
-        self.items.append(found)
+            item = replace(item, action=action)
+        self.items.append(item)
 
-    def _of_record(
+    def _add_limited(
         self, code: str, position: int, length: int, message: str, **detail: object
     ) -> None:
         """Add a finding about a valid frame, or only count it if there are too many."""
@@ -75,27 +75,27 @@ class ScanFindings:
         else:
             self._hidden_from.setdefault(code, position)
 
-    def identity(
+    def report_wrong_partition(
         self, position: int, length: int, topic: bytes, partition: int, offset: int
     ) -> None:
         """Report a record whose topic or partition differs from that of its file."""
-        found = topic.decode("utf-8", "surrogateescape")
-        self._of_record(
+        record_topic = topic.decode("utf-8", "surrogateescape")
+        self._add_limited(
             "record_identity_mismatch",
             position,
             length,
-            f'the record belongs to partition {partition} of topic "{found}"',
-            found_topic=found,
+            f'the record belongs to partition {partition} of topic "{record_topic}"',
+            found_topic=record_topic,
             found_partition=partition,
             offset=offset,
         )
 
-    def contiguity(self, position: int, length: int, last: int, offset: int) -> None:
+    def check_offset(self, position: int, length: int, last: int, offset: int) -> None:
         """Compare an offset with the previous one. ``last`` is -1 for the first record."""
         base, gaps = self.ref.base, self.ref.gaps_allowed
         if last < 0:
             if not follows(base - 1, offset, gaps=gaps):
-                self._of_record(
+                self._add_limited(
                     "segment_first_offset_mismatch",
                     position,
                     length,
@@ -104,7 +104,7 @@ class ScanFindings:
                     found=offset,
                 )
         elif not follows(last, offset, gaps=gaps):
-            self._of_record(
+            self._add_limited(
                 "record_offset_not_contiguous",
                 position,
                 length,
@@ -114,7 +114,7 @@ class ScanFindings:
                 found=offset,
             )
 
-    def room(self, code: str) -> int:
+    def remaining_capacity(self, code: str) -> int:
         """Return how many more findings of this code can be reported separately."""
         return self._limit.room(code)
 
@@ -125,6 +125,7 @@ class ScanFindings:
             self._hidden_from.setdefault(code, position)
 
     def close(self) -> tuple[Finding, ...]:
+        """Return all findings, with one summary for each code that exceeded its limit."""
         hidden = {code: count for code, _, count in self._limit.hidden()}
         for code, position in self._hidden_from.items():
             text = f"the file has {hidden[code]:,} more places like this, from byte {position} on"

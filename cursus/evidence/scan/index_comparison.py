@@ -31,13 +31,16 @@ class IndexComparison:
     def __init__(self, prefix: Prefix) -> None:
         self.positions: UInt64s = np.frombuffer(prefix.positions, np.uint64)
         self._offsets: UInt64s = np.frombuffer(prefix.offsets, np.uint64)
-        self._passed = 0
+        self._compared_count = 0
         self._mismatches: list[int] = []
-        self._count = 0
+        self._mismatch_count = 0
 
-    def wants(self, end: int) -> bool:
+    def has_entries_before(self, end: int) -> bool:
         """Do any of the remaining entries refer to a byte before ``end``?"""
-        return self._passed < len(self.positions) and int(self.positions[self._passed]) < end
+        return (
+            self._compared_count < len(self.positions)
+            and int(self.positions[self._compared_count]) < end
+        )
 
     def between(self, begin: int, end: int) -> Int64s:
         """Return the positions in the index from ``begin`` to ``end``, without checking them."""
@@ -47,25 +50,25 @@ class IndexComparison:
 
     def skip(self, end: int) -> None:
         """Skip the entries that point to a byte before ``end``. They were already compared."""
-        self._passed = int(np.searchsorted(self.positions, np.uint64(end)))
+        self._compared_count = int(np.searchsorted(self.positions, np.uint64(end)))
 
     def records(self, positions: Int64s, offsets: UInt64s, end: int) -> None:
         """Compare the next records, up to byte ``end`` of the log."""
-        begin = self._passed
-        self._passed = int(np.searchsorted(self.positions, np.uint64(end)))
-        entries = self.positions[begin : self._passed].astype(np.int64)
+        begin = self._compared_count
+        self._compared_count = int(np.searchsorted(self.positions, np.uint64(end)))
+        entry_positions = self.positions[begin : self._compared_count].astype(np.int64)
         if not len(positions):
-            wrong: NDArray[np.bool_] = np.ones(len(entries), np.bool_)
+            wrong: NDArray[np.bool_] = np.ones(len(entry_positions), np.bool_)
         else:
-            at = np.searchsorted(positions, entries)
-            at[at == len(positions)] = 0
-            wrong = positions[at] != entries
-            wrong |= offsets[at] != self._offsets[begin : self._passed]
-        found = np.flatnonzero(wrong)
-        self._count += len(found)
-        room = MAX_MISMATCHES - len(self._mismatches)
-        self._mismatches += (begin + found[: max(room, 0)]).tolist()
+            nearest = np.searchsorted(positions, entry_positions)
+            nearest[nearest == len(positions)] = 0
+            wrong = positions[nearest] != entry_positions
+            wrong |= offsets[nearest] != self._offsets[begin : self._compared_count]
+        wrong_rows = np.flatnonzero(wrong)
+        self._mismatch_count += len(wrong_rows)
+        capacity = MAX_MISMATCHES - len(self._mismatches)
+        self._mismatches += (begin + wrong_rows[: max(capacity, 0)]).tolist()
 
     def result(self) -> IndexMatch:
         """Return the result for all entries."""
-        return IndexMatch(self._passed, tuple(self._mismatches), self._count)
+        return IndexMatch(self._compared_count, tuple(self._mismatches), self._mismatch_count)

@@ -1,7 +1,7 @@
-"""What a scan knows about the records of older releases in one segment.
+"""Decode the records of older upstream releases during a scan, and collect their offsets.
 
 Older brokers wrote records out of order, also across the end of a segment. So a scan only collects
-their offsets, and the check of the partition finds those that are missing or repeated.
+their offsets, and the check of the partition finds those that are missing or duplicated.
 
 Source: docs/spec/older-generations.md.
 """
@@ -33,14 +33,16 @@ class OlderRecords:
         self.count = 0
         self._ref = ref
         self._topic = topic
-        self._possible = UNVERSIONED if ref.number is None else NUMBERED
-        self._likely = self._possible
-        self._first: UInt64s = np.empty(0, np.uint64)
-        self._last = self._first
+        self._possible_layouts = UNVERSIONED if ref.number is None else NUMBERED
+        self._layouts_to_try = self._possible_layouts
+        self._range_starts: UInt64s = np.empty(0, np.uint64)
+        self._range_ends = self._range_starts
 
-    def decode(self, data: bytes, counted: int) -> tuple[OlderLayout, Record] | None:
-        """Decode a record. ``counted`` is its offset if it has layout A."""
-        return older_records.decode(data, self._topic, self._ref.partition, self._likely, counted)
+    def decode(self, data: bytes, implied_offset: int) -> tuple[OlderLayout, Record] | None:
+        """Decode a record. Layout A stores no offset, so it gets ``implied_offset``."""
+        return older_records.decode(
+            data, self._topic, self._ref.partition, self._layouts_to_try, implied_offset
+        )
 
     def note(self, layout: OlderLayout, position: int) -> bool:
         """Note the layout of a record. Returns True if the layout is new."""
@@ -48,39 +50,44 @@ class OlderRecords:
             return False
         self.layouts[layout] = position
         if self._ref.number is None:  # at most one of these layouts fits, so the order is free
-            self._likely = (layout, *(item for item in self._possible if item != layout))
+            self._layouts_to_try = (
+                layout,
+                *(item for item in self._possible_layouts if item != layout),
+            )
         return True
 
     def add_offsets(self, offsets: UInt64s) -> None:
         """Add the offsets of valid records."""
         ordered = offsets if (offsets[1:] > offsets[:-1]).all() else np.sort(offsets)
-        self.add_ranges(*_joined(ordered, ordered))
+        self.add_ranges(*_merge_adjacent_runs(ordered, ordered))
 
     def add_ranges(self, first: UInt64s, last: UInt64s) -> None:
         """Add runs of offsets. The gaps in a compacted segment are not stored."""
-        first, last = np.append(self._first, first), np.append(self._last, last)
+        first, last = np.append(self._range_starts, first), np.append(self._range_ends, last)
         if self._ref.gaps_allowed:
-            self._first, self._last = first.min(keepdims=True), last.max(keepdims=True)
+            self._range_starts, self._range_ends = first.min(keepdims=True), last.max(keepdims=True)
         else:
-            # Each end cancels a start that continues it. So even if offsets are repeated, the
+            # Each end cancels a start that continues it. So even if offsets are duplicated, the
             # result does not depend on the sizes of the batches.
             first, last = np.sort(first), np.sort(last)
             before = first[first > 0] - _ONE
-            self._first = np.append(first[first == 0], _without(before, last) + _ONE)
-            self._last = _without(last, before)
+            self._range_starts = np.append(
+                first[first == 0], _subtract_multiset(before, last) + _ONE
+            )
+            self._range_ends = _subtract_multiset(last, before)
 
     @property
     def ranges(self) -> tuple[tuple[int, int], ...]:
         """See :attr:`SegmentScan.ranges`."""
-        return tuple(zip(self._first.tolist(), self._last.tolist(), strict=True))
+        return tuple(zip(self._range_starts.tolist(), self._range_ends.tolist(), strict=True))
 
     @property
     def bounds(self) -> tuple[int, int]:
         """The lowest and the highest offset."""
-        return int(self._first[0]), int(self._last.max())
+        return int(self._range_starts[0]), int(self._range_ends.max())
 
 
-def _without(values: UInt64s, others: UInt64s) -> UInt64s:
+def _subtract_multiset(values: UInt64s, others: UInt64s) -> UInt64s:
     """Remove a value once for each time that it is in ``others``. Both arrays are sorted."""
     earlier = np.arange(len(values)) - np.searchsorted(values, values)
     times = np.searchsorted(others, values, "right") - np.searchsorted(others, values)
@@ -88,7 +95,7 @@ def _without(values: UInt64s, others: UInt64s) -> UInt64s:
     return kept
 
 
-def _joined(first: UInt64s, last: UInt64s) -> tuple[UInt64s, UInt64s]:
+def _merge_adjacent_runs(first: UInt64s, last: UInt64s) -> tuple[UInt64s, UInt64s]:
     """Join each of the sorted runs with the previous run, if it continues that run exactly."""
     breaks = np.flatnonzero((first[1:] != last[:-1] + _ONE) | (first[1:] == 0))
     return first[np.append(0, breaks + 1)], last[np.append(breaks, len(last) - 1)]

@@ -1,6 +1,6 @@
 """Scan one segment frame by frame. This module defines the correct result of a scan.
 
-``segment_scan`` is faster, but uses this scan for each frame with a problem. This scan trusts
+``vectorized`` is faster, but uses this scan for each frame with a problem. This scan trusts
 neither the index, nor a length field, nor the file name. It finds out which records exist, where
 the valid frames end, and whether a torn tail or damage follows. A crash during an append causes a
 torn tail.
@@ -12,12 +12,12 @@ A tail counts as torn only if both of these rules apply:
 * Rule B: no complete frame of this partition with a higher offset follows. If one follows, the code
   is ``corrupt_non_tail``.
 
-A broker of this release refuses the records of other releases, but they are not damage. With
+This broker rejects the records of older and later upstream releases, but they are not damage. With
 ``SegmentRef.later_formats``, the scan reports the first record of each such format and continues.
 Older records count only before the first record with a magic, because upgrades lead to newer
 formats. ``older_records`` collects their offsets.
 
-``after_damage`` finds the frames after a damaged part of the segment. ``damage`` finds the cause of
+``resync`` finds the frames after a damaged part of the segment. ``damage_cause`` finds the cause of
 the damage.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, decisions 2, 10, 13 and
@@ -34,7 +34,13 @@ import numpy as np
 
 from cursus.console.terminal import counted
 from cursus.evidence.fs.read_buffer import ShortReadError, Window
-from cursus.evidence.scan.damage_cause import LOOKED_AT, SECTOR, Place, explain, unreadable_record
+from cursus.evidence.scan.damage_cause import (
+    MAX_EXAMINED_BYTES,
+    SECTOR,
+    DamagedRegion,
+    explain_damage,
+    explain_decode_error,
+)
 from cursus.evidence.scan.findings import ScanFindings
 from cursus.evidence.scan.index_comparison import IndexComparison
 from cursus.evidence.scan.older_records import OlderRecords
@@ -56,9 +62,9 @@ _U32 = struct.Struct(">I")
 
 #: A finding contains at most this many bytes of a wrong topic name. A valid name has at most 249
 #: bytes.
-KEPT_TOPIC: Final = 256
+MAX_REPORTED_TOPIC_BYTES: Final = 256
 
-End = Literal["clean", "torn", "in_progress", "damaged", "unreadable"]
+ScanEnd = Literal["clean", "torn", "in_progress", "damaged", "unreadable"]
 
 
 class VisitError(Exception):
@@ -69,7 +75,7 @@ class VisitError(Exception):
         self.error = error
 
 
-def _guarded(visit: Visit) -> Visit:
+def _wrap_visitor_errors(visit: Visit) -> Visit:
     """Wrap ``visit``, so that its errors are not reported as errors of the file."""
 
     def call(batch: RecordBatch) -> None:
@@ -81,7 +87,8 @@ def _guarded(visit: Visit) -> Visit:
     return call
 
 
-def _own_length(data: bytes) -> int | None:
+def _length_from_fields(data: bytes) -> int | None:
+    """Return the length of a record according to its fields, or ``None`` if they are invalid."""
     return later_records.record_length(lambda at, size: data[at : at + size], 0, len(data))
 
 
@@ -98,7 +105,7 @@ class Scan:
     ) -> None:
         self.source = source
         self.ref = ref
-        self.visit = visit = _guarded(visit) if visit is not None else None
+        self.visit = visit = _wrap_visitor_errors(visit) if visit is not None else None
         self.window = Window(source, ref.size)
         self.findings = ScanFindings(ref)
         self.index = IndexComparison(index) if index is not None else None
@@ -125,14 +132,16 @@ class Scan:
 
     @property
     def expected(self) -> int:
+        """The offset that the next record should have."""
         return self.ref.base if self.last is None else self.last + 1
 
     def run(self) -> SegmentScan:
-        end: End
+        """Scan the segment and return the result. Read errors become findings."""
+        end: ScanEnd
         try:
             self.walk()
             try:
-                end = "clean" if self.position == self.ref.size else self._judge_end()
+                end = "clean" if self.position == self.ref.size else self._classify_end()
             finally:
                 self.after_damage.deliver()  # the records before an unreadable byte
         except VisitError as error:
@@ -180,34 +189,38 @@ class Scan:
         last = -1 if self.last is None else self.last
         try:
             while True:
-                left = size - position
-                if left < 4:
+                remaining = size - position
+                if remaining < 4:
                     break
-                at = position - start
-                if at + 4 > len(buffer):
+                in_buffer = position - start
+                if in_buffer + 4 > len(buffer):
                     buffer, start = window.fill(position, 4)
-                    at = 0
-                (length,) = unpack(buffer, at)
-                if not 0 < length <= MAX_RECORD_BYTES or length + 4 > left:
+                    in_buffer = 0
+                (length,) = unpack(buffer, in_buffer)
+                if not 0 < length <= MAX_RECORD_BYTES or length + 4 > remaining:
                     break
-                if at + 4 + length > len(buffer):
+                if in_buffer + 4 + length > len(buffer):
                     # Free this buffer, which may be large, before reading the next one.
                     buffer = b""
                     buffer, start = window.fill(position, 4 + length)
-                    at = 0
+                    in_buffer = 0
                 try:
-                    record = decode(buffer, at + 4, at + 4 + length)
+                    record = decode(buffer, in_buffer + 4, in_buffer + 4 + length)
                 except FormatError:
-                    later = self._later_record(position, buffer[at + 4 : at + 4 + length])
+                    later = self._later_record(
+                        position, buffer[in_buffer + 4 : in_buffer + 4 + length]
+                    )
                     if later is None:
                         break
                     record = later
                 offset = record.offset
                 if record.topic != topic or record.partition != partition:
-                    found = record.topic[:KEPT_TOPIC]
-                    self.findings.identity(position, 4 + length, found, record.partition, offset)
+                    wrong_topic = record.topic[:MAX_REPORTED_TOPIC_BYTES]
+                    self.findings.report_wrong_partition(
+                        position, 4 + length, wrong_topic, record.partition, offset
+                    )
                 if (offset != last + 1 or last < 0) and not self.older.count:
-                    self.findings.contiguity(position, 4 + length, last, offset)
+                    self.findings.check_offset(position, 4 + length, last, offset)
                 if last < 0:
                     self.first = offset
                 last = offset
@@ -225,16 +238,18 @@ class Scan:
         """Can the next record have the layout of an older release?"""
         return self.ref.later_formats and self.count == self.older.count
 
-    def older_at(self, position: int, counted: int) -> tuple[OlderLayout, ScannedRecord] | None:
-        """Return the older record at ``position``. ``counted`` is its offset in layout A."""
+    def older_at(
+        self, position: int, implied_offset: int
+    ) -> tuple[OlderLayout, ScannedRecord] | None:
+        """Return the older record at ``position``. ``implied_offset`` is its offset in layout A."""
         if position + 8 > self.ref.size:
             return None
         head = self.window.get(position, 8)
         length = 4 + _U32.unpack_from(head)[0]
         if head[4:7] == b"CDM" or length > min(4 + MAX_RECORD_BYTES, self.ref.size - position):
             return None
-        found = self.older.decode(self.window.get(position + 4, length - 4), counted)
-        return found and (found[0], ScannedRecord(position, length, found[1]))
+        decoded = self.older.decode(self.window.get(position + 4, length - 4), implied_offset)
+        return decoded and (decoded[0], ScannedRecord(position, length, decoded[1]))
 
     def _walk_older(self) -> None:
         """Read the records of older releases. Each batch has only one layout."""
@@ -243,15 +258,15 @@ class Scan:
         if not self.accepts_older:
             return
         try:
-            while found := self.older_at(position, min(self.expected + len(batch), MAX_OFFSET)):
-                full = len(batch) >= BATCH_RECORDS or position - self.position >= BATCH_BYTES
-                if batch and (full or found[0] != layout):
+            while decoded := self.older_at(position, min(self.expected + len(batch), MAX_OFFSET)):
+                is_full = len(batch) >= BATCH_RECORDS or position - self.position >= BATCH_BYTES
+                if batch and (is_full or decoded[0] != layout):
                     batch, ready = [], batch
                     self._deliver_older(ready, layout)
                     continue  # the count for layout A may have changed
-                layout = found[0]
-                batch.append(found[1])
-                position += found[1].length
+                layout = decoded[0]
+                batch.append(decoded[1])
+                position += decoded[1].length
         finally:
             if batch:
                 self._deliver_older(batch, layout)
@@ -309,6 +324,7 @@ class Scan:
     def _deliver(
         self, batch: list[ScannedRecord], position: int, last: int, *, estimated: bool = False
     ) -> None:
+        """Advance past ``batch``, compare it with the index, and pass it to the visitor."""
         self.position = position
         self.count += len(batch)
         if self.older.count:
@@ -316,7 +332,7 @@ class Scan:
                 self.take_unordered(np.array([item.record.offset for item in batch], np.uint64))
         elif last >= 0:
             self.last = last
-        if self.index is not None and self.index.wants(position):
+        if self.index is not None and self.index.has_entries_before(position):
             self.index.records(
                 np.fromiter((item.position for item in batch), np.int64, len(batch)),
                 np.fromiter((item.record.offset for item in batch), np.uint64, len(batch)),
@@ -328,100 +344,105 @@ class Scan:
 
     # -- the end of the valid frames -----------------------------------------------
 
-    def _judge_end(self) -> End:
-        position, left = self.position, self.ref.size - self.position
-        if left < 4:
-            return self._torn(
+    def _classify_end(self) -> ScanEnd:
+        """Find out why the valid frames end before the file does, and report it."""
+        position, remaining = self.position, self.ref.size - self.position
+        if remaining < 4:
+            return self._report_torn_tail(
                 "torn_record_length",
-                f"the file ends after {counted(left, 'byte')} of the 4-byte length of a record",
+                f"the file ends after {counted(remaining, 'byte')} "
+                "of the 4-byte length of a record",
             )
         (length,) = _U32.unpack_from(self.window.get(position, 4), 0)
         if not 0 < length <= MAX_RECORD_BYTES:
-            self._search(position + 1)
-            return self._damaged(
+            self._search_after_damage(position + 1)
+            return self._report_damage(
                 "record_length_invalid",
                 f"the length field says {counted(length, 'byte')}, which no record can have",
                 {"found_length": length},
             )
-        if length + 4 > left:
-            return self._past_the_end(length, left)
+        if length + 4 > remaining:
+            return self._report_overlong_frame(length, remaining)
         data = self.window.get(position + 4, length)
         try:
             decode(data)
         except FormatError as error:
-            return self._undecodable(error, data)
+            return self._report_undecodable(error, data)
         raise AssertionError("the walk stopped at a good frame")
 
-    def _search(self, position: int) -> None:
+    def _search_after_damage(self, position: int) -> None:
         """Find the frames from ``position`` onwards, which follow a damaged part.
 
         A value can contain anything. So if the file has no sign of an older release, older frames
         count only if there are no others.
         """
-        after = self.after_damage
+        resync = self.after_damage
         if not (self.older.count or self.ref.number is not None):
-            after.search(position)
-            if after.runs or after.later or not self.accepts_older:
+            resync.search(position)
+            if resync.runs or resync.later or not self.accepts_older:
                 return
-        for layout, first in after.search_older(position, self.older, self.expected).items():
+        for layout, first in resync.search_older(position, self.older, self.expected).items():
             self.report_layout(layout, first)
 
-    def _past_the_end(self, length: int, left: int) -> End:
+    def _report_overlong_frame(self, length: int, remaining: int) -> ScanEnd:
         """Report a frame that extends past the end of the file.
 
         The frame is a torn tail, or its length field is wrong.
         """
         position = self.position
-        own = later_records.record_length(self.window.get, position + 4, self.ref.size)
-        self._search(position + 1)
-        if own is None and self.older.layouts and left - 4 <= MAX_RECORD_BYTES:
-            whole = self.older.decode(self.window.get(position + 4, left - 4), 0)
-            own = left - 4 if whole and whole[0] in self.older.layouts else None
-        says = f"its length field says {length:,} bytes"
-        facts = {"expected": self.expected, "found_length": length}
+        actual_length = later_records.record_length(self.window.get, position + 4, self.ref.size)
+        self._search_after_damage(position + 1)
+        if actual_length is None and self.older.layouts and remaining - 4 <= MAX_RECORD_BYTES:
+            decoded = self.older.decode(self.window.get(position + 4, remaining - 4), 0)
+            actual_length = remaining - 4 if decoded and decoded[0] in self.older.layouts else None
+        claim = f"its length field says {length:,} bytes"
+        detail = {"expected": self.expected, "found_length": length}
         offsets = [run.last_offset for run in self.after_damage.runs]
         offsets += (frame.offset for frame in self.after_damage.later.values())
         if max(offsets, default=0) > self.expected or (offsets and self.older.layouts):
-            message = f"{says}, but only {left - 4:,} remain in the file"
-            return self._damaged("corrupt_non_tail", message, facts)
-        if own is not None:
-            message = f"{says}, but the record ends after {own:,}"
-            return self._damaged(
-                "record_length_corrupt", message, facts | {"record_length": own}, own
+            message = f"{claim}, but only {remaining - 4:,} remain in the file"
+            return self._report_damage("corrupt_non_tail", message, detail)
+        if actual_length is not None:
+            message = f"{claim}, but the record ends after {actual_length:,}"
+            return self._report_damage(
+                "record_length_corrupt",
+                message,
+                detail | {"record_length": actual_length},
+                actual_length,
             )
         message = (
-            f"the last record is unfinished: the file has {left:,} of its {length + 4:,} bytes"
+            f"the last record is unfinished: the file has {remaining:,} of its {length + 4:,} bytes"
         )
-        return self._torn("torn_record_body", message)
+        return self._report_torn_tail("torn_record_body", message)
 
-    def _torn(self, code: str, message: str) -> End:
+    def _report_torn_tail(self, code: str, message: str) -> ScanEnd:
         """Report an unfinished last frame.
 
         The broker truncates such a frame only in the active segment of an application topic.
         """
         ref = self.ref
-        position, left = self.position, ref.size - self.position
-        lost = Lost(left, None, self.expected if self._is_ordered else None)
+        position, remaining = self.position, ref.size - self.position
+        lost = Lost(remaining, None, self.expected if self._is_ordered else None)
         if ref.active and ref.in_use and not ref.deleted:
             message += ". A broker is using the directory and may be writing this record"
-            self.findings.add("write_in_progress", position, message, length=left)
+            self.findings.add("write_in_progress", position, message, length=remaining)
             return "in_progress"
         if ref.active and not ref.internal:
-            self.findings.add(code, position, message, length=left, lost=lost)
+            self.findings.add(code, position, message, length=remaining, lost=lost)
             return "torn"
         if ref.active:
             code = "internal_metadata_tail_truncated"
         else:
             message += ". The segment is closed, so no append was under way"
         self.findings.add(
-            code, position, message, length=left, lost=lost, effect="refuses", severity="error"
+            code, position, message, length=remaining, lost=lost, effect="refuses", severity="error"
         )
         return "damaged"
 
-    def _undecodable(self, error: FormatError, data: bytes) -> End:
+    def _report_undecodable(self, error: FormatError, data: bytes) -> ScanEnd:
         """Report the first record that cannot be decoded, with its record format."""
         detail: dict[str, object] = dict(error.detail)
-        message = unreadable_record(error)
+        message = explain_decode_error(error)
         if (self.older.count or self.ref.number is not None) and data[:3] != b"CDM":
             message, detail = "its fields do not fit its length or its partition", {}
             error = FormatError("record_field_truncated", message)
@@ -430,7 +451,7 @@ class Scan:
                 foreign = decode_any(data, self.topic, self.ref.partition)
             except FormatError as other:
                 if self.ref.later_formats and self._is_later(other, data):
-                    return self._damaged_later(other, data)
+                    return self._report_damaged_later_record(other, data)
                 if data[:3] == b"CDM":
                     magic = data[:4].decode("latin-1")
                     message = f"it begins like a {magic} record of another build, but is damaged"
@@ -438,68 +459,75 @@ class Scan:
             else:
                 # The walk has read all valid older records, so this one has bytes left over.
                 if not (foreign.generation == "unversioned" and self.accepts_older):
-                    return self._of_another_build(foreign.generation, foreign.record is not None)
+                    return self._report_other_release(
+                        foreign.generation, foreign.record is not None
+                    )
                 message = "its fields do not fit its length"
-        self._search(self.position + 1)
+        self._search_after_damage(self.position + 1)
         if self.older.layouts and error.code == "unsupported_record_format":
-            return self._damaged("record_field_truncated", message, {})
-        return self._damaged(error.code, message, detail)
+            return self._report_damage("record_field_truncated", message, {})
+        return self._report_damage(error.code, message, detail)
 
     def _is_later(self, error: FormatError, data: bytes) -> bool:
         """Is it certain that a later release wrote this invalid record?"""
         if error.code == "unsupported_record_format":
             return False
-        return bool(self._later_formats) or _own_length(data) == len(data)
+        return bool(self._later_formats) or _length_from_fields(data) == len(data)
 
-    def _damaged_later(self, error: FormatError, data: bytes) -> End:
+    def _report_damaged_later_record(self, error: FormatError, data: bytes) -> ScanEnd:
         """Report an invalid record of a later release."""
         generation = data[:4].decode("latin-1")
         if not self._later_formats:
             self.report_format(self.position, generation)
         self.after_damage.search(self.position + 1)
         detail = {**error.detail, "record_format": generation}
-        own = len(data) if _own_length(data) == len(data) else None
-        return self._damaged(error.code, unreadable_record(error), detail, own)
+        actual_length = len(data) if _length_from_fields(data) == len(data) else None
+        return self._report_damage(error.code, explain_decode_error(error), detail, actual_length)
 
-    def _of_another_build(self, generation: str, decoded: bool) -> End:
+    def _report_other_release(self, generation: str, decoded: bool) -> ScanEnd:
         """Report records that an older or newer build wrote, from the current position onwards."""
         position = self.position
-        old = generation in {"unversioned", "A"}
-        if not (old and self.ref.skips_older):
+        is_older = generation in {"unversioned", "A"}
+        if not (is_older and self.ref.skips_older):
             end = self.after_damage.walk_other_generations(position, self.topic, self.ref.partition)
             self.after_damage.search(end)
-        lost = self._place(None).lost
+        lost = self._damaged_region(None).lost
         self._later_formats.add((generation, decoded))
         self.findings.add(
             "unsupported_record_format",
             position,
-            f"{'an older' if old else 'a newer'} build wrote the records from byte {position} on",
+            f"{'an older' if is_older else 'a newer'} build wrote the records "
+            f"from byte {position} on",
             length=self.ref.size - position,
             lost=lost,
             detail={
                 "record_format": generation,
-                "reason": "unversioned_record" if old else generation,
+                "reason": "unversioned_record" if is_older else generation,
                 "decoded": decoded,
             },
         )
         self._report_later()
         return "damaged"
 
-    def _damaged(
-        self, code: str, found: str, detail: Mapping[str, object], own: int | None = None
-    ) -> End:
+    def _report_damage(
+        self,
+        code: str,
+        symptom: str,
+        detail: Mapping[str, object],
+        actual_length: int | None = None,
+    ) -> ScanEnd:
         """Report a damaged part of the file. The caller has already searched for later frames."""
-        place = self._place(own)
-        damage = explain(place, found)
-        certain = code == "record_checksum_mismatch"
+        region = self._damaged_region(actual_length)
+        damage = explain_damage(region, symptom)
+        has_own_advice = code == "record_checksum_mismatch"
         self.findings.add(
             code,
             self.position,
             damage.message,
             length=self.ref.size - self.position,
-            lost=place.lost,
+            lost=region.lost,
             detail={**detail, **damage.detail},
-            action=None if certain else damage.action,
+            action=None if has_own_advice else damage.action,
         )
         self._report_later()
         return "damaged"
@@ -509,15 +537,18 @@ class Scan:
         for frame in self.after_damage.later.values():
             self.report_format(frame.position, frame.generation, decoded=frame.decoded)
 
-    def _place(self, own: int | None) -> Place:
+    def _damaged_region(self, actual_length: int | None) -> DamagedRegion:
+        """Collect the bytes and neighbours of the damage at ``position``, for ``damage_cause``."""
         runs = self.after_damage.runs
         end = runs[0].position if runs else self.ref.size
-        length = min(end - self.position, LOOKED_AT)
+        length = min(end - self.position, MAX_EXAMINED_BYTES)
         data = self.window.probe(self.position, length)
         in_sector = self.position % SECTOR if self.count else 0
         before = self.window.probe(self.position - in_sector, in_sector)
         ordered = self._is_ordered and self.after_damage.ordered
-        return Place(self.ref, self.position, data, self.expected, runs, own, before, ordered)
+        return DamagedRegion(
+            self.ref, self.position, data, self.expected, runs, actual_length, before, ordered
+        )
 
     @property
     def _is_ordered(self) -> bool:

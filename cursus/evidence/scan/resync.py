@@ -15,6 +15,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -40,20 +41,33 @@ MAX_RUNS: Final = 10_000
 
 _U32 = struct.Struct(">I")
 
-#: A fast path. It gets a frame, its layout or magic, and the highest length of a record. It returns
-#: any number of the valid records that follow this frame directly and have the same format.
-Following = Callable[[ScannedRecord, OlderLayout | bytes, int], Iterable[RecordColumns]]
+#: The fast path (``resync_vectorized``). It gets a frame, its layout or magic, and the highest
+#: length of a record. It returns any number of the valid records that follow this frame directly
+#: and have the same format.
+FastPath = Callable[[ScannedRecord, OlderLayout | bytes, int], Iterable[RecordColumns]]
 
 
 class LaterFrame(NamedTuple):
-    """A frame of a later release. ``generation`` is its magic, and ``decoded`` means that its
-    layout is known.
+    """A frame of a later upstream release.
+
+    ``generation`` is its magic, and ``decoded`` means that its layout is known.
     """
 
     position: int
     generation: str
     offset: int
     decoded: bool
+
+
+@dataclass(slots=True)
+class _OpenRun:
+    """The run of consecutive frames that the search is extending."""
+
+    start: int
+    end: int
+    records: int
+    first_offset: int
+    highest_offset: int
 
 
 class FramesAfterDamage:
@@ -65,7 +79,7 @@ class FramesAfterDamage:
     def __init__(
         self, window: Window, record_prefix: bytes, ref: SegmentRef, visit: Visit | None
     ) -> None:
-        self.following: Following | None = None
+        self.following: FastPath | None = None
         self.runs: list[UnreachableRun] = []
         #: The first frame of each later format that was found, by its magic and layout.
         self.later: dict[tuple[str, bool], LaterFrame] = {}
@@ -73,32 +87,31 @@ class FramesAfterDamage:
         self.ordered = True
         self._estimated = False
         self._window = window
-        # Each byte is read in vain only about twice, so that false matches do not take long.
-        # Frames whose fields fit their length have their own budget, because they are likely.
+        # The bytes that may still be read for false matches, so that these do not take long. The
+        # key is True for frames whose fields fit their length, which are more likely to be real.
         self._budgets = dict.fromkeys((False, True), 2 * window.size)
         self._record_prefix = record_prefix
         self._ref, self._visit = ref, visit
         self._batch: list[ScannedRecord] = []
-        self._bytes = 0
-        # The run as [start, end, number of records, first offset, highest offset].
-        self._run: list[int] | None = None
+        self._batch_bytes = 0
+        self._run: _OpenRun | None = None
 
     def search(self, position: int) -> None:
         """Find every complete frame of this partition from ``position`` onwards."""
         size = self._window.size
-        address = self._record_prefix[4:].lstrip(b"\0")
-        before = 4 + len(self._record_prefix) - len(address)
+        topic_and_partition = self._record_prefix[4:].lstrip(b"\0")
+        header_bytes = 4 + len(self._record_prefix) - len(topic_and_partition)
         while position + 4 + MIN_RECORD_BYTES <= size:
             frame = self._frame_at(position)
             if frame is None:
                 self._end_run()
-                found = self._window.find(address, position + before + 1)
-                if found is None:
+                match = self._window.find(topic_and_partition, position + header_bytes + 1)
+                if match is None:
                     break
-                position = found - before
+                position = match - header_bytes
                 continue
-            self._take(position, frame.length, frame.record)
-            position, _, _ = self._take_following(frame, None)
+            self._add_frame(position, frame.length, frame.record)
+            position, _, _ = self._add_following_frames(frame, None)
         self._close()
 
     def search_older(
@@ -110,20 +123,20 @@ class FramesAfterDamage:
         one record. Returns the position of the first record of each layout.
         """
         layouts: dict[OlderLayout, int] = {}
-        address = self._record_prefix[4:].lstrip(b"\0")
-        before = len(self._record_prefix) - len(address)
-        start, counted = position, min(expected + 1, MAX_OFFSET - 1)
+        topic_and_partition = self._record_prefix[4:].lstrip(b"\0")
+        header_bytes = len(self._record_prefix) - len(topic_and_partition)
+        start, implied_offset = position, min(expected + 1, MAX_OFFSET - 1)
         while position + 4 + MIN_OLDER_BYTES <= self._window.size:
-            layout, frame = self._older_at(position, older, counted)
+            layout, frame = self._older_at(position, older, implied_offset)
             if frame is None and self._run is None and position - len(MAGIC) >= start:
                 frame = self._frame_at(position - len(MAGIC))  # the address follows a magic
             if frame is None:
-                counted += self._run is not None
+                implied_offset += self._run is not None
                 self._end_run()
-                found = self._window.find(address, position + before + 1)
-                if found is None:
+                match = self._window.find(topic_and_partition, position + header_bytes + 1)
+                if match is None:
                     break
-                position = found - before
+                position = match - header_bytes
                 continue
             if (layout == A) != self._estimated:
                 self.deliver()
@@ -132,18 +145,18 @@ class FramesAfterDamage:
                 layouts.setdefault(layout, frame.position)
             offset = frame.record.offset
             self.ordered &= layout != A and (
-                offset == counted or (offset > counted and not self._run)
+                offset == implied_offset or (offset > implied_offset and not self._run)
             )
-            self._take(frame.position, frame.length, frame.record)
-            position, offset, in_order = self._take_following(frame, layout)
+            self._add_frame(frame.position, frame.length, frame.record)
+            position, offset, in_order = self._add_following_frames(frame, layout)
             self.ordered &= in_order
             start = position
-            counted = min(offset + 1, MAX_OFFSET - 1)
+            implied_offset = min(offset + 1, MAX_OFFSET - 1)
         self._close()
         return layouts
 
     def _older_at(
-        self, position: int, older: OlderRecords, counted: int
+        self, position: int, older: OlderRecords, implied_offset: int
     ) -> tuple[OlderLayout | None, ScannedRecord | None]:
         """Return the frame at ``position``, with its layout if it is an older one."""
         head = self._window.probe(
@@ -154,11 +167,11 @@ class FramesAfterDamage:
             return None, self._frame_at(position)
         if length > min(MAX_RECORD_BYTES, self._window.size - position - 4, self._budgets[False]):
             return None, None
-        found = older.decode(self._window.probe(position + 4, length), counted)
-        if found is None:
+        decoded = older.decode(self._window.probe(position + 4, length), implied_offset)
+        if decoded is None:
             self._budgets[False] -= length
             return None, None
-        return found[0], ScannedRecord(position, 4 + length, found[1])
+        return decoded[0], ScannedRecord(position, 4 + length, decoded[1])
 
     def walk_other_generations(self, position: int, topic: bytes, partition: int) -> int:
         """Read consecutive frames that were written by older or newer builds.
@@ -172,11 +185,11 @@ class FramesAfterDamage:
                 break
             try:
                 data = self._window.get(position + 4, length)
-                found = decode_any(data, topic, partition)
+                decoded = decode_any(data, topic, partition)
             except FormatError:
                 break
-            if (record := found.extended or found.record) is not None:
-                self._take(position, 4 + length, record)
+            if (record := decoded.extended or decoded.record) is not None:
+                self._add_frame(position, 4 + length, record)
             position += 4 + length
         self._close()
         return position
@@ -208,26 +221,28 @@ class FramesAfterDamage:
         if length > self._budgets[fits]:
             return None
         with suppress(FormatError):
-            found = decode_any(self._window.probe(position + 4, length), b"", 0)
-            name, record = found.generation, found.extended
-            known = record is not None
-            self.later.setdefault((name, known), LaterFrame(position, name, offset, known))
+            decoded = decode_any(self._window.probe(position + 4, length), b"", 0)
+            name, record = decoded.generation, decoded.extended
+            is_known_layout = record is not None
+            self.later.setdefault(
+                (name, is_known_layout), LaterFrame(position, name, offset, is_known_layout)
+            )
             if record is not None:
                 return ScannedRecord(position, 4 + length, record)
         self._budgets[fits] -= length
         return None
 
-    def _take(self, position: int, length: int, record: Record) -> None:
+    def _add_frame(self, position: int, length: int, record: Record) -> None:
         """Add the next frame to the current run, or begin a new one."""
         self._batch.append(ScannedRecord(position, length, record))
-        self._bytes += length
+        self._batch_bytes += length
         if self._run is None:
-            self._run = [position, 0, 0, record.offset, record.offset]
+            self._run = _OpenRun(position, position, 0, record.offset, record.offset)
         self._extend_run(position + length, 1, record.offset)
-        if len(self._batch) >= BATCH_RECORDS or self._bytes >= BATCH_BYTES:
+        if len(self._batch) >= BATCH_RECORDS or self._batch_bytes >= BATCH_BYTES:
             self.deliver()
 
-    def _take_following(
+    def _add_following_frames(
         self, frame: ScannedRecord, layout: OlderLayout | None
     ) -> tuple[int, int, bool]:
         """Add the frames that the fast path reads after ``frame``.
@@ -237,13 +252,15 @@ class FramesAfterDamage:
         end, last, in_order = frame.position + frame.length, frame.record.offset, True
         if self.following is None:
             return end, last, in_order
-        form = layout or self._window.probe(frame.position + 4, len(MAGIC))
-        longest = MAX_RECORD_BYTES if form == MAGIC else self._budgets[layout is None]
-        for columns in self.following(frame, form, longest):
+        record_format = layout or self._window.probe(frame.position + 4, len(MAGIC))
+        longest = MAX_RECORD_BYTES if record_format == MAGIC else self._budgets[layout is None]
+        for columns in self.following(frame, record_format, longest):
             self.deliver()
             offsets = columns.offset
-            before = np.minimum(np.append(np.uint64(last), offsets[:-1]), np.uint64(MAX_OFFSET - 2))
-            in_order &= np.array_equal(offsets, before + np.uint64(1))
+            previous_offsets = np.minimum(
+                np.append(np.uint64(last), offsets[:-1]), np.uint64(MAX_OFFSET - 2)
+            )
+            in_order &= np.array_equal(offsets, previous_offsets + np.uint64(1))
             end, last = int(columns.position[-1] + columns.length[-1]), int(offsets[-1])
             self._extend_run(end, len(columns), int(offsets.max()))
             if self._visit is not None:
@@ -255,20 +272,23 @@ class FramesAfterDamage:
     def _extend_run(self, end: int, records: int, highest: int) -> None:
         run = self._run
         assert run is not None
-        run[1], run[2], run[4] = end, run[2] + records, max(run[4], highest)
+        run.end = end
+        run.records += records
+        run.highest_offset = max(run.highest_offset, highest)
 
     def _end_run(self) -> None:
         """End the current run, because the next frame is not consecutive."""
         if self._run is None:
             return
-        start, end, records, first, last = self._run
-        self._run = None
+        run, self._run = self._run, None
+        start, end, records = run.start, run.end, run.records
+        first, last = run.first_offset, run.highest_offset
         if len(self.runs) == MAX_RUNS:
             # Merge the runs, so that a file full of short runs does not use unlimited memory.
-            before = self.runs.pop()
-            start, first = before.position, before.first_offset
-            records += before.records
-            last = max(last, before.last_offset)
+            previous = self.runs.pop()
+            start, first = previous.position, previous.first_offset
+            records += previous.records
+            last = max(last, previous.last_offset)
         self.runs.append(UnreachableRun(start, end - start, records, first, last))
 
     def _close(self) -> None:
@@ -278,6 +298,6 @@ class FramesAfterDamage:
 
     def deliver(self) -> None:
         """Pass the waiting records to the visitor."""
-        batch, self._batch, self._bytes = self._batch, [], 0
+        batch, self._batch, self._batch_bytes = self._batch, [], 0
         if batch and self._visit is not None:
             self._visit(Batch(self._ref, batch, reachable=False, estimated=self._estimated))

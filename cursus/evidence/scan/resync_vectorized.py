@@ -1,7 +1,8 @@
 """Read the long runs of records after a damaged part of a segment by columns.
 
-Only the plain search (``after_damage``) begins a run or changes its format. After each frame that
-it has found, this module reads as many following frames as it can, and the search continues there.
+Only the frame-by-frame search (``resync``) begins a run or changes its format. After each frame
+that it has found, this module reads as many following frames as it can, and the search continues
+there.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/design.md, principle 10.
 """
@@ -23,64 +24,74 @@ from cursus.layout import MAX_OFFSET
 from cursus.replay.interfaces import ByteSource, SegmentRef
 from cursus.replay.rows.records import ScannedRecord
 
-#: Layout A counts its offsets. Near their limit, only the plain search does that.
-COUNTABLE: Final = MAX_OFFSET // 2
+#: Layout A stores no offsets, so the scan counts them. Above this value, only the frame-by-frame
+#: search does that, because the arrays could overflow.
+MAX_IMPLIED_OFFSET: Final = MAX_OFFSET // 2
 
 
 class RunReader:
-    """Implements ``after_damage.Following``.
+    """Reads the frames that directly follow a given frame. Implements ``resync.FastPath``.
 
-    Bytes beyond the end of a run are read in vain. So a window is only a little larger than what
-    has just been useful, and a file of short runs stays with the plain search.
+    Reading beyond the end of a run is wasted. So a window is only a little larger than the last
+    run, and a file of short runs is left to the frame-by-frame search.
     """
 
     def __init__(self, source: ByteSource, ref: SegmentRef, prefix: bytes, tuning: Tuning) -> None:
         self._source, self._size, self._tuning = source, ref.size, tuning
         self._topic, self._partition = prefix[6:-4], ref.partition
-        self._address = prefix[4:]
+        self._topic_and_partition = prefix[4:]
         self._frames: FrameWindow | None = None
         #: The number of bytes that the last attempt has read successfully.
-        self._useful = tuning.window
+        self._last_run_bytes = tuning.window
         #: The start and the end of the consecutive frames that the search has found since then.
         self._start = self._end = 0
 
     def __call__(
-        self, frame: ScannedRecord, form: OlderLayout | bytes, longest: int
+        self, frame: ScannedRecord, record_format: OlderLayout | bytes, longest: int
     ) -> Iterator[RecordColumns]:
         if frame.position != self._end:
             self._start = frame.position
         self._end = position = frame.position + frame.length
-        reach = max(self._useful, self._end - self._start)
-        counted = frame.record.offset + 1
-        known = form in MAGICS if isinstance(form, bytes) else counted < COUNTABLE
-        if reach < self._tuning.plain_below or not known:
+        window_bytes = max(self._last_run_bytes, self._end - self._start)
+        implied_offset = frame.record.offset + 1
+        is_supported = (
+            record_format in MAGICS
+            if isinstance(record_format, bytes)
+            else implied_offset < MAX_IMPLIED_OFFSET
+        )
+        if window_bytes < self._tuning.plain_below or not is_supported:
             return
-        usual, going = frame.length, True
-        while going and position < self._size:
-            frames = self._read(position, reach + reach // 4)
-            starts, stop, going = self._walk(frames, form, usual)
+        typical_length, may_continue = frame.length, True
+        while may_continue and position < self._size:
+            frames = self._read(position, window_bytes + window_bytes // 4)
+            starts, stop, may_continue = self._walk(frames, record_format, typical_length)
             lengths = np.diff(starts, append=stop)
             for begin in range(0, len(starts), self._tuning.records):
                 part = slice(begin, begin + self._tuning.records)
-                columns = self._decode(frames, starts[part], lengths[part], form, counted)
+                columns = self._decode(
+                    frames, starts[part], lengths[part], record_format, implied_offset
+                )
                 too_long = np.flatnonzero(columns.length > 4 + longest)
                 if len(too_long):
                     columns = columns.rows(slice(int(too_long[0])))
                 count = len(columns)
                 if count:
-                    position, counted = position + int(columns.length.sum()), counted + count
+                    position, implied_offset = (
+                        position + int(columns.length.sum()),
+                        implied_offset + count,
+                    )
                     yield columns
                 del columns  # so that the buffer can be reused
                 if count < len(starts[part]):
-                    going = False
+                    may_continue = False
                     break
-            usual = stop // max(len(starts), 1)
-            reach = max(reach, 2 * (position - self._end))
-        self._useful = position - self._end
+            typical_length = stop // max(len(starts), 1)
+            window_bytes = max(window_bytes, 2 * (position - self._end))
+        self._last_run_bytes = position - self._end
         self._start = self._end = position
 
     def _read(self, position: int, length: int) -> FrameWindow:
-        """After an error, the window is short. The plain search then gets the same error."""
+        """Fill the window. After a read error it is short, and ``resync`` reports the error."""
         length = min(length, self._tuning.window)
         if self._frames is None:
             self._frames = FrameWindow(self._source, self._size, length, None, position)
@@ -88,17 +99,19 @@ class RunReader:
         return self._frames
 
     def _walk(
-        self, frames: FrameWindow, form: OlderLayout | bytes, usual: int
+        self, frames: FrameWindow, record_format: OlderLayout | bytes, typical_length: int
     ) -> tuple[Int64s, int, bool]:
         """Return the starts of the frames, their end, and whether more frames can follow."""
-        older = not isinstance(form, bytes)
+        older = not isinstance(record_format, bytes)
         walked = walk(
             frames.buffer.raw,
             frames.buffer.data,
             frames.filled,
-            record_prefix=form + self._address if isinstance(form, bytes) else self._address,
+            record_prefix=record_format + self._topic_and_partition
+            if isinstance(record_format, bytes)
+            else self._topic_and_partition,
             least=MIN_OLDER_BYTES if older else MIN_RECORD_BYTES,
-            frame_bytes=usual,
+            frame_bytes=typical_length,
             lanes=self._tuning.lanes,
         )
         return walked.starts, walked.stop, bool(walked.stop) and not walked.invalid
@@ -108,15 +121,19 @@ class RunReader:
         frames: FrameWindow,
         starts: Int64s,
         lengths: Int64s,
-        form: OlderLayout | bytes,
-        counted: int,
+        record_format: OlderLayout | bytes,
+        implied_offset: int,
     ) -> RecordColumns:
         """Decode the frames up to the first one that is invalid or of another partition."""
-        place = (frames.buffer.data, starts, lengths, starts + frames.start)
-        if not isinstance(form, bytes):
-            return decode_older(*place, self._address, form, counted)
-        columns, alike = decode_frames(*place, form + self._address)
-        if alike:
+        frame_arrays = (frames.buffer.data, starts, lengths, starts + frames.start)
+        if not isinstance(record_format, bytes):
+            return decode_older(
+                *frame_arrays, self._topic_and_partition, record_format, implied_offset
+            )
+        columns, same_prefix = decode_frames(
+            *frame_arrays, record_format + self._topic_and_partition
+        )
+        if same_prefix:
             return columns
-        ours = columns.topic.equals(self._topic) & (columns.partition == self._partition)
-        return columns if ours.all() else columns.rows(slice(int(ours.argmin())))
+        in_partition = columns.topic.equals(self._topic) & (columns.partition == self._partition)
+        return columns if in_partition.all() else columns.rows(slice(int(in_partition.argmin())))

@@ -1,10 +1,10 @@
 """Scan many small segments together, for thousands of partitions with a few records each.
 
-For ten records, array operations are slower than plain code, and decoding the records one by one
+For ten records, array operations are slower than a Python loop, and decoding the records one by one
 takes longer than opening their file. The segments that :meth:`SmallSegments.prefetch` announces are
 therefore read into one buffer, and their frames are found and decoded together.
 
-This module returns results only for perfect segments. A perfect segment has complete frames from
+This module returns results only for intact segments. An intact segment has complete frames from
 the first byte to the end, with the topic and partition of the file, and consecutive offsets from
 its base. The normal scan reads any other segment again and creates the findings.
 
@@ -43,27 +43,27 @@ CHUNK_BYTES: Final = 2 << 20
 CHUNK_FILES: Final = 4096
 #: If this many files of a chunk have a record that cannot be decoded, every file of the chunk is
 #: scanned separately, which is slower.
-_UNDECODABLE: Final = 4
+_MAX_UNDECODABLE_FILES: Final = 4
 #: Segments with at least this many records are delivered as columns. Smaller segments are delivered
 #: as single records.
-_COLUMNS_FROM: Final = 64
-_BEHIND: Final = bytes(SLACK)
+_MIN_COLUMN_RECORDS: Final = 64
+_PADDING: Final = bytes(SLACK)
 
 
-class _Opened(ByteSource, Protocol):
+class _OpenFile(ByteSource, Protocol):
     def close(self) -> None: ...
 
 
-Open = Callable[[str], _Opened]
+OpenFunction = Callable[[str], _OpenFile]
 
 
 class SmallSegments:
-    """Reads small segments in advance. A small segment has fewer than ``below`` bytes."""
+    """Reads small segments in advance. A small segment has fewer than ``size_limit`` bytes."""
 
-    def __init__(self, below: int) -> None:
-        self._below = below
+    def __init__(self, size_limit: int) -> None:
+        self._size_limit = size_limit
         self._waiting: deque[Entry] = deque()
-        self._ready: dict[str, _Good] = {}
+        self._ready: dict[str, _IntactSegment] = {}
 
     def prefetch(self, entries: Iterable[Entry]) -> None:
         """Announce the segments that will be scanned next, in this order.
@@ -76,53 +76,53 @@ class SmallSegments:
     def _is_small(self, entry: Entry) -> bool:
         return (
             entry.type == "file"
-            and 0 < entry.size < self._below
+            and 0 < entry.size < self._size_limit
             and entry.base is not None
             and entry.base < 1 << 63
         )
 
     def scan(
-        self, open_file: Open, ref: SegmentRef, visit: Visit | None, index: Prefix | None
+        self, open_file: OpenFunction, ref: SegmentRef, visit: Visit | None, index: Prefix | None
     ) -> SegmentScan | None:
-        """Return the scan result of a perfect segment, and ``None`` for any other segment.
+        """Return the scan result of an intact segment, and ``None`` for any other segment.
 
         ``open_file`` opens a file in the log directory, or raises ``UnreadableError``.
         """
         if self._waiting and self._waiting[0].path == ref.path:
-            self._read_on(open_file)
-        good = self._ready.pop(ref.path, None)
-        if good is None or not good.is_of(ref):
+            self._read_next_chunk(open_file)
+        intact = self._ready.pop(ref.path, None)
+        if intact is None or not intact.matches(ref):
             return None
-        compared = None
+        index_match = None
         if index is not None:
             comparison = IndexComparison(index)
-            if comparison.wants(ref.size):
-                comparison.records(*good.places(), ref.size)
-            compared = comparison.result()
+            if comparison.has_entries_before(ref.size):
+                comparison.records(*intact.positions_and_offsets(), ref.size)
+            index_match = comparison.result()
         if visit is not None:
-            good.hand_over(ref, visit)
-        last = ref.base + good.count - 1
+            intact.deliver(ref, visit)
+        last = ref.base + intact.count - 1
         return SegmentScan(
-            ref, "clean", ref.size, ref.base, last, good.count, last + 1, (), (), compared
+            ref, "clean", ref.size, ref.base, last, intact.count, last + 1, (), (), index_match
         )
 
-    def _read_on(self, open_file: Open) -> None:
+    def _read_next_chunk(self, open_file: OpenFunction) -> None:
         files: list[Entry] = []
         parts: list[bytes] = []
         size = 0
         self._ready = {}
         while self._waiting and size < CHUNK_BYTES and len(files) < CHUNK_FILES:
             entry = self._waiting.popleft()
-            data = _whole(open_file, entry)
+            data = _read_whole_file(open_file, entry)
             if data is not None:
                 files.append(entry)
                 parts.append(data)
                 size += len(data)
         if files:
-            self._ready = _judge(files, b"".join((*parts, _BEHIND)))
+            self._ready = _find_intact_segments(files, b"".join((*parts, _PADDING)))
 
 
-def _whole(open_file: Open, entry: Entry) -> bytes | None:
+def _read_whole_file(open_file: OpenFunction, entry: Entry) -> bytes | None:
     """Return the whole file, or ``None`` if the normal scan must read it."""
     try:
         source = open_file(entry.path)
@@ -151,15 +151,16 @@ class _Chunk:
 
 
 @dataclass(slots=True)
-class _Good:
-    """A perfect file. Its records are ``count`` rows of the chunk, from row ``begin`` onwards."""
+class _IntactSegment:
+    """An intact file. Its records are ``count`` rows of the chunk, from row ``begin`` onwards."""
 
     chunk: _Chunk
     entry: Entry
     begin: int
     count: int
 
-    def is_of(self, ref: SegmentRef) -> bool:
+    def matches(self, ref: SegmentRef) -> bool:
+        """Was this file read with the size and identity that ``ref`` expects?"""
         entry = self.entry
         return (
             ref.size == entry.size
@@ -168,21 +169,22 @@ class _Good:
             and ref.topic == entry.topic
         )
 
-    def places(self) -> tuple[Int64s, UInt64s]:
+    def positions_and_offsets(self) -> tuple[Int64s, UInt64s]:
+        """Return the positions and the offsets of the records."""
         rows = slice(self.begin, self.begin + self.count)
         return self.chunk.columns.position[rows], self.chunk.columns.offset[rows]
 
-    def hand_over(self, ref: SegmentRef, visit: Visit) -> None:
+    def deliver(self, ref: SegmentRef, visit: Visit) -> None:
         begin, end = self.begin, self.begin + self.count
-        if self.count < _COLUMNS_FROM:
+        if self.count < _MIN_COLUMN_RECORDS:
             visit(Batch(ref, self.chunk.records(begin, end), reachable=True))
         else:
             columns = self.chunk.columns.rows(slice(begin, end))
             visit(ColumnBatch(ref, columns, reachable=True))
 
 
-def _judge(files: list[Entry], raw: bytes) -> dict[str, _Good]:
-    """Return the ``files`` that are perfect segments.
+def _find_intact_segments(files: list[Entry], raw: bytes) -> dict[str, _IntactSegment]:
+    """Return the ``files`` that are intact segments.
 
     ``raw`` contains the content of all files, followed by SLACK bytes.
     """
@@ -190,40 +192,42 @@ def _judge(files: list[Entry], raw: bytes) -> dict[str, _Good]:
     sizes = np.array([entry.size for entry in files], np.int64)
     ends = np.cumsum(sizes)
     begins = ends - sizes
-    start, length, lane, good = _frames(data, begins, ends)
+    start, length, file_number, is_intact = _find_frames(data, begins, ends)
     # The first bytes of every record of the first file. Records of the other files have the same
     # topic, but can have another partition.
     topic = (files[0].topic or "").encode("utf-8", "surrogateescape")
-    mark = record_prefix(topic, files[0].partition or 0)
-    for _ in range(_UNDECODABLE):
-        keep = good[lane]
-        start, length, lane = start[keep], length[keep], lane[keep]
-        columns, alike = decode_frames(data, start, length, start - begins[lane], mark)
+    prefix = record_prefix(topic, files[0].partition or 0)
+    for _ in range(_MAX_UNDECODABLE_FILES):
+        keep = is_intact[file_number]
+        start, length, file_number = start[keep], length[keep], file_number[keep]
+        columns, same_prefix = decode_frames(
+            data, start, length, start - begins[file_number], prefix
+        )
         if len(columns) == len(start):
             break
-        good[lane[len(columns)]] = False
+        is_intact[file_number[len(columns)]] = False
     else:
         return {}
-    counts = np.bincount(lane, minlength=len(files))
-    firsts = np.cumsum(counts) - counts
+    counts = np.bincount(file_number, minlength=len(files))
+    first_rows = np.cumsum(counts) - counts
     bases = np.array([entry.base for entry in files], np.uint64)
     partitions = np.array([entry.partition for entry in files], np.int64)
-    within = (np.arange(len(lane)) - firsts[lane]).astype(np.uint64)
-    right = columns.offset == bases[lane] + within
-    right &= columns.partition == partitions[lane]
-    if not alike:
-        right &= columns.topic.equals(topic)
-    good[lane[~right]] = False
+    row_in_file = (np.arange(len(file_number)) - first_rows[file_number]).astype(np.uint64)
+    is_expected = columns.offset == bases[file_number] + row_in_file
+    is_expected &= columns.partition == partitions[file_number]
+    if not same_prefix:
+        is_expected &= columns.topic.equals(topic)
+    is_intact[file_number[~is_expected]] = False
     chunk = _Chunk(columns)
-    rows = zip(files, good.tolist(), firsts.tolist(), counts.tolist(), strict=True)
+    rows = zip(files, is_intact.tolist(), first_rows.tolist(), counts.tolist(), strict=True)
     return {
-        entry.path: _Good(chunk, entry, first, count)
-        for entry, fine, first, count in rows
-        if fine and entry.topic == files[0].topic
+        entry.path: _IntactSegment(chunk, entry, first, count)
+        for entry, intact, first, count in rows
+        if intact and entry.topic == files[0].topic
     }
 
 
-def _frames(
+def _find_frames(
     data: Bytes, begins: Int64s, ends: Int64s
 ) -> tuple[Int64s, Int64s, NDArray[np.intp], NDArray[np.bool_]]:
     """Follow the frames of all files at once.
@@ -231,26 +235,31 @@ def _frames(
     Returns the start, the length and the file number of each frame in the order of ``data``. Also
     returns whether the last frame of each file ends at the end of the file.
     """
-    prefixes: NDArray[np.uint32] = np.ndarray((len(data) - 3,), ">u4", data, strides=(1,))
-    whole = np.zeros(len(begins), np.bool_)
-    lane, at = np.arange(len(begins)), begins
+    length_fields: NDArray[np.uint32] = np.ndarray((len(data) - 3,), ">u4", data, strides=(1,))
+    ends_cleanly = np.zeros(len(begins), np.bool_)
+    file_number, position = np.arange(len(begins)), begins
     steps: list[tuple[Int64s, Int64s, NDArray[np.intp]]] = []
-    while len(at):
-        length = prefixes[at].astype(np.int64) + 4
-        following = at + length
+    while len(position):
+        length = length_fields[position].astype(np.int64) + 4
+        next_position = position + length
         # If the file ends inside a length field, the calculated end of the frame is past the end of
         # the file. The incomplete length field is therefore not counted as a frame.
         fits = (length >= 4 + MIN_RECORD_BYTES) & (length <= 4 + MAX_RECORD_BYTES)
-        fits &= following <= ends[lane]
+        fits &= next_position <= ends[file_number]
         if not fits.all():
-            lane, at, length, following = lane[fits], at[fits], length[fits], following[fits]
-        steps.append((at, length, lane))
-        arrived = following == ends[lane]
+            file_number, position, length, next_position = (
+                file_number[fits],
+                position[fits],
+                length[fits],
+                next_position[fits],
+            )
+        steps.append((position, length, file_number))
+        arrived = next_position == ends[file_number]
         if arrived.any():
-            whole[lane[arrived]] = True
-            lane, at = lane[~arrived], following[~arrived]
+            ends_cleanly[file_number[arrived]] = True
+            file_number, position = file_number[~arrived], next_position[~arrived]
         else:
-            at = following
-    start, length, lane = (np.concatenate(part) for part in zip(*steps, strict=True))
+            position = next_position
+    start, length, file_number = (np.concatenate(part) for part in zip(*steps, strict=True))
     order = np.argsort(start)
-    return start[order], length[order], lane[order], whole
+    return start[order], length[order], file_number[order], ends_cleanly

@@ -1,12 +1,12 @@
 """Scan one segment by columns, with tens of thousands of records in one operation.
 
-The file is read once from start to end, through a reused buffer. In each window, ``frame_walk``
-finds the frames and ``record_columns`` decodes them. Lengths, ranges, trailing bytes, topic,
-partition and offsets are then checked on whole arrays.
+The file is read once from start to end, through a reused buffer. In each window,
+``frame_boundaries`` finds the frames and ``formats.segment.columns`` decodes them. Lengths, ranges,
+trailing bytes, topic, partition and offsets are then checked on whole arrays.
 
-At the first frame with a problem, the plain scan (``plain_scan``) takes over. Only that module
-creates the findings about damage, so the result is the same as that of a plain scan, but with
-larger batches. After the damage, ``after_damage_columns`` returns to the columns.
+At the first frame with a problem, the reference scan (``reference``) takes over. Only that module
+creates the findings about damage, so the result is the same as that of the reference scan, but with
+larger batches. After the damage, ``resync_vectorized`` returns to the columns.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/design.md, principles 6 and 10.
 """
@@ -20,9 +20,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus.evidence.fs.read_buffer import FrameWindow, OnBytes, OnHole
-from cursus.evidence.scan.frame_boundaries import Tuning, Walked, walk, walk_by_address
-from cursus.evidence.scan.reference import KEPT_TOPIC, Scan, VisitError
-from cursus.evidence.scan.resync_vectorized import COUNTABLE, RunReader
+from cursus.evidence.scan.frame_boundaries import FrameRun, Tuning, walk, walk_by_address
+from cursus.evidence.scan.reference import MAX_REPORTED_TOPIC_BYTES, Scan, VisitError
+from cursus.evidence.scan.resync_vectorized import MAX_IMPLIED_OFFSET, RunReader
 from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, MIN_RECORD_BYTES
 from cursus.formats.segment.columns import MAGICS, RecordColumns, decode_frames, decode_older
 from cursus.formats.segment.compaction_marker import follows
@@ -75,7 +75,7 @@ def revisit(source: ByteSource, scan: SegmentScan, visit: Visit) -> bool:
     does not give the same runs. The caller must then discard the batches and scan the segment.
     """
     ref, highest = scan.segment, max((run.last_offset for run in scan.unreachable), default=0)
-    if A in scan.layouts and (len(scan.layouts) > 1 or highest >= COUNTABLE):
+    if A in scan.layouts and (len(scan.layouts) > 1 or highest >= MAX_IMPLIED_OFFSET):
         return False  # only the search knows from where it has counted these offsets
     head = scan_segment(source, replace(ref, size=scan.end_position), visit)
     if (head.end, head.record_count) != ("clean", scan.record_count):
@@ -84,14 +84,16 @@ def revisit(source: ByteSource, scan: SegmentScan, visit: Visit) -> bool:
         # After a loss, the offsets of layout A are estimated. They continue from ``last``.
         part = replace(ref, size=run.position + run.length, estimated=True)
         last = run.first_offset - 1 if run.first_offset else None
-        before = replace(head, end_position=run.position, record_count=0, last_offset=last)
-        found = scan_segment(source, part, visit, resume_from=before)
-        if (found.end, found.record_count) != ("clean", run.records):
+        resume_point = replace(head, end_position=run.position, record_count=0, last_offset=last)
+        rescan = scan_segment(source, part, visit, resume_from=resume_point)
+        if (rescan.end, rescan.record_count) != ("clean", run.records):
             return False
     return True
 
 
 class _ColumnScan(Scan):
+    """A :class:`Scan` that reads the valid frames as arrays, one window at a time."""
+
     def __init__(
         self,
         source: ByteSource,
@@ -119,21 +121,21 @@ class _ColumnScan(Scan):
             self.source,
             self.ref.size,
             self.tuning.window,
-            self._take_bytes if self.on_bytes is not None else None,
+            self._forward_bytes if self.on_bytes is not None else None,
             start=self.position,
         )
         try:
-            found = super().run()
+            result = super().run()
             if self.on_bytes is not None:
                 try:
                     self.frames.drain(self.on_hole)
                 except VisitError as error:
                     raise error.error from None
-            return found
+            return result
         finally:
             del self.frames  # breaks a reference cycle, so that the memory is freed
 
-    def _take_bytes(self, position: int, part: memoryview) -> None:
+    def _forward_bytes(self, position: int, part: memoryview) -> None:
         assert self.on_bytes is not None
         try:
             self.on_bytes(position, part)
@@ -141,54 +143,56 @@ class _ColumnScan(Scan):
             raise VisitError(error) from None
 
     def walk(self) -> None:
-        """Read as many valid frames as possible by columns, and the rest with the plain scan."""
+        """Read as many frames as possible by columns, and the rest with the reference scan."""
         if not self.small:
-            self._by_columns()
+            self._scan_by_columns()
         if self.position < self.ref.size:
             super().walk()
 
-    def _by_columns(self) -> None:
+    def _scan_by_columns(self) -> None:
         frames = self.frames
         used = need = 0
         while frames.advance(used, need):
             if not used and self.accepts_older:
                 self.layout = self._layout_at(0)
             walked = self._walk_window()
-            taken = self._take_window(walked)
-            if taken < walked.stop or walked.invalid or frames.at_end:
+            valid_end = self._decode_window(walked)
+            if valid_end < walked.stop or walked.invalid or frames.at_end:
                 return
             used, need = walked.stop, 4
-            left = frames.filled - used
-            if left >= 4:
+            remaining = frames.filled - used
+            if remaining >= 4:
                 length = int.from_bytes(frames.buffer.raw[used : used + 4], "big")
-                if not self._least <= length <= MAX_RECORD_BYTES:
+                if not self._min_record_bytes <= length <= MAX_RECORD_BYTES:
                     return
                 need = 4 + length
                 if frames.start + used + need > self.ref.size:
                     return
 
     @property
-    def _least(self) -> int:
+    def _min_record_bytes(self) -> int:
         return MIN_OLDER_BYTES if self.layout else MIN_RECORD_BYTES
 
-    def _layout_at(self, at: int) -> OlderLayout | None:
-        """Return the layout of the frame at this place in the buffer, if it is an older one."""
+    def _layout_at(self, position: int) -> OlderLayout | None:
+        """Return the layout of the frame at this position in the buffer, if it is an older one."""
         raw = self.frames.buffer.raw
-        if raw[at + 4 : at + 7] == MAGIC[:3]:
+        if raw[position + 4 : position + 7] == MAGIC[:3]:
             return None
-        end = at + 4 + int.from_bytes(raw[at : at + 4], "big")
+        end = position + 4 + int.from_bytes(raw[position : position + 4], "big")
         if end > self.frames.filled:
-            found = self.older_at(self.frames.start + at, 0)
-            return found and found[0]
-        decoded = self.older.decode(bytes(raw[at + 4 : end]), 0)
+            older_frame = self.older_at(self.frames.start + position, 0)
+            return older_frame and older_frame[0]
+        decoded = self.older.decode(bytes(raw[position + 4 : end]), 0)
         return decoded and decoded[0]
 
-    def _walk_window(self) -> Walked:
+    def _walk_window(self) -> FrameRun:
         frames = self.frames
         if self.layout is not None:
-            address = self.record_prefix[4:]
-            if found := walk_by_address(frames.buffer.data, frames.filled, address, self._least):
-                return found
+            topic_and_partition = self.record_prefix[4:]
+            if run := walk_by_address(
+                frames.buffer.data, frames.filled, topic_and_partition, self._min_record_bytes
+            ):
+                return run
         guesses: Int64s | None = None
         if self.index is not None:
             start, end = frames.start, frames.start + frames.filled - 4 - MIN_RECORD_BYTES
@@ -198,13 +202,13 @@ class _ColumnScan(Scan):
             frames.buffer.data,
             frames.filled,
             record_prefix=self.record_prefix[4:] if self.layout else self.record_prefix,
-            least=self._least,
+            least=self._min_record_bytes,
             guesses=guesses,
             frame_bytes=self.frame_bytes,
             lanes=self.tuning.lanes,
         )
 
-    def _take_window(self, walked: Walked) -> int:
+    def _decode_window(self, walked: FrameRun) -> int:
         """Decode and deliver the frames. Return the end of the valid frames in the buffer."""
         starts = walked.starts
         if not len(starts):
@@ -216,32 +220,34 @@ class _ColumnScan(Scan):
             part = slice(begin, begin + self.tuning.records)
             start, length = starts[part], lengths[part]
             data = self.frames.buffer.data
-            place = (data, start, length, start + self.frames.start)
+            frame_arrays = (data, start, length, start + self.frames.start)
             if self.layout is None:
-                columns, alike = decode_frames(*place, self.record_prefix)
-            elif self.layout == A and self.expected >= COUNTABLE:
+                columns, same_prefix = decode_frames(*frame_arrays, self.record_prefix)
+            elif self.layout == A and self.expected >= MAX_IMPLIED_OFFSET:
                 return int(start[0])
             else:
-                columns = decode_older(*place, self.record_prefix[4:], self.layout, self.expected)
-                alike = True
+                columns = decode_older(
+                    *frame_arrays, self.record_prefix[4:], self.layout, self.expected
+                )
+                same_prefix = True
             count = len(columns)
             if count:
-                self._deliver_columns(columns, alike=alike)
+                self._deliver_columns(columns, same_prefix=same_prefix)
             if count < len(start) and not self._change_format(int(start[count])):
                 return int(start[count])
             begin += count
         return walked.stop
 
-    def _change_format(self, at: int) -> bool:
-        """Continue with the format of the frame at this place in the buffer, if it is newer.
+    def _change_format(self, position: int) -> bool:
+        """Continue with the format of the frame at this position in the buffer, if it is newer.
 
-        Upgrades only lead to newer formats. The plain scan reads any other mixture.
+        Upgrades only lead to newer formats. The reference scan reads any other mixture.
         """
-        magic = bytes(self.frames.buffer.raw[at + 4 : at + 8])
+        magic = bytes(self.frames.buffer.raw[position + 4 : position + 8])
         if self.layout is not None:
-            before, self.layout = self.layout, self._layout_at(at)
+            previous, self.layout = self.layout, self._layout_at(position)
             if self.layout is not None:
-                return self.layout > before
+                return self.layout > previous
             if magic == MAGIC:
                 return True
         if not (self.ref.later_formats and magic in MAGICS and magic > self.record_prefix[:4]):
@@ -251,13 +257,13 @@ class _ColumnScan(Scan):
 
     # -- the checks of a chunk -------------------------------------------------------------
 
-    def _deliver_columns(self, columns: RecordColumns, *, alike: bool) -> None:
+    def _deliver_columns(self, columns: RecordColumns, *, same_prefix: bool) -> None:
         if self.layout is not None:
             self.report_layout(self.layout, int(columns.position[0]))
             self.older.count += len(columns)
         elif self.record_prefix[:4] != MAGIC:
             self.report_format(int(columns.position[0]), self.record_prefix[:4].decode())
-        self._judge(columns, alike=alike)
+        self._check_records(columns, same_prefix=same_prefix)
         end = int(columns.position[-1]) + int(columns.length[-1])
         if self.first is None:
             self.first = int(columns.offset[0])
@@ -266,7 +272,7 @@ class _ColumnScan(Scan):
         self.last = int(columns.offset[-1])
         if self.older.count:
             self.take_unordered(columns.offset)
-        if self.index is not None and self.index.wants(end):
+        if self.index is not None and self.index.has_entries_before(end):
             self.index.records(columns.position, columns.offset, end)
         if self.visit is not None:
             older, estimated = self.layout is not None, self.layout == A and self.ref.estimated
@@ -274,47 +280,52 @@ class _ColumnScan(Scan):
                 ColumnBatch(self.ref, columns, reachable=True, estimated=estimated, older=older)
             )
 
-    def _judge(self, columns: RecordColumns, *, alike: bool) -> None:
+    def _check_records(self, columns: RecordColumns, *, same_prefix: bool) -> None:
         """Create findings about records that decode correctly, in the order of the file."""
-        strange = self._strangers(columns, alike=alike)
-        jumps = NO_ROWS if self.older.count else self._jumps(columns.offset)
-        if not strange.size and not jumps.size:
+        foreign_rows = self._find_foreign_rows(columns, same_prefix=same_prefix)
+        jumps = NO_ROWS if self.older.count else self._find_offset_jumps(columns.offset)
+        if not foreign_rows.size and not jumps.size:
             return
         # The offset of the first record is compared with the file name. A mismatch has its own
         # error code.
-        first = self.last is None and jumps.size and not jumps[0]
+        first_is_wrong = self.last is None and jumps.size and not jumps[0]
         hidden: list[tuple[int, str, int]] = []
-        told: list[set[int]] = []
-        for code, rows in (("record_identity_mismatch", strange), (_JUMP, jumps[bool(first) :])):
-            room = self.findings.room(code)
-            told.append(set(rows[:room].tolist()))
-            if len(rows) > room:
-                hidden.append((int(rows[room]), code, len(rows) - room))
-        strangers, jumping = told
-        if first:
-            jumping.add(0)
-        before = np.append(np.uint64(self.last or 0), columns.offset[:-1])
-        for row in sorted(strangers | jumping):
-            place = int(columns.position[row]), int(columns.length[row])
+        reported: list[set[int]] = []
+        for code, rows in (
+            ("record_identity_mismatch", foreign_rows),
+            (_JUMP, jumps[bool(first_is_wrong) :]),
+        ):
+            capacity = self.findings.remaining_capacity(code)
+            reported.append(set(rows[:capacity].tolist()))
+            if len(rows) > capacity:
+                hidden.append((int(rows[capacity]), code, len(rows) - capacity))
+        reported_foreign, reported_jumps = reported
+        if first_is_wrong:
+            reported_jumps.add(0)
+        previous_offsets = np.append(np.uint64(self.last or 0), columns.offset[:-1])
+        for row in sorted(reported_foreign | reported_jumps):
+            extent = int(columns.position[row]), int(columns.length[row])
             offset = int(columns.offset[row])
-            if row in strangers:
-                topic = columns.topic.at(row)[:KEPT_TOPIC]
-                self.findings.identity(*place, topic, int(columns.partition[row]), offset)
-            if row in jumping:
-                last = -1 if first and row == 0 else int(before[row])
-                self.findings.contiguity(*place, last, offset)
+            if row in reported_foreign:
+                topic = columns.topic.at(row)[:MAX_REPORTED_TOPIC_BYTES]
+                self.findings.report_wrong_partition(
+                    *extent, topic, int(columns.partition[row]), offset
+                )
+            if row in reported_jumps:
+                last = -1 if first_is_wrong and row == 0 else int(previous_offsets[row])
+                self.findings.check_offset(*extent, last, offset)
         for row, code, count in sorted(hidden):
             self.findings.hide(code, count, int(columns.position[row]))
 
-    def _strangers(self, columns: RecordColumns, *, alike: bool) -> Rows:
+    def _find_foreign_rows(self, columns: RecordColumns, *, same_prefix: bool) -> Rows:
         """Return the rows of records that belong to another topic or partition."""
-        if alike:
+        if same_prefix:
             return NO_ROWS
-        ours: Mask = columns.topic.equals(self.topic)
-        ours &= columns.partition == self.ref.partition
-        return np.flatnonzero(~ours)
+        in_partition: Mask = columns.topic.equals(self.topic)
+        in_partition &= columns.partition == self.ref.partition
+        return np.flatnonzero(~in_partition)
 
-    def _jumps(self, offset: UInt64s) -> Rows:
+    def _find_offset_jumps(self, offset: UInt64s) -> Rows:
         """Return the rows whose offset is not one above the previous offset."""
         last, gaps = self.expected - 1, self.ref.gaps_allowed
         jumps = np.zeros(len(offset), np.bool_)

@@ -98,8 +98,8 @@ def compare(data: bytes, segment: SegmentRef, index: Prefix | None, tuning: Tuni
 @pytest.fixture(autouse=True)
 def few_chains(monkeypatch: pytest.MonkeyPatch) -> None:
     """Follow chains in lockstep also where that is not worth it."""
-    monkeypatch.setattr(frame_boundaries, "_FEW", 1)
-    monkeypatch.setattr(frame_boundaries, "_FRAMES_A_LANE", 1)
+    monkeypatch.setattr(frame_boundaries, "_FEW_CHAINS", 1)
+    monkeypatch.setattr(frame_boundaries, "_MIN_FRAMES_PER_CHAIN", 1)
 
 
 # -- every log that there is ---------------------------------------------------------------
@@ -385,7 +385,7 @@ def test_the_walk_is_the_plain_walk(
     buffer = bytearray(data + bytes(SLACK))
     places = np.array(sorted(g for g in guesses if 0 < g < len(data) - 4), np.int64)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(frame_boundaries, "_FEW", few)
+        patch.setattr(frame_boundaries, "_FEW_CHAINS", few)
         found = frame_boundaries.walk(
             buffer,
             np.frombuffer(buffer, np.uint8),

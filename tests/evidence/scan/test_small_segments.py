@@ -220,7 +220,7 @@ def test_a_directory_is_let_go_without_the_collector_of_cycles(tmp_path: Path) -
     with LogDirectory.at(str(tmp_path)) as evidence:
         evidence.prefetch(logs(evidence))
         assert evidence.scan(ref_of(logs(evidence)[0])).end == "clean"
-        watched = weakref.ref(evidence._small)
+        watched = weakref.ref(evidence._small_segments)
     gc.disable()
     try:
         del evidence

@@ -1,7 +1,8 @@
-"""Send salvaged records to a new broker, as an ordinary client.
+"""Send salvaged records to a new broker, as an ordinary client. This is ``cursus restore``.
 
-The n-th record of a saved partition gets the offset n. So the broker's logs show how far a restore
-has come, and an interrupted restore needs no state of its own. No committed offset is set.
+A *salvage* is the directory of JSON lines that ``inspect-db salvage`` writes. The n-th record of a
+saved partition gets the offset n. So the broker's logs show how far a restore has come, and an
+interrupted restore needs no state of its own. A restore commits no consumer offsets.
 
 Start with ``plan``, which compares the saved files (``source``) with the broker. ``apply`` carries
 out the plan with ``topics``, ``records`` and ``snapshots``.

@@ -1,4 +1,7 @@
-"""Carry out a plan. Each step can be repeated, so the next run continues an interrupted one."""
+"""Carry out the plan of a restore: create topics and groups, send the records, and verify them.
+
+Each step is idempotent, so running the restore again continues an interrupted one.
+"""
 
 from __future__ import annotations
 
@@ -13,47 +16,48 @@ from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.formats.topic_pattern import is_pattern
 from cursus.restore import records
 from cursus.restore.plan import PartitionPlan, Plan, TopicPlan
-from cursus.restore.source import Progress, RestoreError, quiet
+from cursus.restore.source import Progress, RestoreError, no_progress
 from cursus.restore.topics import accessible, settings_of
 
 #: The number of partitions that are restored at the same time.
 _CONNECTIONS: Final = 8
 
 
-async def execute(client: Client, plan: Plan, progress: Progress = quiet) -> None:
-    """Restore everything in ``plan``, and read it back. Later findings are added to the plan.
+async def execute(client: Client, plan: Plan, progress: Progress = no_progress) -> None:
+    """Restore everything in ``plan``, and read it back. This can add notes to the plan.
 
     Raises :class:`RestoreError` or a ``CursusError``.
     """
     for topic in plan.topics:
-        unread = [item for item in topic.partitions if item.held is None]
-        if unread and topic.existing is not None:
+        uncompared = [item for item in topic.partitions if item.held is None]
+        if uncompared and topic.existing is not None:
             async with accessible(client, topic.existing):
-                for item in unread:
-                    item.held = await records.compare(client, item.log, topic.existing, quiet)
+                for item in uncompared:
+                    item.held = await records.compare(client, item.log, topic.existing, no_progress)
     async with AsyncExitStack() as stack:
-        links = [Shared(client) for _ in range(_CONNECTIONS)]
-        for link in links:
-            stack.push_async_callback(link.close)
+        connections = [Shared(client) for _ in range(_CONNECTIONS)]
+        for connection in connections:
+            stack.push_async_callback(connection.close)
         for topic in plan.topics:
             async with accessible(client, topic.wanted):
                 for group in [item for item in plan.groups if item.topic == topic.wanted.name]:
-                    await _register(client, plan, group)
-                await _fill(client, links, plan, topic, progress)
+                    await _register_group(client, plan, group)
+                await _restore_topic(client, connections, plan, topic, progress)
     for group in [item for item in plan.groups if is_pattern(item.topic)]:
-        await _register(client, plan, group)
+        await _register_group(client, plan, group)
     for topic in plan.topics:
-        await _confirm(client, topic)
+        await _verify_topic(client, topic)
 
 
-async def _register(client: Client, plan: Plan, group: SavedGroup) -> None:
+async def _register_group(client: Client, plan: Plan, group: SavedGroup) -> None:
+    """Register a group. If the broker rejects it, record it in the plan as left out."""
     count = group.partitions if is_pattern(group.topic) else None
     try:
         await client.register_group(group.group, group.topic, partition_count=count)
     except (BrokerFailed, InvalidRequest, NotFound) as error:
         exists = group.group in await client.groups()
         if exists and (await client.group(group.group)).topic_name == group.topic:
-            return  # it has fewer partitions, which the plan has named
+            return  # it has fewer partitions, which the plan has reported
         plan.left_out.append(f"group {group.group} on {group.topic}: {error.message}")
         plan.groups.remove(group)
         plan.whole = False
@@ -63,28 +67,31 @@ async def _register(client: Client, plan: Plan, group: SavedGroup) -> None:
             plan.positions = [item for item in plan.positions if item.group != group.group]
 
 
-async def _fill(
-    client: Client, links: Sequence[Shared], plan: Plan, topic: TopicPlan, progress: Progress
+async def _restore_topic(
+    client: Client, connections: Sequence[Shared], plan: Plan, topic: TopicPlan, progress: Progress
 ) -> None:
+    """Send and verify the records and snapshots of one topic."""
     were_empty = not any(item.end for item in topic.partitions)
 
-    async def send_records(shared: Shared, item: PartitionPlan) -> None:
+    async def send_records(connection: Shared, item: PartitionPlan) -> None:
         log, held = item.log, item.held
         assert held is not None
         if held.end < log.records:
-            sent = await records.send(client, shared, log, held, progress)
-            if await records.reads_back(client, shared, log, sent, progress):
+            sent = await records.send(client, connection, log, held, progress)
+            if await records.reads_back(client, connection, log, sent, progress):
                 held.compared = held.end
             else:
-                held = item.held = await records.compare(client, log, topic.wanted, quiet)
+                held = item.held = await records.compare(client, log, topic.wanted, no_progress)
         item.end = held.end
 
-    async def send_snapshots(shared: Shared, item: PartitionPlan) -> None:
-        await item.snapshots.send(client, shared, progress, first_time=were_empty)
+    async def send_snapshots(connection: Shared, item: PartitionPlan) -> None:
+        await item.snapshots.send(client, connection, progress, first_time=were_empty)
 
-    await _side_by_side(links, send_records, topic.partitions)
-    await _side_by_side(
-        links, send_snapshots, [it for it in topic.partitions if it.snapshots.count]
+    await _for_each_partition(connections, send_records, topic.partitions)
+    await _for_each_partition(
+        connections,
+        send_snapshots,
+        [partition for partition in topic.partitions if partition.snapshots.count],
     )
     removed = sum(item.end - item.held.compared for item in topic.partitions if item.held)
     if removed:
@@ -95,29 +102,29 @@ async def _fill(
         )
 
 
-async def _side_by_side(
-    links: Sequence[Shared],
+async def _for_each_partition(
+    connections: Sequence[Shared],
     work: Callable[[Shared, PartitionPlan], Awaitable[None]],
     partitions: Sequence[PartitionPlan],
 ) -> None:
     """Work on one partition for each connection, so that the client and the broker rarely wait."""
-    waiting = iter(partitions)
+    remaining = iter(partitions)
 
-    async def take_turns(shared: Shared) -> None:
-        for item in waiting:
-            await work(shared, item)
+    async def process_remaining(connection: Shared) -> None:
+        for item in remaining:
+            await work(connection, item)
 
-    await overlapped(take_turns, links[: len(partitions)])
+    await overlapped(process_remaining, connections[: len(partitions)])
 
 
-async def _confirm(client: Client, topic: TopicPlan) -> None:
+async def _verify_topic(client: Client, topic: TopicPlan) -> None:
     """Compare the settings and the counts once more, after all changes."""
     name = topic.wanted.name
-    found = await client.describe(name)
-    if settings_of(found.definition) != settings_of(topic.wanted):
+    description = await client.describe(name)
+    if settings_of(description.definition) != settings_of(topic.wanted):
         raise RestoreError(f"{name} does not have the planned settings on the broker")
     counts = {item.log.partition: item.log.records for item in topic.partitions}
-    for item in found.partitions:
+    for item in description.partitions:
         if item.hwm != (count := counts.get(item.id, 0)):
             raise RestoreError(
                 f"{name} partition {item.id} ends at offset {item.hwm}, but the salvage has "

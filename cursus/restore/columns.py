@@ -1,4 +1,7 @@
-"""Records as one array for each field, so that neither sending nor comparing needs objects."""
+"""Convert saved and fetched records to one array for each field, and hash those arrays.
+
+``records`` uses this to send and verify a partition without creating an object for each record.
+"""
 
 from __future__ import annotations
 
@@ -20,30 +23,30 @@ _TEXTS: Final = ("payload", *TEXTS[1:])
 
 
 def of_block(block: Block) -> Fields:
-    """The fields of saved records. There must be at least one."""
-    found: dict[str, Any] = {}
+    """Return the fields of saved records. The block must not be empty."""
+    fields: dict[str, Any] = {}
     for name, field in zip(TEXTS, _TEXTS, strict=True):
         if field == "payload" or block.has(name):
-            found[field] = text_column(block.column(name) if block.plain else block.raw(name))
+            fields[field] = text_column(block.column(name) if block.plain else block.raw(name))
     for name in filter(block.has, NUMBERS):
-        found[name] = np.array(block.column(name), np.uint64)
-    return found
+        fields[name] = np.array(block.column(name), np.uint64)
+    return fields
 
 
 def of_page(page: RecordColumns) -> Fields:
-    """The same fields of fetched records."""
-    found: dict[str, Any] = {name: getattr(page, name) for name in NUMBERS}
+    """Return the same fields for records that were fetched from the broker."""
+    fields: dict[str, Any] = {name: getattr(page, name) for name in NUMBERS}
     for name in _TEXTS:
         column = page.text(name)
         if name == "payload" or not column.all_empty:
             sizes = column.length
             data = column.data if column.all_empty else join_rows([column], len(page))
-            found[name] = TextColumn(data, sizes.cumsum() - sizes, sizes)
-    return found
+            fields[name] = TextColumn(data, sizes.cumsum() - sizes, sizes)
+    return fields
 
 
 class Digests:
-    """SHA-256 digests of each field of a run of records, however the run is divided."""
+    """SHA-256 digests of each field of a sequence of records, independent of the batch sizes."""
 
     def __init__(self) -> None:
         self._texts = {name: hashlib.sha256() for name in _TEXTS}
@@ -58,9 +61,9 @@ class Digests:
                 numbers = column.length
                 self._texts[name].update(column.data[: int(numbers.sum())])
             # Zeros are left out, because a field that is absent must give the same digest.
-            places = np.flatnonzero(numbers)
-            pairs = np.empty((len(places), 2), np.uint64)
-            pairs[:, 0], pairs[:, 1] = places + self._count, numbers[places]
+            rows = np.flatnonzero(numbers)
+            pairs = np.empty((len(rows), 2), np.uint64)
+            pairs[:, 0], pairs[:, 1] = rows + self._count, numbers[rows]
             self._numbers[name].update(pairs.tobytes())
         self._count += len(fields["payload"])
 

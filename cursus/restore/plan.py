@@ -1,4 +1,8 @@
-"""Compare a salvage with a broker, and decide what to send. This changes nothing."""
+"""Compare a salvage with a broker, and decide what ``cursus restore`` will send.
+
+Planning changes nothing. It also translates the committed offsets of the groups, because restored
+records get new offsets. A translated offset is a :class:`Position`.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +26,14 @@ from cursus.formats.recovery.positions import LastRecord, Position, dated_name
 from cursus.formats.recovery.salvage_report import Report, SavedGroup
 from cursus.formats.topic_pattern import is_pattern, topic_matches
 from cursus.restore import records
-from cursus.restore.records import Held
+from cursus.restore.records import BrokerProgress
 from cursus.restore.snapshots import Snapshots
-from cursus.restore.source import Progress, RestoreError, Salvage, SavedLog, quiet
-from cursus.restore.topics import admitting, described, settings_of
+from cursus.restore.source import Progress, RestoreError, Salvage, SavedLog, no_progress
+from cursus.restore.topics import admitting, describe_if_exists, settings_of
 from cursus.wire.frame import Command
 
-#: Maximum number of aggregates of a partition that are named one by one.
-_NAMED: Final = 10
+#: Maximum number of aggregates of a partition that are listed one by one.
+_MAX_LISTED: Final = 10
 
 #: For each topic and partition, the old offset of each group.
 _Committed = dict[tuple[str, int], dict[str, int]]
@@ -37,17 +41,21 @@ _Committed = dict[tuple[str, int], dict[str, int]]
 
 @dataclass
 class PartitionPlan:
-    """``held`` is ``None`` until the client can read and compare a log that is not empty."""
+    """The saved records and snapshots of a partition, and how much of them the broker has.
+
+    ``end`` is the end offset on the broker. ``held`` is ``None`` while the broker's log has records
+    that the client has not been allowed to compare yet.
+    """
 
     log: SavedLog
     snapshots: Snapshots
     end: int
-    held: Held | None
+    held: BrokerProgress | None
 
 
 @dataclass
 class TopicPlan:
-    """``existing`` is the definition that the broker has now."""
+    """The definition that a topic should get, and the one that it has on the broker now."""
 
     wanted: TopicDefinition
     existing: TopicDefinition | None
@@ -58,9 +66,9 @@ class TopicPlan:
 class Plan:
     """What a restore does.
 
-    ``left_out`` names the saved data that cannot be carried over, and ``notes`` everything else
+    ``left_out`` describes the saved data that cannot be carried over, and ``notes`` everything else
     that the operator must know. ``positions`` is ``None`` if the salvage has no reliable offsets.
-    ``unknown`` has the reason for each group whose positions it lacks in other cases.
+    Otherwise, ``unknown`` maps each group without reliable offsets to the reason.
     """
 
     salvage: Salvage
@@ -68,25 +76,25 @@ class Plan:
     groups: list[SavedGroup] = field(default_factory=list)
     positions: list[Position] | None = None
     unknown: dict[str, str] = field(default_factory=dict)
-    #: Earlier positions of those groups, and the name of their file.
+    #: Offsets of the ``unknown`` groups from a backup, and the name of the file for them.
     dated: list[Position] = field(default_factory=list)
     dated_name: str = ""
-    #: Positions of those groups that may skip records.
+    #: The last readable offsets of the ``unknown`` groups. They may skip records.
     unproven: list[Position] = field(default_factory=list)
-    #: The topics in which the positions may skip records that came after a loss.
+    #: Topics with a committed offset beyond the log end. It may skip records written after a loss.
     outrun_topics: tuple[str, ...] = ()
     notes: list[str] = field(default_factory=list)
-    #: Those ``notes`` that say that the salvage lacks records or settings.
+    #: The ``notes`` about records or settings that are missing from the salvage.
     lacks: set[str] = field(default_factory=set)
     left_out: list[str] = field(default_factory=list)
     #: Is the salvage complete, unchanged, and restored with all its topics?
     whole: bool = False
-    #: The topics that the law on access names.
+    #: The topics that may allow more access after the restore than before.
     risks: tuple[access_risks.Risk, ...] = ()
 
     @property
     def last_records(self) -> list[LastRecord]:
-        """What ties a file of positions to this restore."""
+        """The last record of each partition. They identify this restore in ``positions.json``."""
         logs = (item.log for topic in self.topics for item in topic.partitions)
         return [
             LastRecord(log.topic, log.partition, log.records - 1, log.last_digest)
@@ -102,7 +110,7 @@ async def plan(
     expected: Expectations | None = None,
     only: Collection[str] = (),
     edited: bool = False,
-    progress: Progress = quiet,
+    progress: Progress = no_progress,
 ) -> Plan:
     """Read the whole salvage, and the records that its topics already have on the broker.
 
@@ -122,16 +130,18 @@ async def plan(
             refusals += error.args
     if refusals:
         raise RestoreError(*refusals)
-    await planner.add_groups(everything=not only)
-    found = planner.found
-    found.risks = planner.risks()
-    later = salvage.report is not None and salvage.report.later_release
-    found.whole = salvage.whole and not (only or planner.changed or found.left_out or later)
-    return found
+    await planner.add_groups(all_topics=not only)
+    result = planner.result
+    result.risks = planner.risks()
+    is_from_later_release = salvage.report is not None and salvage.report.later_release
+    result.whole = salvage.whole and not (
+        only or planner.changed or result.left_out or is_from_later_release
+    )
+    return result
 
 
-def _about(salvage: Salvage) -> Iterator[str]:
-    """Name what a salvage lacks."""
+def _salvage_notes(salvage: Salvage) -> Iterator[str]:
+    """Yield notes about what is missing from a salvage."""
     report = salvage.report
     if report is None:
         yield (
@@ -152,32 +162,36 @@ def _about(salvage: Salvage) -> Iterator[str]:
     yield from report.unknown
     if deleted := sum(item.from_deleted for item in report.partitions):
         yield f"the salvage includes {counted(deleted, 'record')} that retention had removed"
-    yield from _about_losses(report)
+    yield from _loss_notes(report)
     if report.only_topic:
         yield f"the salvage holds only the topic {report.only_topic}"
     yield from report.notes
 
 
-def _about_losses(report: Report) -> Iterator[str]:
+def _loss_notes(report: Report) -> Iterator[str]:
     if names := [f"{item.topic}-{item.partition}" for item in report.losses]:
-        more = f" and {len(names) - _NAMED:,} more" if len(names) > _NAMED else ""
+        more = f" and {len(names) - _MAX_LISTED:,} more" if len(names) > _MAX_LISTED else ""
         yield (
-            f"the salvage may lack records of the partitions {', '.join(names[:_NAMED])}{more}; "
-            "salvage.json has the reasons"
+            f"the salvage may lack records of the partitions "
+            f"{', '.join(names[:_MAX_LISTED])}{more}; salvage.json has the reasons"
         )
 
 
 class _Planner:
+    """Builds a :class:`Plan`, topic by topic and then for the groups."""
+
     def __init__(
         self, client: Client, salvage: Salvage, expected: Expectations, progress: Progress
     ) -> None:
         self._client, self._progress = client, progress
         report = salvage.report
-        self.found = Plan(salvage, notes=[*_about(salvage), *salvage.notes])
-        self.found.lacks.update(_about_losses(report) if report else ())
+        self.result = Plan(salvage, notes=[*_salvage_notes(salvage), *salvage.notes])
+        self.result.lacks.update(_loss_notes(report) if report else ())
         self.changed = False
-        self._saved = {item.topic: item.definition for item in report.topics} if report else {}
-        self._expected = {item.topic: item.definition() for item in expected.topics}
+        self._saved_definitions = (
+            {item.topic: item.definition for item in report.topics} if report else {}
+        )
+        self._expected_settings = {item.topic: item.definition() for item in expected.topics}
         self._policies = expected.policies
         self._logs: dict[str, list[SavedLog]] = defaultdict(list)
         for log in salvage.logs:
@@ -191,29 +205,30 @@ class _Planner:
             **{item.group: item for item in (report.groups if report else ())},
         }
         if report and (report.offsets_replayed or report.exact_groups):
-            self.found.positions = []
-            self.found.unknown = {item.group: item.doubt for item in report.groups if item.doubt}
+            self.result.positions = []
+            self.result.unknown = {item.group: item.doubt for item in report.groups if item.doubt}
         dated = report.dated_positions if report else None
-        self.found.dated_name = dated_name(dated.date) if dated else ""
-        self.found.outrun_topics = report.outrun_topics if report else ()
-        self._exact = _by_partition(report.with_positions if report else ())
-        self._dated = _by_partition(dated.groups if dated else ())
-        self._unproven = _by_partition(report.unproven_positions if report else ())
+        self.result.dated_name = dated_name(dated.date) if dated else ""
+        self.result.outrun_topics = report.outrun_topics if report else ()
+        self._exact = _offsets_by_partition(report.with_positions if report else ())
+        self._dated = _offsets_by_partition(dated.groups if dated else ())
+        self._unproven = _offsets_by_partition(report.unproven_positions if report else ())
         # The broker registers the default group for the first topic that it creates.
         first = getattr(self._groups.get(DEFAULT_GROUP), "topic", None)
-        names = {*self._saved, *self._expected, *self._logs}
+        names = {*self._saved_definitions, *self._expected_settings, *self._logs}
         self.names = sorted(names, key=lambda name: (name != first, name))
 
     # -- topics ----------------------------------------------------------------------------
 
     async def add_topic(self, name: str, edited: bool) -> None:
+        """Plan one topic. Raises :class:`RestoreError` if it cannot be restored."""
         if not layout.is_topic_name(name) or name == layout.INTERNAL_TOPIC:
-            self.found.left_out.append(f"{name}: no client can create a topic with this name")
+            self.result.left_out.append(f"{name}: no client can create a topic with this name")
             return
-        there = await described(self._client, name)
-        existing = there.definition if there else None
+        description = await describe_if_exists(self._client, name)
+        existing = description.definition if description else None
         try:
-            wanted, _ = topic_manifest.patch(existing, name, self._settings(name, existing))
+            wanted, _ = topic_manifest.patch(existing, name, self._choose_settings(name, existing))
         except FormatError as error:
             where = "exists with other settings" if existing else "has invalid settings"
             raise RestoreError(f"{name} {where}: {error.message}") from None
@@ -222,54 +237,61 @@ class _Planner:
         versions = {log.partition: await self._scan(wanted, log) for log in self._logs[name]}
         for log in self._logs[name]:
             snapshots = Snapshots(log, versions, wanted.partitions)
-            topic.partitions.append(await self._partition(topic, log, snapshots, there, edited))
+            topic.partitions.append(
+                await self._plan_partition(topic, log, snapshots, description, edited)
+            )
         saved = {log.partition for log in self._logs[name]}
-        for item in there.partitions if there else ():
+        for item in description.partitions if description else ():
             if item.leo and item.id not in saved:
                 raise RestoreError(
                     f"{name} partition {item.id} holds other records: the salvage has none"
                 )
-        self.found.topics.append(topic)
+        self.result.topics.append(topic)
 
-    def _settings(self, name: str, existing: TopicDefinition | None) -> Mapping[str, Any]:
-        saved, notes = self._saved.get(name), self.found.notes
-        given = settings_of(saved) if saved else {}
-        if not given.get("replication_factor"):  # older manifests do not have it
-            given.pop("replication_factor", None)
-        if name in self._expected:
-            if saved and (changes := _changes(given, self._expected[name])):
+    def _choose_settings(self, name: str, existing: TopicDefinition | None) -> Mapping[str, Any]:
+        """Merge the saved settings of a topic with those from ``--expect``."""
+        saved, notes = self._saved_definitions.get(name), self.result.notes
+        settings = settings_of(saved) if saved else {}
+        if not settings.get("replication_factor"):  # older manifests do not have it
+            settings.pop("replication_factor", None)
+        if name in self._expected_settings:
+            if saved and (changes := _describe_changes(settings, self._expected_settings[name])):
                 notes.append(f"{name}: the file of expectations changes {changes}")
-                if saved.event_sourcing and self._expected[name]["partitions"] != saved.partitions:
+                if (
+                    saved.event_sourcing
+                    and self._expected_settings[name]["partitions"] != saved.partitions
+                ):
                     raise RestoreError(
                         f"{name} must have {counted(saved.partitions, 'partition')}, or the broker "
                         "would look for its aggregates in the wrong ones"
                     )
-            given |= self._expected[name]
+            settings |= self._expected_settings[name]
             if saved is None:
-                self._note_lack(
+                self._note_missing(
                     f"{name}: the salvage lacks its settings, so it gets those of the file of "
-                    f"expectations, with auth_policy {given['auth_policy']}"
+                    f"expectations, with auth_policy {settings['auth_policy']}"
                 )
         elif saved is None:
-            given = self._without_settings(name, existing)
-        if (minimum := given.get("min_in_sync_replicas", 1)) > 1:
-            del given["min_in_sync_replicas"]
-            self.found.left_out.append(
+            settings = self._fallback_settings(name, existing)
+        if (minimum := settings.get("min_in_sync_replicas", 1)) > 1:
+            del settings["min_in_sync_replicas"]
+            self.result.left_out.append(
                 f"{name}: min_in_sync_replicas {minimum}, because a standalone broker has 1 replica"
             )
-        factor = given.get("replication_factor")
+        factor = settings.get("replication_factor")
         if existing and factor not in {None, existing.replication_factor}:
-            del given["replication_factor"]
-            self.found.left_out.append(
+            del settings["replication_factor"]
+            self.result.left_out.append(
                 f"{name}: replication_factor {factor}, because the topic exists with another one"
             )
-        return given
+        return settings
 
-    def _note_lack(self, text: str) -> None:
-        self.found.notes.append(text)
-        self.found.lacks.add(text)
+    def _note_missing(self, text: str) -> None:
+        self.result.notes.append(text)
+        self.result.lacks.add(text)
 
-    def _without_settings(self, name: str, existing: TopicDefinition | None) -> dict[str, Any]:
+    def _fallback_settings(self, name: str, existing: TopicDefinition | None) -> dict[str, Any]:
+        """Return settings for a topic that neither the salvage nor ``--expect`` defines."""
         start = f"{name}: the salvage lacks its settings"
         if existing is not None:
             # After an interruption, nothing would say which policy the topic must get back.
@@ -278,12 +300,12 @@ class _Planner:
                     f"{start}, and this client may not both read and write the topic; "
                     "give the settings with --expect"
                 )
-            self._note_lack(f"{start}, so it keeps those that it has on the broker")
+            self._note_missing(f"{start}, so it keeps those that it has on the broker")
             return {}
         logs = self._logs[name]
         count = max((log.partition + 1 for log in logs), default=1)
         events = any(log.begins_with_event() for log in logs)
-        self._note_lack(
+        self._note_missing(
             f"{start}, so it gets {counted(count, 'partition')}"
             f"{', event sourcing' * events}, default retention and access for everyone; "
             "--expect gives other settings"
@@ -292,21 +314,24 @@ class _Planner:
 
     def _note_settings(self, topic: TopicPlan) -> None:
         wanted, principal = topic.wanted, self._client.address.principal
-        if topic.existing and (changes := _changes(*map(settings_of, (topic.existing, wanted)))):
-            self.found.notes.append(f"{wanted.name} exists; the restore changes {changes}")
+        if topic.existing and (
+            changes := _describe_changes(*map(settings_of, (topic.existing, wanted)))
+        ):
+            self.result.notes.append(f"{wanted.name} exists; the restore changes {changes}")
         if admitting(wanted, principal) != wanted:
-            self.found.notes.append(
+            self.result.notes.append(
                 f"{wanted.name}: its policy excludes this client, so {principal or 'everyone'} may "
                 "read and write the topic until its records are restored and compared"
             )
 
     async def _scan(self, wanted: TopicDefinition, log: SavedLog) -> Mapping[bytes, int]:
+        """Check a saved partition against its topic, and return the versions of its aggregates."""
         if not 0 <= log.partition < wanted.partitions:
             raise RestoreError(
                 f"the salvage has {log}, but the topic would have "
                 f"{counted(wanted.partitions, 'partition')}; give the right number with --expect"
             )
-        saved = self._saved.get(log.topic)
+        saved = self._saved_definitions.get(log.topic)
         has_events = log.snapshot_file.path.exists() or (saved is not None and saved.event_sourcing)
         if has_events and not wanted.event_sourcing:
             raise RestoreError(
@@ -315,15 +340,19 @@ class _Planner:
             )
         log.events = wanted.event_sourcing
         sources = (self._exact, self._dated, self._unproven)
-        committed = [old for it in sources for old in it[log.topic, log.partition].values()]
+        committed = [
+            old
+            for by_partition in sources
+            for old in by_partition[log.topic, log.partition].values()
+        ]
         return await log.scan(committed, self._progress)
 
-    async def _partition(
+    async def _plan_partition(
         self,
         topic: TopicPlan,
         log: SavedLog,
         snapshots: Snapshots,
-        there: Description | None,
+        description: Description | None,
         edited: bool,
     ) -> PartitionPlan:
         existing = topic.existing
@@ -331,118 +360,133 @@ class _Planner:
             if not edited:
                 raise RestoreError(f"{change}; if this is intended, add --edited")
             self.changed = True
-            self.found.notes.append(change)
-        self.found.left_out += _left_out(log, snapshots)
-        ends = there.partitions[log.partition : log.partition + 1] if there else ()
+            self.result.notes.append(change)
+        self.result.left_out += _describe_left_out(log, snapshots)
+        ends = description.partitions[log.partition : log.partition + 1] if description else ()
         end = ends[0].hwm if ends else 0
         records.check_length(log, end)
-        held = None if end else Held()
+        held = None if end else BrokerProgress()
         if end and existing and admitting(existing, self._client.address.principal) == existing:
             held = await records.compare(self._client, log, existing, self._progress)
         return PartitionPlan(log, snapshots, end, held)
 
     def risks(self) -> tuple[access_risks.Risk, ...]:
-        """Apply the law on access to the planned topics."""
-        topics, report = self.found.topics, self.found.salvage.report
+        """Find the planned topics that would allow more access than a known source does."""
+        topics, report = self.result.topics, self.result.salvage.report
 
         def was_protected_by_hand(item: TopicPlan) -> bool:
-            """An open topic proves nothing, because an interrupted restore may have created it."""
-            kept = item.wanted == item.existing and not self._saved.get(item.wanted.name)
+            """Has the operator restricted this topic on the broker, without saved settings?
+
+            An open topic does not count, because an interrupted restore may have created it.
+            """
+            kept = item.wanted == item.existing and not self._saved_definitions.get(
+                item.wanted.name
+            )
             return kept and item.wanted.policy.auth_policy != "open"
 
         wanted = access_risks.policies(
             item.wanted for item in topics if not was_protected_by_hand(item)
         )
-        more = {
+        other_sources = {
             "the broker": access_risks.policies(item.existing for item in topics if item.existing),
             access_risks.EXPECTATIONS: self._policies,
         }
         return (
-            report.risks(wanted, more) if report else access_risks.risks(wanted, more, self._logs)
+            report.risks(wanted, other_sources)
+            if report
+            else access_risks.risks(wanted, other_sources, self._logs)
         )
 
     # -- groups ----------------------------------------------------------------------------
 
-    async def add_groups(self, *, everything: bool) -> None:
-        found = self.found
-        counts = {topic.wanted.name: topic.wanted.partitions for topic in found.topics}
+    async def add_groups(self, *, all_topics: bool) -> None:
+        """Plan the groups and their new offsets. ``all_topics`` means that no topic is excluded."""
+        result = self.result
+        counts = {topic.wanted.name: topic.wanted.partitions for topic in result.topics}
         existing = set(await self._client.groups())
         for name, group in self._groups.items():
-            matched = [
+            partition_counts = [
                 count for topic, count in counts.items() if topic_matches(group.topic, topic)
             ]
-            if not (matched or everything):
+            if not (partition_counts or all_topics):
                 if name == DEFAULT_GROUP and name not in existing:
-                    found.notes.append(
+                    result.notes.append(
                         f"the broker gives {name} to its first topic; to keep it on {group.topic}, "
                         "restore that topic first"
                     )
                 continue
-            now = await self._client.group(name) if name in existing else None
-            count = max(matched, default=1)
+            on_broker = await self._client.group(name) if name in existing else None
+            count = max(partition_counts, default=1)
             if is_pattern(group.topic):
                 count = group.partitions or count
-            if now is not None and now.topic_name != group.topic:
-                reason = f"it reads {now.topic_name} on the broker"
+            if on_broker is not None and on_broker.topic_name != group.topic:
+                reason = f"it reads {on_broker.topic_name} on the broker"
             elif "," in group.topic:
                 reason = "a group of this broker cannot list several topics"
-            elif not (matched or is_pattern(group.topic)):
+            elif not (partition_counts or is_pattern(group.topic)):
                 reason = "the topic is not restored"
             elif not _is_sendable(group):
                 reason = "the protocol cannot carry its name"
             else:
-                count = now.partition_count if now else count
+                count = on_broker.partition_count if on_broker else count
                 if group.partitions not in {0, count}:
-                    found.notes.append(
+                    result.notes.append(
                         f"group {name} read {counted(group.partitions, 'partition')} of "
                         f"{group.topic}, and will read {count}"
                     )
-                if now is not None and now.members:
-                    found.notes.append(f"group {name} has members, which read the records again")
-                found.groups.append(SavedGroup(name, group.topic, {}, count))
+                if on_broker is not None and on_broker.members:
+                    result.notes.append(f"group {name} has members, which read the records again")
+                result.groups.append(SavedGroup(name, group.topic, {}, count))
                 continue
-            found.left_out.append(f"group {name} on {group.topic}, because {reason}")
-        found.dated, found.unproven = self._positions(self._dated), self._positions(self._unproven)
-        if found.positions is not None:
-            found.positions = self._positions(self._exact)
+            result.left_out.append(f"group {name} on {group.topic}, because {reason}")
+        result.dated, result.unproven = (
+            self._translate_offsets(self._dated),
+            self._translate_offsets(self._unproven),
+        )
+        if result.positions is not None:
+            result.positions = self._translate_offsets(self._exact)
 
-    def _positions(self, committed: _Committed) -> list[Position]:
-        carried = {group.group for group in self.found.groups}
-        found = (
+    def _translate_offsets(self, committed: _Committed) -> list[Position]:
+        """Translate the old offsets of the restored groups."""
+        restored_groups = {group.group for group in self.result.groups}
+        positions = (
             Position(group, log.topic, log.partition, log.positions[old], old)
-            for topic in self.found.topics
+            for topic in self.result.topics
             for log in (item.log for item in topic.partitions)
             for group, old in committed[log.topic, log.partition].items()
-            if group in carried
+            if group in restored_groups
         )
-        return sorted(found, key=lambda item: item.group)
+        return sorted(positions, key=lambda item: item.group)
 
 
-def _by_partition(groups: Iterable[SavedGroup]) -> _Committed:
-    found: _Committed = defaultdict(dict)
+def _offsets_by_partition(groups: Iterable[SavedGroup]) -> _Committed:
+    committed: _Committed = defaultdict(dict)
     for group in groups:
         for topic, offsets in group.offsets.items():
             for partition, offset in offsets.items():
-                found[topic, partition][group.group] = offset
-    return found
+                committed[topic, partition][group.group] = offset
+    return committed
 
 
-def _changes(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
-    def shown(value: object) -> str:
+def _describe_changes(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
+    """Describe the settings that differ, or return an empty string."""
+
+    def format_value(value: object) -> str:
         return f"[{','.join(value)}]" if isinstance(value, tuple) else str(value)
 
     return ", ".join(
-        f"{name} from {shown(old.get(name, 'default'))} to {shown(value)}"
+        f"{name} from {format_value(old.get(name, 'default'))} to {format_value(value)}"
         for name, value in new.items()
         if old.get(name) != value
     )
 
 
-def _left_out(log: SavedLog, snapshots: Snapshots) -> Iterator[str]:
-    for key, (count, version) in islice(log.held_back.items(), _NAMED):
+def _describe_left_out(log: SavedLog, snapshots: Snapshots) -> Iterator[str]:
+    """Describe the events and snapshots of a partition that cannot be sent."""
+    for key, (count, version) in islice(log.held_back.items(), _MAX_LISTED):
         name = key.decode("utf-8", "surrogateescape")
         yield f"{log}: {counted(count, 'event')} of {name}, because version {version} is missing"
-    if rest := [count for count, _ in islice(log.held_back.values(), _NAMED, None)]:
+    if rest := [count for count, _ in islice(log.held_back.values(), _MAX_LISTED, None)]:
         aggregates = counted(len(rest), "more aggregate")
         yield f"{log}: {counted(sum(rest), 'event')} of {aggregates} with a missing version"
     for reason, count in snapshots.left_out.items():

@@ -1,7 +1,8 @@
-"""Check that a file of positions was written for the logs that a broker has now.
+"""Check that a ``positions.json`` belongs to the logs that a broker has now.
 
-Each recovery numbers the records anew. So the offsets of another recovery point at other records,
-and a group that is moved too far can never go back.
+``cursus offset reset --from`` calls this before it commits anything. Each recovery renumbers the
+records. So the offsets of another recovery point at other records, and a group that is moved too
+far can never go back. The file has a digest of the last record of each partition for this check.
 """
 
 from __future__ import annotations
@@ -16,30 +17,36 @@ from cursus.restore.source import digest_of
 
 
 @dataclass
-class Match:
-    """``differences`` are signs of another recovery. ``unchecked`` names partitions."""
+class MatchResult:
+    """The result of the check.
+
+    ``differences`` describes each sign that the file is from another recovery. ``unchecked`` lists
+    the partitions whose last restored record no longer exists.
+    """
 
     differences: list[str] = field(default_factory=list)
     unchecked: list[str] = field(default_factory=list)
 
 
-async def match(client: Client, topics: Iterable[str], expected: Iterable[LastRecord]) -> Match:
+async def match_last_records(
+    client: Client, topics: Iterable[str], expected: Iterable[LastRecord]
+) -> MatchResult:
     """Look for the ``expected`` records of these topics. Raises a ``CursusError``."""
-    found, logs = Match(), {topic: await client.offsets(topic) for topic in topics}
+    result, logs = MatchResult(), {topic: await client.offsets(topic) for topic in topics}
     for last in (item for item in expected if item.topic in logs):
         name = f"{last.topic} partition {last.partition}"
         log = logs[last.topic][last.partition : last.partition + 1]
         if (end := log[0].latest if log else 0) <= last.offset:
-            found.differences.append(
+            result.differences.append(
                 f"{name} ends at offset {end}, but the file expects a record at {last.offset}"
             )
             continue
         record = await _record_at(client, last) if log[0].earliest <= last.offset else None
         if record is None and await _may_be_removed(client, last):
-            found.unchecked.append(name)
+            result.unchecked.append(name)
         elif record is None or digest_of(row_of(record)) != last.sha256:
-            found.differences.append(f"{name} has another record at offset {last.offset}")
-    return found
+            result.differences.append(f"{name} has another record at offset {last.offset}")
+    return result
 
 
 async def _record_at(client: Client, last: LastRecord) -> Record | None:
@@ -57,7 +64,10 @@ async def _record_at(client: Client, last: LastRecord) -> Record | None:
 
 
 async def _may_be_removed(client: Client, last: LastRecord) -> bool:
-    """Otherwise an offset without a record is a transaction marker, which no restore writes."""
+    """Can retention or compaction have removed this record?
+
+    If not, an offset without a record is a transaction marker, which no restore writes.
+    """
     if (await client.offsets(last.topic))[last.partition].earliest > last.offset:
         return True
     return "compact" in (await client.describe(last.topic)).definition.policy.cleanup_policy

@@ -5,7 +5,7 @@ So all restores use one producer ID, and each continues the numbering of the las
 Both then give a record the same sequence number, and the broker stores it once.
 
 What a restore has just sent is read back and compared by its digests, so the lines are not read
-again. In all other cases, and to name a difference, the log is compared record by record.
+again. In all other cases, and to locate a difference, the log is compared record by record.
 
 Source: docs/spec/wire-v2.md, section 8.2.
 """
@@ -43,7 +43,7 @@ row_of: Final = attrgetter(*Content._fields)
 
 
 @dataclass
-class Held:
+class BrokerProgress:
     """The part of a saved partition that the broker has.
 
     ``end`` is the end of its log. ``compared`` is lower if retention or compaction has removed
@@ -58,13 +58,13 @@ class Held:
 
 async def compare(
     client: Client, log: SavedLog, topic: TopicDefinition, progress: Progress
-) -> Held:
+) -> BrokerProgress:
     """Read the broker's log. Raises :class:`RestoreError` unless it begins like the saved one."""
     offsets = (await client.offsets(log.topic))[log.partition]
     end = offsets.latest
     check_length(log, end)
     if not end:
-        return Held()
+        return BrokerProgress()
     if offsets.earliest == end:
         raise RestoreError(
             f"{log} cannot be compared with the salvage, because retention has deleted all its "
@@ -72,7 +72,7 @@ async def compare(
             "retention limits from --expect if they must stay"
         )
     compacted = "compact" in topic.policy.cleanup_policy
-    saved, at, compared = chain.from_iterable(block.rows for block in log.contents()), 0, 0
+    saved, next_offset, compared = chain.from_iterable(block.rows for block in log.contents()), 0, 0
     last: Record | None = None
     reader = Consumer(
         client, log.topic, partitions=[log.partition], until="end", committed_only=False
@@ -81,55 +81,66 @@ async def compare(
         while page := await reader.get_many():
             # Retention removes whole segments, so it never leaves a gap inside a page.
             if not compacted and page[-1].offset - page[0].offset >= len(page):
-                raise _other(log, f"offsets after {page[0].offset} have no record")
+                raise _other_records_error(log, f"offsets after {page[0].offset} have no record")
             last = page[-1]
-            if (offset := _first_difference(page, saved, at)) is not None:
-                raise _other(log, f"the record at offset {offset} is not the saved one")
-            at = last.offset + 1
+            if (offset := _first_difference(page, saved, next_offset)) is not None:
+                raise _other_records_error(
+                    log, f"the record at offset {offset} is not the saved one"
+                )
+            next_offset = last.offset + 1
             compared += len(page)
             progress("comparing", len(page))
-    if last is None or at < end:
-        raise _other(log, f"the record at offset {end - 1} cannot be compared")
-    ours = last.producer_id == RESTORE_PRODUCER.encode() and last.epoch + last.sequence == at
-    return Held(at, compared, last.epoch if ours else at)
+    if last is None or next_offset < end:
+        raise _other_records_error(log, f"the record at offset {end - 1} cannot be compared")
+    written_by_restore = (
+        last.producer_id == RESTORE_PRODUCER.encode() and last.epoch + last.sequence == next_offset
+    )
+    return BrokerProgress(next_offset, compared, last.epoch if written_by_restore else next_offset)
 
 
 def check_length(log: SavedLog, end: int) -> None:
     """Raise :class:`RestoreError` if a log that ends at ``end`` is longer than the saved one."""
     if end > log.records:
         saved = counted(log.records, "record")
-        raise _other(log, f"its log ends at offset {end}, but the salvage has {saved}")
+        raise _other_records_error(
+            log, f"its log ends at offset {end}, but the salvage has {saved}"
+        )
 
 
-def _other(log: SavedLog, sign: str) -> RestoreError:
-    return RestoreError(f"{log} holds other records: {sign}")
+def _other_records_error(log: SavedLog, reason: str) -> RestoreError:
+    return RestoreError(f"{log} holds other records: {reason}")
 
 
-def _first_difference(page: Sequence[Record], saved: Iterator[Row], at: int) -> int | None:
-    """Compare a page with the saved records, of which the next one has the offset ``at``."""
+def _first_difference(page: Sequence[Record], saved: Iterator[Row], next_offset: int) -> int | None:
+    """Return the first offset at which a page differs. ``saved`` continues at ``next_offset``."""
     first = page[0].offset
     if page[-1].offset - first + 1 == len(page):
-        wanted = list(islice(saved, first - at, first - at + len(page)))
-        if list(map(row_of, page)) == wanted and not any(map(attrgetter("transactional_id"), page)):
+        expected = list(islice(saved, first - next_offset, first - next_offset + len(page)))
+        if list(map(row_of, page)) == expected and not any(
+            map(attrgetter("transactional_id"), page)
+        ):
             return None
-        saved, at = iter(wanted), first
+        saved, next_offset = iter(expected), first
     for record in page:
-        row = next(islice(saved, record.offset - at, None), None)
+        row = next(islice(saved, record.offset - next_offset, None), None)
         if record.transactional_id or row_of(record) != row:
             return record.offset
-        at = record.offset + 1
+        next_offset = record.offset + 1
     return None
 
 
 async def send(
-    client: Client, shared: Shared, log: SavedLog, held: Held, progress: Progress
+    client: Client, connection: Shared, log: SavedLog, held: BrokerProgress, progress: Progress
 ) -> Digests:
-    """Send the records that the broker lacks, and advance ``held``. The digests cover the log."""
+    """Send the records that the broker is missing, and advance ``held``.
+
+    Returns the digests of the whole saved log.
+    """
     digests = Digests()
-    batches = _after(log.contents(), held.end, digests)
+    batches = _batches_after(log.contents(), held.end, digests)
     batch = next(batches, None)
     while batch is not None:
-        storing = asyncio.ensure_future(_store(client, shared, log, held, batch))
+        storing = asyncio.ensure_future(_store_batch(client, connection, log, held, batch))
         try:
             progress("sending", len(batch["payload"]))
             await asyncio.sleep(0)  # the broker stores this batch while the next one is read
@@ -141,7 +152,8 @@ async def send(
     return digests
 
 
-def _after(blocks: Iterator[Block], skipped: int, digests: Digests) -> Iterator[Fields]:
+def _batches_after(blocks: Iterator[Block], skipped: int, digests: Digests) -> Iterator[Fields]:
+    """Yield the batches after the first ``skipped`` records, and add all records to ``digests``."""
     for block in blocks:
         if block.lines:
             digests.add(fields := columns.of_block(block))
@@ -151,63 +163,80 @@ def _after(blocks: Iterator[Block], skipped: int, digests: Digests) -> Iterator[
 
 
 async def reads_back(
-    client: Client, shared: Shared, log: SavedLog, sent: Digests, progress: Progress
+    client: Client, connection: Shared, log: SavedLog, sent: Digests, progress: Progress
 ) -> bool:
     """Does the broker serve exactly these records? If not, :func:`compare` finds the reason."""
-    name, read, at = f"reader-{client.unique_name()}", Digests(), 0
-    given = {"topic": log.topic, "partition": log.partition, "group": name, "member": name}
-    given["isolation"] = "read_uncommitted"
-    while at < log.records:
+    name, fetched, next_offset = f"reader-{client.unique_name()}", Digests(), 0
+    request = {"topic": log.topic, "partition": log.partition, "group": name, "member": name}
+    request["isolation"] = "read_uncommitted"
+    while next_offset < log.records:
         try:
-            data = await client.ask(Command.CONSUME, given | {"offset": at}, shared=shared)
+            data = await client.ask(
+                Command.CONSUME, request | {"offset": next_offset}, shared=connection
+            )
             head, count, position = decode_head(data)
         except (CursusError, WireError):
             return False
-        if (found := read_records(data, position, count, head)) is None:
+        if (decoded := read_records(data, position, count, head)) is None:
             return False
-        page = found[0]
-        in_place = np.array_equal(page.offset, np.arange(at, at + count, dtype=np.uint64))
-        if not (in_place and page.transactional_id.all_empty and page.control_type.all_empty):
+        page = decoded[0]
+        has_expected_offsets = np.array_equal(
+            page.offset, np.arange(next_offset, next_offset + count, dtype=np.uint64)
+        )
+        if not (
+            has_expected_offsets and page.transactional_id.all_empty and page.control_type.all_empty
+        ):
             return False
-        read.add(columns.of_page(page))
-        at += count
+        fetched.add(columns.of_page(page))
+        next_offset += count
         progress("comparing", count)
-    return at == log.records and read.result() == sent.result()
+    return next_offset == log.records and fetched.result() == sent.result()
 
 
-async def _store(client: Client, shared: Shared, log: SavedLog, held: Held, batch: Fields) -> None:
+async def _store_batch(
+    client: Client, connection: Shared, log: SavedLog, held: BrokerProgress, batch: Fields
+) -> None:
+    """Publish a batch, and check that it landed at the expected offset.
+
+    If the broker has forgotten the producer, the sequence numbers start again in a new epoch.
+    """
     try:
-        last = await _publish(client, shared, log, held, batch)
+        last = await _publish(client, connection, log, held, batch)
     except CursusError as error:
         if reasons.FIRST_SEQUENCE not in error.message or isinstance(error, OutcomeUnknown):
             raise
         held.epoch = held.end
-        last = await _publish(client, shared, log, held, batch)
+        last = await _publish(client, connection, log, held, batch)
     held.end += len(batch["payload"])
     if last != held.end - 1:
-        raise _other(log, "another client is writing to it")
+        raise _other_records_error(log, "another client is writing to it")
 
 
-async def _publish(client: Client, shared: Shared, log: SavedLog, held: Held, batch: Fields) -> int:
-    """Return the offset of the last record. The sequence numbers make every repetition safe."""
+async def _publish(
+    client: Client, connection: Shared, log: SavedLog, held: BrokerProgress, batch: Fields
+) -> int:
+    """Publish a batch, with retries, and return the offset of its last record.
+
+    The sequence numbers make every retry safe.
+    """
     head = BatchHead(log.topic.encode(), log.partition, "all", True, 0, 0)
     numbering = Numbering(RESTORE_PRODUCER, held.epoch, held.end - held.epoch + 1)
     loop = asyncio.get_running_loop()
-    deadline, doubt = loop.time() + client.timeout, None
+    deadline, unknown_outcome = loop.time() + client.timeout, None
     while True:
         try:
-            link = await shared.link(deadline)
-            answer = await link.ask(
+            link = await connection.link(deadline)
+            response = await link.ask(
                 Command.PUBLISH, encode_columns(batch, head, numbering), deadline
             )
             client.backoff.served()
-            return responses.last_offset(answer)
+            return responses.last_offset(response)
         except WireError as error:
             raise unsendable(error) from error
         except CursusError as error:
-            lost = isinstance(error, OutcomeUnknown)
-            doubt = error if lost else doubt
+            is_unknown = isinstance(error, OutcomeUnknown)
+            unknown_outcome = error if is_unknown else unknown_outcome
             pause = client.backoff.wait(error)
-            if not (lost or error.passing) or loop.time() + pause >= deadline:
-                raise (doubt or error) from None
+            if not (is_unknown or error.passing) or loop.time() + pause >= deadline:
+                raise (unknown_outcome or error) from None
         await asyncio.sleep(pause)

@@ -20,9 +20,9 @@ from cursus.restore.source import Content, Progress, RestoreError, SavedLog
 from cursus.wire.frame import Command
 
 _Versions = Mapping[int, Mapping[bytes, int]]
-#: Limits for the snapshots that wait for their answers at the same time.
-_GROUP: Final = 64
-_GROUP_BYTES: Final = 1 << 20
+#: Limits for the snapshots that wait for their responses at the same time.
+_MAX_BATCH_SNAPSHOTS: Final = 64
+_MAX_BATCH_BYTES: Final = 1 << 20
 
 
 class Snapshots:
@@ -40,7 +40,7 @@ class Snapshots:
         for number, (_, item) in enumerate(log.snapshot_file.checked()):
             if not 0 < item.aggregate_version <= versions[log.partition].get(item.key, 0):
                 reason = "the events up to their version are not restored"
-            elif _served_from(item.key, versions, partitions) != log.partition:
+            elif _serving_partition(item.key, versions, partitions) != log.partition:
                 reason = "the broker serves their key from another partition"
             elif not _is_text(item):
                 reason = "the protocol cannot carry their key or value unchanged"
@@ -51,51 +51,56 @@ class Snapshots:
             self._omitted.add(number)
 
     async def send(
-        self, client: Client, shared: Shared, progress: Progress, *, first_time: bool
+        self, client: Client, connection: Shared, progress: Progress, *, first_time: bool
     ) -> None:
         """Send the snapshots that follow the broker's current one of each key.
 
         ``first_time`` says that the topic had no events, so that it cannot have had snapshots.
         """
 
-        async def ask(command: Command, item: Content, **fields: object) -> bytes:
-            given = {"topic": self._log.topic, "key": item.key, **fields}
-            return await client.ask(command, given, shared=shared)
+        async def request(command: Command, item: Content, **fields: object) -> bytes:
+            arguments = {"topic": self._log.topic, "key": item.key, **fields}
+            return await client.ask(command, arguments, shared=connection)
 
         async def save(item: Content) -> None:
-            await ask(
+            await request(
                 Command.SAVE_SNAPSHOT, item, version=item.aggregate_version, message=item.value
             )
 
         async def read(item: Content) -> int:
             # Only hashes are kept, because a snapshot can be large.
-            now = snapshot_in(await ask(Command.READ_SNAPSHOT, item))
-            return hash(now and (now.version, now.value))
+            current = snapshot_in(await request(Command.READ_SNAPSHOT, item))
+            return hash(current and (current.version, current.value))
 
-        done = {} if first_time else await self._current(read)
+        already_sent = {} if first_time else await self._find_served_snapshots(read)
         last = {}
-        for group in self._groups():
-            await overlapped(save, [item for n, item in group if n > done.get(item.key, -1)])
-            last.update({item.key: number for number, item in group})
-            progress("snapshots", len(group))
-        if await self._current(read) != last:
+        for batch in self._batches():
+            await overlapped(
+                save, [item for n, item in batch if n > already_sent.get(item.key, -1)]
+            )
+            last.update({item.key: number for number, item in batch})
+            progress("snapshots", len(batch))
+        if await self._find_served_snapshots(read) != last:
             raise RestoreError(f"{self._log}: the broker does not serve the saved snapshots")
 
-    def _groups(self) -> Iterator[list[tuple[int, Content]]]:
-        """Snapshots that are sent together. A repetition can reorder them, so their keys differ."""
-        group: dict[bytes, tuple[int, Content]] = {}
+    def _batches(self) -> Iterator[list[tuple[int, Content]]]:
+        """Yield batches of numbered snapshots to send together.
+
+        A retry can reorder a batch, so each key occurs only once in it.
+        """
+        batch: dict[bytes, tuple[int, Content]] = {}
         size = 0
         for number, (_, item) in enumerate(self._log.snapshot_file):
             if number in self._omitted:
                 continue
-            if item.key in group or len(group) == _GROUP or size > _GROUP_BYTES:
-                yield list(group.values())
-                group, size = {}, 0
-            group[item.key] = number, item
+            if item.key in batch or len(batch) == _MAX_BATCH_SNAPSHOTS or size > _MAX_BATCH_BYTES:
+                yield list(batch.values())
+                batch, size = {}, 0
+            batch[item.key] = number, item
             size += len(item.value)
-        yield list(group.values())
+        yield list(batch.values())
 
-    async def _current(
+    async def _find_served_snapshots(
         self, read: Callable[[Content], Coroutine[Any, Any, int]]
     ) -> dict[bytes, int]:
         """For each key, the number of the saved snapshot that the broker serves.
@@ -103,29 +108,33 @@ class Snapshots:
         Raises :class:`RestoreError` if it serves another one, which sending would replace.
         """
         served: dict[bytes, int] = {}
-        found = {}
-        for group in self._groups():
-            new = [item for _, item in group if item.key not in served]
+        numbers = {}
+        for batch in self._batches():
+            new = [item for _, item in batch if item.key not in served]
             served.update(zip((item.key for item in new), await overlapped(read, new), strict=True))
-            for number, item in group:
+            for number, item in batch:
                 if served[item.key] == hash((item.aggregate_version, item.value)):
-                    found[item.key] = number
+                    numbers[item.key] = number
         for key, value in served.items():
-            if key not in found and value != hash(None):
+            if key not in numbers and value != hash(None):
                 raise RestoreError(
                     f"{self._log} holds a snapshot of {key.decode()} that is not in the salvage"
                 )
-        return found
+        return numbers
 
 
-def _served_from(key: bytes, versions: _Versions, partitions: int) -> int:
-    """An aggregate stays in its partition when the topic grows, so the broker searches for it."""
-    holders = [number for number, known in versions.items() if key in known]
-    home = by_hash(key, partitions)
-    return home if home in holders else min(holders)
+def _serving_partition(key: bytes, versions: _Versions, partitions: int) -> int:
+    """Return the partition from which the broker serves an aggregate.
+
+    An aggregate stays in its partition when the topic grows, so the broker searches for it.
+    """
+    candidates = [number for number, known in versions.items() if key in known]
+    hashed = by_hash(key, partitions)
+    return hashed if hashed in candidates else min(candidates)
 
 
 def _is_text(item: Content) -> bool:
+    """Can the text protocol carry this snapshot unchanged?"""
     try:
         sendable(Command.SAVE_SNAPSHOT, {"key": item.key.decode(), "message": item.value.decode()})
     except (InvalidRequest, UnicodeDecodeError):

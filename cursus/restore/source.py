@@ -1,9 +1,12 @@
-"""The files of a salvage. :mod:`cursus.formats.recovery.salvage_report` describes them.
+"""Read and check the files of a salvage, for ``cursus restore``.
 
-Files are read in blocks, so memory grows only with the number of aggregates in a topic. A block
-that a salvage wrote is decoded at once. Reading line by line defines the result, and takes over at
-the first block that somebody has edited. A file with the checksum of the report has no such block,
-so its lines are not encoded again to find one.
+A salvage has a report (:mod:`cursus.formats.recovery.salvage_report`) and a file of JSON lines for
+each partition. Files are read in blocks, so memory grows only with the number of aggregates in a
+topic.
+
+Reading line by line defines the result. As a fast path, a block that is exactly as ``inspect-db
+salvage`` wrote it is decoded at once. The line-by-line reader takes over at the first block that
+somebody has edited. If a file matches the checksum in the report, the test for edits is skipped.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ _BLOCK_BYTES: Final = 1 << 19
 #: JSON needs at most six bytes for a byte of a record.
 _LONGEST_LINE: Final = 7 * MAX_RECORD_BYTES
 _SNAPSHOTS: Final = "snapshots"
-#: The folders that are never sent, and what they hold.
+#: The directories that are never sent, and what they hold.
 _UNSENT: Final = {
     "undecided": "records of aborted and undecided transactions",
     "conflicting": "records with the offset of another record",
@@ -46,7 +49,7 @@ _UNSENT: Final = {
 }
 
 
-def quiet(_stage: str, _records: int) -> None:
+def no_progress(_stage: str, _records: int) -> None:
     """Show no progress."""
 
 
@@ -68,15 +71,15 @@ class Content(NamedTuple):
 #: The fields of :class:`Content` by their kind.
 TEXTS: Final = ("value", "key", "event_type", "metadata")
 NUMBERS: Final = ("schema_version", "aggregate_version")
-#: A :class:`Content` as a plain tuple, with the event type as the text that a consumer gets.
+#: A :class:`Content` as an ordinary tuple, with the event type as the text that a consumer gets.
 Row = tuple[bytes, bytes, str, int, int, bytes]
 
 
 def digest_of(row: Row) -> str:
-    """The SHA-256 digest that files of positions store. Each field follows its length."""
+    """Return the SHA-256 of a record for ``positions.json``. Fields are length-prefixed."""
     value, key, event_type, schema, version, metadata = row
-    kind = event_type.encode("utf-8", "surrogateescape")
-    parts = (value, key, kind, b"%d" % schema, b"%d" % version, metadata)
+    type_bytes = event_type.encode("utf-8", "surrogateescape")
+    parts = (value, key, type_bytes, b"%d" % schema, b"%d" % version, metadata)
     return hashlib.sha256(b"".join(b"%d:%b" % (len(part), part) for part in parts)).hexdigest()
 
 
@@ -122,7 +125,7 @@ class Block(NamedTuple):
         return list(zip(values, keys, types, schemas, versions, metadata, strict=True))
 
     def only(self, lines: Iterable[RecordLine]) -> Block:
-        """Some of the records. ``text`` remains that of all."""
+        """Return a block with only these records. Its ``text`` is still that of the whole block."""
         return self._replace(lines=list(lines))
 
 
@@ -144,11 +147,11 @@ class LinesFile:
     def __iter__(self) -> Iterator[tuple[RecordLine, Content]]:
         if not self.path.exists():
             return
-        for number, line in _lines(self.path):
+        for number, line in _read_lines(self.path):
             try:
                 if (line.topic, line.partition) != self._key:
                     raise ValueError("it must name {} and partition {}".format(*self._key))
-                yield line, _content(line)
+                yield line, _decode_content(line)
             except ValueError as error:
                 raise RestoreError(f"{self.path}: line {number}: {error}") from None
 
@@ -169,9 +172,9 @@ class LinesFile:
             if self.path.is_file():
                 plain = jsonl.plain_decoder(*self._key) if self.verbatim else None
                 with self.path.open("rb") as file:
-                    while text := _next_lines(file):
+                    while text := _read_block(file):
                         lines = plain(text) if plain else None
-                        block = Block(lines, text, True) if lines else self._as_written(text)
+                        block = Block(lines, text, True) if lines else self._decode_unedited(text)
                         if block is None:
                             break
                         count += len(block.lines)
@@ -179,7 +182,7 @@ class LinesFile:
         except OSError as error:
             raise RestoreError(f"{self.path}: {error.strerror}") from error
         if text:
-            yield from _in_blocks(line for line, _ in islice(self, count, None))
+            yield from _group_into_blocks(line for line, _ in islice(self, count, None))
 
     def checked_blocks(self) -> Iterator[Block]:
         """Like :meth:`blocks`, and compare the file with the report.
@@ -196,8 +199,8 @@ class LinesFile:
         else:
             self._compare(count, digest.hexdigest())
 
-    def _as_written(self, text: bytes) -> Block | None:
-        """Return ``None`` unless all lines are valid. Reading them one by one names the error."""
+    def _decode_unedited(self, text: bytes) -> Block | None:
+        """Decode an unedited block. Return ``None`` if the line-by-line reader must take over."""
         lines = jsonl.as_written(text)
         if not lines or set(map(attrgetter("topic", "partition"), lines)) != {self._key}:
             return None
@@ -213,6 +216,7 @@ class LinesFile:
         return block
 
     def _compare(self, count: int, sha256: str) -> None:
+        """Set ``change`` if the count or the checksum differs from the report."""
         if self.count is not None and count != self.count:
             state = f"has {counted(count, 'line')}" if self.path.exists() else "is missing"
             self.change = f"{self.path} {state}, but the salvage wrote {self.count:,}"
@@ -220,7 +224,8 @@ class LinesFile:
             self.change = f"{self.path} has changed since the salvage wrote it"
 
 
-def _next_lines(file: BinaryIO) -> bytes:
+def _read_block(file: BinaryIO) -> bytes:
+    """Read about one block, up to the end of a line."""
     text = file.read(_BLOCK_BYTES)
     if end := text.rfind(b"\n") + 1:
         file.seek(end - len(text), os.SEEK_CUR)
@@ -228,7 +233,7 @@ def _next_lines(file: BinaryIO) -> bytes:
     return text + file.readline(_LONGEST_LINE)
 
 
-def _in_blocks(items: Iterable[RecordLine]) -> Iterator[Block]:
+def _group_into_blocks(items: Iterable[RecordLine]) -> Iterator[Block]:
     lines: list[RecordLine] = []
     text = bytearray()
     for line in items:
@@ -242,7 +247,7 @@ def _in_blocks(items: Iterable[RecordLine]) -> Iterator[Block]:
         yield Block(lines, bytes(text))
 
 
-def _lines(path: Path) -> Iterator[tuple[int, RecordLine]]:
+def _read_lines(path: Path) -> Iterator[tuple[int, RecordLine]]:
     try:
         if not path.is_file():
             raise ValueError("it is not a regular file")
@@ -257,8 +262,8 @@ def _lines(path: Path) -> Iterator[tuple[int, RecordLine]]:
         raise RestoreError(f"{path}: {error}") from None
 
 
-def _content(line: RecordLine) -> Content:
-    found = Content(
+def _decode_content(line: RecordLine) -> Content:
+    content = Content(
         raw(line.value),
         raw(line.key),
         raw(line.event_type),
@@ -266,9 +271,11 @@ def _content(line: RecordLine) -> Content:
         line.aggregate_version,
         raw(line.metadata),
     )
-    _require_sizes(max(map(len, (found.key, found.event_type, found.metadata))), len(found.value))
-    _require_versions(found.schema_version, found.aggregate_version)
-    return found
+    _require_sizes(
+        max(map(len, (content.key, content.event_type, content.metadata))), len(content.value)
+    )
+    _require_versions(content.schema_version, content.aggregate_version)
+    return content
 
 
 def _require_sizes(text: int, value: int) -> None:
@@ -317,34 +324,34 @@ class SavedLog:
             yield block
 
     async def scan(self, committed: Collection[int], progress: Progress) -> dict[bytes, int]:
-        """Check and count the records, and find the new place of each ``committed`` offset.
+        """Check and count the records, and find the new offset for each ``committed`` offset.
 
         Returns the version that each aggregate will have.
         """
-        order, assumed = EventOrder(), self.file.verbatim
-        waiting, count = sorted(set(committed), reverse=True), 0
+        order, was_verbatim = EventOrder(), self.file.verbatim
+        untranslated, count = sorted(set(committed), reverse=True), 0
         for block in self._sendable(self.file.checked_blocks(), order):
-            offsets = block.offsets if waiting else []
+            offsets = block.offsets if untranslated else []
             if offsets and (
-                None in offsets or max(filter(None, offsets), default=0) >= waiting[-1]
+                None in offsets or max(filter(None, offsets), default=0) >= untranslated[-1]
             ):
                 for new, old in enumerate(offsets, count):
                     # Nobody knows whether a group has read a record without an offset.
-                    while waiting and (old is None or old >= waiting[-1]):
-                        self.positions[waiting.pop()] = new
+                    while untranslated and (old is None or old >= untranslated[-1]):
+                        self.positions[untranslated.pop()] = new
             count += len(block.lines)
             if block.lines:
                 self.last_digest = digest_of(block.only(block.lines[-1:]).rows[0])
             progress("checking", len(block.lines))
             await asyncio.sleep(0)
-        if assumed and not self.file.verbatim:
-            return await self.scan(committed, quiet)
+        if was_verbatim and not self.file.verbatim:
+            return await self.scan(committed, no_progress)
         self.records, self.held_back = count, order.held_back
-        self.positions.update(dict.fromkeys(waiting, count))
+        self.positions.update(dict.fromkeys(untranslated, count))
         if self.saved is not None and not self.saved.complete:
             # If the log has lost its end, records from the journal reuse offsets that were read.
-            read = max(count - self.saved.from_journal, 0)
-            self.positions = {old: min(new, read) for old, new in self.positions.items()}
+            readable_end = max(count - self.saved.from_journal, 0)
+            self.positions = {old: min(new, readable_end) for old, new in self.positions.items()}
         return order.versions
 
     def begins_with_event(self) -> bool:
@@ -356,7 +363,7 @@ class SavedLog:
 class Salvage:
     """A directory that ``inspect-db salvage`` wrote. Raises :class:`RestoreError`.
 
-    ``report`` is ``None`` if the directory has no report. ``notes`` name the files that are not
+    ``report`` is ``None`` if the directory has no report. ``notes`` list the files that are not
     sent. ``whole`` is true if the report shows that nothing of the old broker is missing.
     """
 
@@ -365,17 +372,19 @@ class Salvage:
         self.notes: list[str] = []
         self.whole = False
         try:
-            self.report = self._report()
+            self.report = self._read_report()
             files = [
                 *self.directory.glob("[!.]*.jsonl"),
                 *self.directory.glob(f"{_SNAPSHOTS}/[!.]*.jsonl"),
             ]
             self.logs = (
-                self._listed(self.report, files) if self.report else self._found(sorted(files))
+                self._logs_from_report(self.report, files)
+                if self.report
+                else self._logs_from_files(sorted(files))
             )
-            for folder, what in _UNSENT.items():
-                if any(self.directory.glob(f"{folder}/*.jsonl")):
-                    self.notes.append(f"not sent: {what}, in {self.directory / folder}")
+            for subdirectory, what in _UNSENT.items():
+                if any(self.directory.glob(f"{subdirectory}/*.jsonl")):
+                    self.notes.append(f"not sent: {what}, in {self.directory / subdirectory}")
         except OSError as error:
             raise RestoreError(f"{error.filename}: {error.strerror}") from error
         seen: dict[tuple[str, int], SavedLog] = {}
@@ -383,13 +392,13 @@ class Salvage:
             if (first := seen.setdefault((log.topic, log.partition), log)) is not log:
                 raise RestoreError(f"both {first.file.path} and {log.file.path} hold {log}")
 
-    def _report(self) -> Report | None:
-        here = self.directory
-        if here.is_file():
-            raise RestoreError(f"{here} is a file; name the directory of a salvage, unpacked")
-        names = {path.name for path in here.iterdir()}
+    def _read_report(self) -> Report | None:
+        directory = self.directory
+        if directory.is_file():
+            raise RestoreError(f"{directory} is a file; name the directory of a salvage, unpacked")
+        names = {path.name for path in directory.iterdir()}
         if salvage_report.FILE_NAME in names:
-            path = here / salvage_report.FILE_NAME
+            path = directory / salvage_report.FILE_NAME
             try:
                 if not path.is_file():
                     raise ValueError("it is not a regular file")
@@ -397,14 +406,18 @@ class Salvage:
             except ValueError as error:
                 raise RestoreError(f"{path}: {error}") from None
         if names & {layout.MANIFEST, layout.INTERNAL_TOPIC}:
-            raise RestoreError(f"{here} is a log directory; save it first with inspect-db salvage")
-        if any(here.glob("*.unfinished")) or any(here.glob("*/*.unfinished")):
             raise RestoreError(
-                f"the salvage in {here} was interrupted; remove it, and repeat inspect-db salvage"
+                f"{directory} is a log directory; save it first with inspect-db salvage"
+            )
+        if any(directory.glob("*.unfinished")) or any(directory.glob("*/*.unfinished")):
+            raise RestoreError(
+                f"the salvage in {directory} was interrupted; "
+                "remove it, and repeat inspect-db salvage"
             )
         return None
 
-    def _listed(self, report: Report, files: list[Path]) -> list[SavedLog]:
+    def _logs_from_report(self, report: Report, files: list[Path]) -> list[SavedLog]:
+        """Return the partitions that the report lists, and set ``whole``."""
         logs = []
         for item in report.partitions:
             if Path(item.file).name != item.file or "\0" in item.file:
@@ -428,19 +441,22 @@ class Salvage:
         )
         return logs
 
-    def _found(self, files: list[Path]) -> list[SavedLog]:
-        """Without a report, only the lines name the topic. The name of a file can be a digest."""
+    def _logs_from_files(self, files: list[Path]) -> list[SavedLog]:
+        """Find the partitions of a salvage that has no report.
+
+        The topic comes from the first line of each file, because a file name can be a digest.
+        """
         logs: dict[str, SavedLog] = {}
         for path in files:
-            number, line = next(_lines(path), (0, None))
+            number, line = next(_read_lines(path), (0, None))
             if line is None:
                 raise RestoreError(f"{path} is empty, but a salvage writes no empty files")
             if line.topic is None or line.partition is None:
                 raise RestoreError(f"{path}: line {number}: it must name its topic and partition")
             key = (line.topic, line.partition)
             records, snapshots = (
-                LinesFile(self.directory / folder / path.name, key, None, None)
-                for folder in ("", _SNAPSHOTS)
+                LinesFile(self.directory / subdirectory / path.name, key, None, None)
+                for subdirectory in ("", _SNAPSHOTS)
             )
             logs.setdefault(path.name, SavedLog(*key, records, snapshots))
         if not logs:

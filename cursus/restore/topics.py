@@ -1,4 +1,8 @@
-"""The settings of a restored topic, and access to it for the restoring client."""
+"""Create the topics of a restore, and give the restoring client temporary access to them.
+
+The saved policy of a topic may exclude this client, which must write the records and read them
+back.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +19,15 @@ _EVERYONE: Final = "*"
 
 
 def settings_of(definition: TopicDefinition) -> dict[str, Any]:
-    """The arguments of ``create_topic`` for a definition."""
-    found = asdict(definition)
+    """Return the arguments of ``create_topic`` for a definition."""
+    settings = asdict(definition)
     for name in ("name", "revision", "lifecycle_epoch"):
-        del found[name]
-    found |= found.pop("policy")
-    return {name: value for name, value in found.items() if value is not None}
+        del settings[name]
+    settings |= settings.pop("policy")
+    return {name: value for name, value in settings.items() if value is not None}
 
 
-async def described(client: Client, topic: str) -> Description | None:
+async def describe_if_exists(client: Client, topic: str) -> Description | None:
     """Describe a topic, or return ``None`` if it does not exist."""
     try:
         return await client.describe(topic)
@@ -32,7 +36,7 @@ async def described(client: Client, topic: str) -> Description | None:
 
 
 def admitting(definition: TopicDefinition, principal: str) -> TopicDefinition:
-    """The definition with the smallest change that lets ``principal`` read and write.
+    """Return the definition with the smallest change that lets ``principal`` read and write.
 
     An access list never admits a client without a login, so such a client needs an open topic.
     """
@@ -54,28 +58,28 @@ def admitting(definition: TopicDefinition, principal: str) -> TopicDefinition:
     return replace(definition, policy=policy)
 
 
-async def _define(client: Client, definition: TopicDefinition) -> None:
-    """Ask only for a real change, because the request needs the permission ``admin``."""
-    found, wanted = await described(client, definition.name), settings_of(definition)
-    if found is None or settings_of(found.definition) != wanted:
+async def _apply_definition(client: Client, definition: TopicDefinition) -> None:
+    """Create or alter a topic only if it differs, because that needs the permission ``admin``."""
+    description, wanted = await describe_if_exists(client, definition.name), settings_of(definition)
+    if description is None or settings_of(description.definition) != wanted:
         await client.create_topic(definition.name, **wanted)
 
 
 @asynccontextmanager
 async def accessible(client: Client, definition: TopicDefinition) -> AsyncIterator[None]:
     """Give a topic this definition, but admit the client until the block ends."""
-    meanwhile = admitting(definition, client.address.principal)
+    temporary = admitting(definition, client.address.principal)
     try:
         try:
-            await _define(client, meanwhile)
+            await _apply_definition(client, temporary)
         except NotAccepted:  # after a cancellation, the broker may have changed the topic
-            meanwhile = definition
+            temporary = definition
             raise
         yield
     finally:
         try:
-            if meanwhile != definition:
-                await _define(client, definition)
+            if temporary != definition:
+                await _apply_definition(client, definition)
         except CursusError as error:
             raise RestoreError(
                 str(error), f"{definition.name} may still allow more access than its saved policy"

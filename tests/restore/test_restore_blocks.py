@@ -50,7 +50,7 @@ def test_blocks_have_the_records_of_the_lines(seed, edited_from, tmp_path, monke
     edited = [line[:-1] + b"\r\n" for line in lines[edited_from:]]
     path.write_bytes(b"".join(lines[:edited_from] + edited))
     if not edited:
-        monkeypatch.delattr(source, "_in_blocks")  # such a file never needs the slow way
+        monkeypatch.delattr(source, "_group_into_blocks")  # such a file never needs the slow way
     blocks = list(LinesFile(path, ("t", 0), None, None).blocks())
     assert list(chain.from_iterable(block.rows for block in blocks)) == rows
     assert list(chain.from_iterable(block.offsets for block in blocks)) == list(range(200))
@@ -85,7 +85,7 @@ def test_every_field_of_a_listed_file_reaches_its_batch(seed, end, tmp_path):
     (path := tmp_path / "t-0.jsonl").write_bytes(b"".join(line[:-1] + end for line in lines))
     file = LinesFile(path, ("t", 0), 200, sha256(b"".join(lines)).hexdigest())
     log = source.SavedLog("t", 0, file, file)
-    asyncio.run(log.scan([150], source.quiet))
+    asyncio.run(log.scan([150], source.no_progress))
     assert (file.change, log.records, log.positions) == (None, 200, {150: 150})
     sent, head, found = columns.Digests(), BatchHead(b"t", 0, "all"), []
     for block in log.contents():

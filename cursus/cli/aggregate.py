@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from cursus.cli.completion import topic_names
-from cursus.cli.output import json_option, say, shortened, show, table, write_lines
+from cursus.cli.output import json_option, say, shorten, show, table, write_lines
 from cursus.cli.target import REFUSED, Target, run, target_options
 
 if TYPE_CHECKING:
@@ -32,16 +32,16 @@ def _topic_and_key(command: Callable[..., Any]) -> Callable[..., Any]:
     return click.argument("topic", shell_complete=topic_names)(click.argument("key")(command))
 
 
-def _value(given: str) -> bytes:
+def _read_value(argument: str) -> bytes:
     """Return the bytes of an argument. ``-`` stands for stdin without its last line break."""
-    if given != "-":
-        return os.fsencode(given)
+    if argument != "-":
+        return os.fsencode(argument)
     from cursus.wire.frame import MAX_PAYLOAD_BYTES
 
-    found = sys.stdin.buffer.read(MAX_PAYLOAD_BYTES + 1)
-    if len(found) > MAX_PAYLOAD_BYTES:
+    data = sys.stdin.buffer.read(MAX_PAYLOAD_BYTES + 1)
+    if len(data) > MAX_PAYLOAD_BYTES:
         raise click.ClickException(f"the input has more than {MAX_PAYLOAD_BYTES:,} bytes")
-    return found.removesuffix(b"\n").removesuffix(b"\r")
+    return data.removesuffix(b"\n").removesuffix(b"\r")
 
 
 @aggregate.command()
@@ -83,7 +83,7 @@ def append(
         cursus aggregate append accounts alice '{"cents":500}' --type Opened --version 1
         cursus aggregate append accounts alice --type Paid -- -20
     """
-    data = _value(value)
+    data = _read_value(value)
 
     async def work(client: Client) -> int:
         from cursus.client import EventStore, VersionConflict
@@ -132,8 +132,8 @@ def read(
 
         history = await EventStore(client, topic).read(key, first, snapshot=not no_snapshot)
         if as_json:
-            show(_document(history), True)
-        elif rows := _rows(history):
+            show(_history_document(history), True)
+        elif rows := _history_rows(history):
             table(["version", "kind", "type", "value"], rows)
         else:
             say(f"{key} has no events" + (f" from version {first} on" if first > 1 else ""))
@@ -141,11 +141,11 @@ def read(
     run(target, work)
 
 
-def _document(history: History) -> dict[str, object]:
+def _history_document(history: History) -> dict[str, object]:
     from cursus.formats.recovery.jsonl import data
 
-    saved = history.snapshot
-    snapshot = None if saved is None else {"version": saved.version, "value": data(saved.value)}
+    latest = history.snapshot
+    snapshot = None if latest is None else {"version": latest.version, "value": data(latest.value)}
     events = [
         {
             "version": event.aggregate_version,
@@ -161,21 +161,21 @@ def _document(history: History) -> dict[str, object]:
     return {"snapshot": snapshot, "events": events}
 
 
-def _rows(history: History) -> list[list[object]]:
+def _history_rows(history: History) -> list[list[object]]:
     """Return one row for each line. Values are escaped, because they can contain line breaks."""
     from cursus.console.display import safe_text
 
     def text(value: bytes) -> str:
         if sys.stdout.isatty():
-            return shortened(value)  # a table on a terminal escapes its cells
+            return shorten(value)  # a table on a terminal escapes its cells
         return safe_text(value.decode("utf-8", "surrogateescape"))
 
     rows: list[list[object]] = []
     if history.snapshot is not None:
         rows.append([history.snapshot.version, "snapshot", "", text(history.snapshot.value)])
     for event in history.events:
-        kind = text(event.event_type.encode("utf-8", "surrogateescape"))
-        rows.append([event.aggregate_version, "event", kind, text(event.value)])
+        event_type = text(event.event_type.encode("utf-8", "surrogateescape"))
+        rows.append([event.aggregate_version, "event", event_type, text(event.value)])
     return rows
 
 
@@ -218,7 +218,7 @@ def snapshot(
     """
     if (value is None) != (version is None):
         raise click.UsageError("to save a snapshot, give both VALUE and --version")
-    data = None if value is None else _value(value)
+    data = None if value is None else _read_value(value)
 
     async def work(client: Client) -> int:
         from cursus.client import EventStore
@@ -227,15 +227,15 @@ def snapshot(
         if data is not None and version is not None:
             await store.save_snapshot(key, data, version=version)
             return 0
-        found = await store.snapshot(key)
-        if found is None:
+        latest = await store.snapshot(key)
+        if latest is None:
             say(f"error: {key} has no snapshot")
             return REFUSED
         if as_json:
-            show({"version": found.version, "value": found.value.decode()}, True)
+            show({"version": latest.version, "value": latest.value.decode()}, True)
         else:
-            say(f"version {found.version}")
-            write_lines([found.value])
+            say(f"version {latest.version}")
+            write_lines([latest.value])
         return 0
 
     run(target, work)

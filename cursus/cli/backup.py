@@ -41,56 +41,60 @@ def backup(log_dir: str, output: str) -> None:
     """
     existed = os.path.lexists(output)
     try:
-        with _cleaning_up(), _progress() as progress:
-            made = back_up(log_dir, output, progress)
+        with _exit_on_signals(), _progress_bar() as progress:
+            result = back_up(log_dir, output, progress)
     except BackupError as error:
         say(f"error: no backup was made: {error}")
         sys.exit(_FAILED)
     except (KeyboardInterrupt, SystemExit):
         with suppress(OSError):  # after SIGHUP, the terminal is gone
             if not existed and os.path.lexists(output):
-                say(f"interrupted after the copy was made. {_check(os.path.abspath(output))}")
+                hint = _validation_hint(os.path.abspath(output))
+                say(f"interrupted after the copy was made. {hint}")
             else:
                 say("interrupted: no backup was made, and no data was changed. Repeat the command")
         raise
-    for path in made.left_out:
+    for path in result.left_out:
         say(f"warning: {path} was left out, because it is a link or a special file")
-    for warning in made.warnings:
+    for warning in result.warnings:
         say(f"warning: {warning}")
-    broker = "a running" if made.running else "a stopped"
-    click.echo(safe_text(f"Copied {counted(made.files, 'file')} of {broker} broker to {made.path}"))
-    click.echo(safe_text(_check(made.path)))
-    if made.left_out:
+    broker = "a running" if result.running else "a stopped"
+    click.echo(
+        safe_text(f"Copied {counted(result.files, 'file')} of {broker} broker to {result.path}")
+    )
+    click.echo(safe_text(_validation_hint(result.path)))
+    if result.left_out:
         sys.exit(_LEFT_OUT)
 
 
-def _check(path: str) -> str:
+def _validation_hint(path: str) -> str:
     return f"Check the copy with: cursus-storage backup validate --log-dir {quote(path)}"
 
 
 @contextmanager
-def _cleaning_up() -> Iterator[None]:
-    """Let SIGTERM and SIGHUP remove the unfinished copy, like Ctrl-C."""
+def _exit_on_signals() -> Iterator[None]:
+    """Let SIGTERM and SIGHUP remove the unfinished backup, like Ctrl-C."""
 
-    def end(number: int, _frame: object) -> None:
+    def exit_on_signal(number: int, _frame: object) -> None:
         sys.exit(exit_code(signal.Signals(number)))
 
     with ExitStack() as stack:
         for number in (signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) is not signal.SIG_IGN:
-                stack.callback(signal.signal, number, signal.signal(number, end))
+                stack.callback(signal.signal, number, signal.signal(number, exit_on_signal))
         yield
 
 
 @contextmanager
-def _progress() -> Iterator[Progress]:
+def _progress_bar() -> Iterator[Progress]:
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
         yield lambda _done, _size: None
         return
     from rich import progress as rich
     from rich.console import Console
 
-    # The default columns show a percentage. A number of bytes would count the holes of indexes.
+    # The default columns show a percentage. A number of bytes would be misleading, because
+    # indexes are sparse files.
     with rich.Progress(console=Console(stderr=True), transient=True) as bar:
         task = bar.add_task("Copying", total=None)
         yield lambda done, size: bar.update(task, completed=done, total=size)

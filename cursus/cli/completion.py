@@ -10,7 +10,7 @@ import click
 from click.shell_completion import get_completion_class
 
 #: Maximum time in seconds to wait for a list of names.
-_SECONDS: Final = 0.1
+_TIMEOUT_SECONDS: Final = 0.1
 
 
 @click.command()
@@ -22,35 +22,35 @@ def completion(shell: str) -> None:
         eval "$(cursus completion bash)"
     """
     main = click.get_current_context().find_root().command
-    found = get_completion_class(shell)
-    assert found is not None
-    click.echo(found(main, {}, "cursus", "_CURSUS_COMPLETE").source())
+    completion_class = get_completion_class(shell)
+    assert completion_class is not None
+    click.echo(completion_class(main, {}, "cursus", "_CURSUS_COMPLETE").source())
 
 
-def topic_names(_context: Any, _parameter: Any, start: str) -> list[str]:
+def topic_names(_context: Any, _parameter: Any, prefix: str) -> list[str]:
     """Return the topics with this prefix.
 
-    The list is empty if the broker does not answer quickly.
+    The list is empty if the broker does not respond quickly.
     """
-    return _names("topics", start)
+    return _fetch_names("topics", prefix)
 
 
-def group_names(_context: Any, _parameter: Any, start: str) -> list[str]:
+def group_names(_context: Any, _parameter: Any, prefix: str) -> list[str]:
     """Return the groups with this prefix.
 
-    The list is empty if the broker does not answer quickly.
+    The list is empty if the broker does not respond quickly.
     """
-    return _names("groups", start)
+    return _fetch_names("groups", prefix)
 
 
-def _names(method: str, start: str) -> list[str]:
+def _fetch_names(method: str, prefix: str) -> list[str]:
     """Ask the broker for names, but only if its port is open.
 
     This check is much faster than loading the client.
     """
     try:
         host, _, port = (os.environ.get("CURSUS_BROKER") or "localhost:9000").rpartition(":")
-        socket.create_connection((host, int(port)), _SECONDS).close()
+        socket.create_connection((host, int(port)), _TIMEOUT_SECONDS).close()
         import asyncio
         import logging
 
@@ -58,10 +58,10 @@ def _names(method: str, start: str) -> list[str]:
 
         logging.disable()
 
-        async def ask() -> list[str]:
-            async with resolve({}, None, _SECONDS, os.environ).client() as client:
-                return [name for name in await getattr(client, method)() if name.startswith(start)]
+        async def fetch() -> list[str]:
+            async with resolve({}, None, _TIMEOUT_SECONDS, os.environ).client() as client:
+                return [name for name in await getattr(client, method)() if name.startswith(prefix)]
 
-        return asyncio.run(ask())
+        return asyncio.run(fetch())
     except Exception:
         return []

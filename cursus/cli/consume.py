@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Final, Literal
 import click
 
 from cursus.cli.completion import topic_names
-from cursus.cli.option_types import unescaped
-from cursus.cli.output import for_terminal, json_for_terminal, say, without_effect, write
-from cursus.cli.record_counts import last_records
-from cursus.cli.signals import blocking, cancelled_by_signals
+from cursus.cli.option_types import unescape
+from cursus.cli.output import for_terminal, json_for_terminal, say, warn_no_effect, write
+from cursus.cli.record_counts import find_start_of_last_records
+from cursus.cli.signals import cancelled_by_signals, killable_blocking_call
 from cursus.cli.target import Target, partitions_option, run, target_options
 from cursus.console.shell import quote
 
@@ -36,7 +36,7 @@ _FIELD: Final = re.compile(r"\\[\\{]|\{( *[A-Za-z_][\w.]* *(?:[:!][^{}\"]*)?)\}"
 _START: Final = re.compile(r"earliest|latest|-?\d{1,4000}")
 
 
-def formatter(jsonl: bool, template: str | None) -> Callable[[Record], bytes]:
+def make_formatter(jsonl: bool, template: str | None) -> Callable[[Record], bytes]:
     """Return the function that formats one record for stdout."""
     terminal = sys.stdout.isatty()
     if jsonl and terminal:
@@ -45,35 +45,35 @@ def formatter(jsonl: bool, template: str | None) -> Callable[[Record], bytes]:
         return _json_line
     if template is None and not terminal:
         return lambda record: record.value + b"\n"
-    fields, rest = _parsed("{value}\n" if template is None else template)
+    fields, rest = _parse_template("{value}\n" if template is None else template)
 
-    def formatted(record: Record) -> bytes:
-        found: list[bytes] = []
+    def format_record(record: Record) -> bytes:
+        parts: list[bytes] = []
         for before, name in fields:
             value = getattr(record, name)
             if not isinstance(value, bytes):
                 value = str(value).encode("utf-8", "surrogateescape")
-            found += before, for_terminal(value) if terminal else value
-        return b"".join(found) + rest
+            parts += before, for_terminal(value) if terminal else value
+        return b"".join(parts) + rest
 
-    return formatted
+    return format_record
 
 
-def _parsed(template: str) -> tuple[list[tuple[bytes, str]], bytes]:
+def _parse_template(template: str) -> tuple[list[tuple[bytes, str]], bytes]:
     """Return each field of a template with the text before it, and the text after the last."""
-    fields, at = [], 0
-    for found in _FIELD.finditer(template):
-        if found[1] is None:
+    fields, position = [], 0
+    for match in _FIELD.finditer(template):
+        if match[1] is None:
             continue
-        if found[1] not in _FIELDS:
+        if match[1] not in _FIELDS:
             say(
-                f"warning: --format has no field {found[0]}, so it is printed as text; "
+                f"warning: --format has no field {match[0]}, so it is printed as text; "
                 f"the fields are {', '.join(_FIELDS)}"
             )
             continue
-        fields.append((unescaped(template[at : found.start()]), found[1]))
-        at = found.end()
-    return fields, unescaped(template[at:])
+        fields.append((unescape(template[position : match.start()]), match[1]))
+        position = match.end()
+    return fields, unescape(template[position:])
 
 
 def _json_line(record: Record) -> bytes:
@@ -107,14 +107,14 @@ async def start_offsets(
     if start in {"earliest", "latest"}:
         return {log.partition: getattr(log, start) for log in logs}
     if start.startswith("-"):
-        return await last_records(client, topic, logs, -int(start), committed_only)
+        return await find_start_of_last_records(client, topic, logs, -int(start), committed_only)
     return {log.partition: int(start) for log in logs}
 
 
 async def _group_start(
     client: Client, topic: str, group: str, start: str | None
 ) -> Literal["earliest", "latest"]:
-    """Return where a new group starts. Warn of ``start`` if the group would start elsewhere."""
+    """Return where a new group starts. Warn if ``--from`` has no effect on this group."""
     if start is None:
         return "earliest"
     if start in {"earliest", "latest"}:
@@ -125,7 +125,7 @@ async def _group_start(
         pairs = zip(commits, logs, strict=True)
         if all(max(offset, item.earliest) == getattr(item, start) for offset, item in pairs):
             return "earliest"
-    without_effect(
+    warn_no_effect(
         f"--from {start}",
         f"because group {group} continues at its committed offsets, or at the first record if it "
         "has none; `cursus offset reset` moves a group forward",
@@ -133,7 +133,7 @@ async def _group_start(
     return "earliest"
 
 
-def _held_by_others(consumer: Consumer) -> str:
+def _describe_held(consumer: Consumer) -> str:
     held = consumer.held_by_others
     which = f"partition{'s' if len(held) > 1 else ''} {', '.join(map(str, held))}"
     return f"other members of group {consumer.group} hold {which} of {consumer.topic}"
@@ -196,14 +196,14 @@ def consume(
     if commit and group is None:
         raise click.UsageError("--commit needs --group")
     if jsonl and template is not None:
-        without_effect("--format", "with --jsonl")
+        warn_no_effect("--format", "with --jsonl")
     if count is not None and count < 0:
-        without_effect("--count", "if it is negative")
+        warn_no_effect("--count", "if it is negative")
         count = None
     if group is None and start is not None and not _START.fullmatch(start):
         text = f"--from is earliest, latest, an offset or -N, not {start!r}; records have no time"
         raise click.UsageError(text)
-    shown = formatter(jsonl, template)
+    format_record = make_formatter(jsonl, template)
 
     async def work(client: Client) -> int:
         from cursus.client import Consumer
@@ -222,17 +222,17 @@ def consume(
             committed_only=not uncommitted,
             commit=5.0 if commit else None,
         )
-        left = sys.maxsize if count is None else count
+        remaining = sys.maxsize if count is None else count
         async with consumer:
             if until and consumer.held_by_others and not consumer.assignment.partitions:
-                say(f"warning: {_held_by_others(consumer)}; waiting until one becomes free")
-            while left and (records := await consumer.get_many(max_records=left)):
-                with blocking():
-                    write(b"".join(map(shown, records)))
-                left -= len(records)
-            if until and left and consumer.held_by_others:
+                say(f"warning: {_describe_held(consumer)}; waiting until one becomes free")
+            while remaining and (records := await consumer.get_many(max_records=remaining)):
+                with killable_blocking_call():
+                    write(b"".join(map(format_record, records)))
+                remaining -= len(records)
+            if until and remaining and consumer.held_by_others:
                 say(
-                    f"warning: the output may be incomplete, because {_held_by_others(consumer)}. "
+                    f"warning: the output may be incomplete, because {_describe_held(consumer)}. "
                     "A killed member keeps its partitions until its session times out; "
                     f"`cursus group describe {quote(str(group))}` lists the members"
                 )

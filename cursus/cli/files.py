@@ -1,4 +1,4 @@
-"""Read a file that the user names in an option."""
+"""Read a file that the user passes in an option."""
 
 from __future__ import annotations
 

@@ -8,8 +8,8 @@ import click
 
 from cursus.cli.completion import group_names
 from cursus.cli.files import read_file
-from cursus.cli.output import json_option, say, show, without_effect
-from cursus.cli.record_counts import records_from
+from cursus.cli.output import json_option, say, show, warn_no_effect
+from cursus.cli.record_counts import count_records
 from cursus.cli.target import REFUSED, Target, run, target_options
 from cursus.formats.topic_pattern import is_pattern, topic_matches
 
@@ -67,7 +67,7 @@ def register(
     if (topic is None) == (file is None):
         raise click.UsageError("give a name and a topic, or --from FILE")
     if name is not None and file is not None:
-        without_effect(f"the name {name}", "with --from, which registers all groups of the file")
+        warn_no_effect(f"the name {name}", "with --from, which registers all groups of the file")
     if partitions and not is_pattern(topic or ""):
         raise click.UsageError("--partitions needs a pattern; other groups read all partitions")
 
@@ -81,8 +81,8 @@ def register(
         status, existing = 0, await client.groups()
         for item in read_file(str(file), decode).groups:
             try:
-                now = await client.group(item.group) if item.group in existing else None
-                if now is not None and now.topic_name == item.topic:
+                registered = await client.group(item.group) if item.group in existing else None
+                if registered is not None and registered.topic_name == item.topic:
                     continue
                 await _register(client, item.group, item.topic, item.partitions or None)
             except (BrokerFailed, InvalidRequest, NotFound, PermissionDenied) as error:
@@ -95,12 +95,14 @@ def register(
 
 async def _register(client: Client, name: str, topic: str, partitions: int | None) -> None:
     if is_pattern(topic) and partitions is None:
-        counts = [(await client.topic(item)).partitions for item in await matching(client, topic)]
+        counts = [
+            (await client.topic(item)).partitions for item in await matching_topics(client, topic)
+        ]
         partitions = max(counts, default=None)
     await client.register_group(name, topic, partition_count=partitions)
 
 
-async def matching(client: Client, pattern: str) -> list[str]:
+async def matching_topics(client: Client, pattern: str) -> list[str]:
     """Return the topics of a group. For a pattern, only those that the client may read."""
     from cursus.layout import INTERNAL_TOPIC
 
@@ -110,7 +112,7 @@ async def matching(client: Client, pattern: str) -> list[str]:
     return [name for name in names if name != INTERNAL_TOPIC and topic_matches(pattern, name)]
 
 
-async def lags(client: Client, name: str) -> list[dict[str, Any]]:
+async def fetch_lags(client: Client, name: str) -> list[dict[str, Any]]:
     """Return the committed offset and the lag of each partition.
 
     The lag counts the offsets that are still in the log, and ``record_lag`` leaves out those of
@@ -121,45 +123,45 @@ async def lags(client: Client, name: str) -> list[dict[str, Any]]:
     committed offset is still beyond the end of its log, this function prints a message, and the lag
     is ``None``.
     """
-    found = await client.group(name)
-    topics = await matching(client, found.topic_name)
-    return [row for topic in topics for row in await _topic_lags(client, found, topic)]
+    status = await client.group(name)
+    topics = await matching_topics(client, status.topic_name)
+    return [row for topic in topics for row in await _topic_lags(client, status, topic)]
 
 
-async def _topic_lags(client: Client, found: GroupStatus, topic: str) -> list[dict[str, Any]]:
+async def _topic_lags(client: Client, status: GroupStatus, topic: str) -> list[dict[str, Any]]:
     from cursus.client.consumer.warnings import beyond_the_end, unread_partitions
 
-    name = found.group_name
-    owners = {part: member.member_id for member in found.members for part in member.assignments}
-    committed = [await client.committed(name, topic, n) for n in range(found.partition_count)]
+    name = status.group_name
+    owners = {part: member.member_id for member in status.members for part in member.assignments}
+    committed = [await client.committed(name, topic, n) for n in range(status.partition_count)]
     logs = await client.offsets(topic)
-    if len(logs) > found.partition_count:
-        say(f"warning: {unread_partitions(found, topic, len(logs))}")
+    if len(logs) > status.partition_count:
+        say(f"warning: {unread_partitions(status, topic, len(logs))}")
     rows = []
-    for item in logs:
-        assignable = item.partition < found.partition_count
-        offset = committed[item.partition] if assignable else 0
-        ahead = offset > item.latest
-        if ahead:
-            say(f"warning: {beyond_the_end(topic, item.partition, offset, item.latest, name)}")
-        elif 0 < offset < item.earliest:
+    for log in logs:
+        assignable = log.partition < status.partition_count
+        offset = committed[log.partition] if assignable else 0
+        is_beyond_end = offset > log.latest
+        if is_beyond_end:
+            say(f"warning: {beyond_the_end(topic, log.partition, offset, log.latest, name)}")
+        elif 0 < offset < log.earliest:
             say(
-                f"warning: retention has deleted offsets {offset} to {item.earliest - 1} of "
-                f"{topic} partition {item.partition} before group {name} committed them"
+                f"warning: retention has deleted offsets {offset} to {log.earliest - 1} of "
+                f"{topic} partition {log.partition} before group {name} committed them"
             )
-        lag = None if ahead else item.latest - max(offset, item.earliest)
-        record_lag = lag and await records_from(client, topic, item.partition, offset, item.latest)
+        lag = None if is_beyond_end else log.latest - max(offset, log.earliest)
+        record_lag = lag and await count_records(client, topic, log.partition, offset, log.latest)
         rows.append(
             {
                 "topic": topic,
-                "partition": item.partition,
+                "partition": log.partition,
                 "offset": offset,
                 # The protocol returns 0 if no offset was committed (docs/spec/wire-v2.md, section
                 # 8.4).
                 "committed": "yes" if offset else "unknown",
-                "end": item.latest,
+                "end": log.latest,
                 "lag": lag,
-                "member": owners.get(item.partition),
+                "member": owners.get(log.partition),
                 "assignable": assignable,
                 "record_lag": record_lag,
             }
@@ -192,13 +194,13 @@ def describe(name: str, target: Target, as_json: bool) -> None:
     """
 
     async def work(client: Client) -> None:
-        found = await client.group(name)
-        rows = await lags(client, name)
+        status = await client.group(name)
+        rows = await fetch_lags(client, name)
         if as_json:
-            show({"group": found, "partitions": rows}, True)
+            show({"group": status, "partitions": rows}, True)
             return
-        summary = {"group": name, "topic": found.topic_name, "state": found.state}
-        show({**summary, "generation": found.generation, "members": found.member_count}, False)
+        summary = {"group": name, "topic": status.topic_name, "state": status.state}
+        show({**summary, "generation": status.generation, "members": status.member_count}, False)
         show_lags(rows)
 
     run(target, work)

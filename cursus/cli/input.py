@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final
 
-_PIECE: Final = 1 << 16
+_CHUNK_BYTES: Final = 1 << 16
 
 
 class StoppedError(Exception):
@@ -28,55 +28,55 @@ class Input:
         self.incomplete = 0
         self._before_read = before_read
         self._stopped = False
-        self._woken, self._wake = os.pipe()
+        self._wakeup_reader, self._wakeup_writer = os.pipe()
 
     def stop(self) -> None:
         """Let the current or next read raise :class:`StoppedError`."""
         if not self._stopped:
             self._stopped = True
-            os.write(self._wake, b"\0")
+            os.write(self._wakeup_writer, b"\0")
 
     def close(self) -> None:
         """Release the descriptors. No thread may be reading."""
         self._stopped = True
-        os.close(self._woken)
-        os.close(self._wake)
+        os.close(self._wakeup_reader)
+        os.close(self._wakeup_writer)
 
-    def lines(self, file: io.BufferedIOBase, longest: int) -> Iterator[bytes]:
+    def lines(self, file: io.BufferedIOBase, max_bytes: int) -> Iterator[bytes]:
         """Yield each line with its line feed. Raises ``ValueError`` for one that is too long."""
-        begun: list[bytes] = []
-        while piece := self._read(file, longest):
-            end = piece.rfind(b"\n") + 1
+        partial_line: list[bytes] = []
+        while chunk := self._read(file, max_bytes):
+            end = chunk.rfind(b"\n") + 1
             if end:
-                yield from io.BytesIO(b"".join((*begun, piece[:end])))
-                begun, self.incomplete = [], 0
-            begun.append(piece[end:])
-            self.incomplete += len(piece) - end
+                yield from io.BytesIO(b"".join((*partial_line, chunk[:end])))
+                partial_line, self.incomplete = [], 0
+            partial_line.append(chunk[end:])
+            self.incomplete += len(chunk) - end
         if self.incomplete:
             self.incomplete = 0
-            yield b"".join(begun)
+            yield b"".join(partial_line)
 
-    def whole(self, file: io.BufferedIOBase, longest: int) -> bytes:
+    def read_all(self, file: io.BufferedIOBase, max_bytes: int) -> bytes:
         """Return the contents of a file. Raises ``ValueError`` if it is too long."""
-        pieces = []
-        while piece := self._read(file, longest):
-            pieces.append(piece)
-            self.incomplete += len(piece)
+        chunks = []
+        while chunk := self._read(file, max_bytes):
+            chunks.append(chunk)
+            self.incomplete += len(chunk)
         self.incomplete = 0
-        return b"".join(pieces)
+        return b"".join(chunks)
 
-    def _read(self, file: io.BufferedIOBase, longest: int) -> bytes:
+    def _read(self, file: io.BufferedIOBase, max_bytes: int) -> bytes:
         self._before_read()
-        if self.incomplete > longest:
-            raise ValueError(f"more than {longest:,} bytes are too much for one record")
+        if self.incomplete > max_bytes:
+            raise ValueError(f"more than {max_bytes:,} bytes are too much for one record")
         with suppress(io.UnsupportedOperation):  # a file in memory never waits
-            waiting = select.poll()
-            waiting.register(file, select.POLLIN)
-            waiting.register(self._woken, select.POLLIN)
-            waiting.poll()
+            poller = select.poll()
+            poller.register(file, select.POLLIN)
+            poller.register(self._wakeup_reader, select.POLLIN)
+            poller.poll()
         if self._stopped:
             raise StoppedError
         try:
-            return file.read1(_PIECE)
+            return file.read1(_CHUNK_BYTES)
         except OSError as error:
             raise ValueError(f"cannot read the input: {error.strerror or error}") from error

@@ -15,39 +15,39 @@ import sys
 from pathlib import Path
 from typing import Final
 
-OTHER: Final = "cursus-client"
+OTHER_DISTRIBUTION: Final = "cursus-client"
 _ADVICE: Final = (
     "run 'pip uninstall cursus-client cursus-storage', then install this program again from its "
     "checkout or wheel (see docs/coming-from-cursus-client.md)"
 )
 
 
-def overwritten() -> str | None:
+def check_overwritten() -> str | None:
     """Return a message if ``cursus-client`` has replaced files of this package, or ``None``."""
     package = Path(__file__).resolve().parents[1]
     try:
-        ours = "cursus.client" in (package / "__init__.py").read_text("utf-8")
+        is_our_file = "cursus.client" in (package / "__init__.py").read_text("utf-8")
     except OSError:
-        ours = False
-    return None if ours else f"{package} was overwritten by another distribution; {_ADVICE}"
+        is_our_file = False
+    return None if is_our_file else f"{package} was overwritten by another distribution; {_ADVICE}"
 
 
-def shared() -> str | None:
+def check_shared_install() -> str | None:
     """Return a message if ``cursus-client`` is also installed, or ``None``."""
     from importlib.metadata import PackageNotFoundError, distribution
 
     try:
-        distribution(OTHER)
+        distribution(OTHER_DISTRIBUTION)
     except PackageNotFoundError:
         return None
-    return f"{OTHER} is installed beside this program and shares its files; {_ADVICE}"
+    return f"{OTHER_DISTRIBUTION} is installed beside this program and shares its files; {_ADVICE}"
 
 
 def require_own_files() -> None:
     """Exit with advice if files of this distribution are missing or replaced."""
-    found = overwritten()
-    if found is not None:
-        sys.exit(f"error: {found}")
+    problem = check_overwritten()
+    if problem is not None:
+        sys.exit(f"error: {problem}")
 
 
 def main() -> int:
@@ -59,9 +59,9 @@ def main() -> int:
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
     try:
         require_own_files()
-        found = shared()
-        if found is not None:
-            sys.stderr.write(f"{found}\n")
+        problem = check_shared_install()
+        if problem is not None:
+            sys.stderr.write(f"{problem}\n")
         from cursus.cli.main import run
 
         return run()

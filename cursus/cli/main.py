@@ -46,8 +46,8 @@ _INTERRUPTED, _PIPE_CLOSED = 130, 141
 
 def _load(name: str) -> click.Command:
     require_unix(f"`cursus {name}`", click.ClickException)
-    found: click.Command = getattr(import_module(f"cursus.cli.{name}"), name)
-    return found
+    command: click.Command = getattr(import_module(f"cursus.cli.{name}"), name)
+    return command
 
 
 class _Program(Commands):

@@ -9,8 +9,8 @@ import click
 
 from cursus.cli.completion import group_names, topic_names
 from cursus.cli.files import read_file
-from cursus.cli.group import lags, matching, show_lags
-from cursus.cli.output import json_option, say, show, without_effect
+from cursus.cli.group import fetch_lags, matching_topics, show_lags
+from cursus.cli.output import json_option, say, show, warn_no_effect
 from cursus.cli.target import REFUSED, Target, partitions_option, run, target_options
 from cursus.console.terminal import counted
 from cursus.formats.topic_pattern import is_pattern, topic_matches
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from cursus.client import Client
     from cursus.formats.recovery.positions import LastRecord
 
-#: The most partitions that a message names.
-_NAMED: Final = 5
+#: Maximum number of partitions that a message lists.
+_MAX_LISTED: Final = 5
 
 
 @click.group()
@@ -36,7 +36,7 @@ def get(group: str, target: Target, as_json: bool) -> None:
     """Print the committed offsets of a group."""
 
     async def work(client: Client) -> None:
-        rows = await lags(client, group)
+        rows = await fetch_lags(client, group)
         if as_json:
             show(rows, True)
         else:
@@ -56,7 +56,7 @@ class _Move(NamedTuple):
 
 
 #: The new offset, or ``earliest`` or ``latest``, by topic and partition.
-_Wanted = Mapping[str, Mapping[int, int | str]]
+_WantedOffsets = Mapping[str, Mapping[int, int | str]]
 
 
 @offset.command()
@@ -119,62 +119,63 @@ def reset(
         text = f"--to is earliest, latest or an offset, not {to!r}; records have no time"
         raise click.UsageError(text)
     from_file, last_records = (
-        ({}, None) if file is None else _from_file(file, group, topic, partitions)
+        ({}, None) if file is None else _offsets_from_file(file, group, topic, partitions)
     )
 
     async def work(client: Client) -> int:
         from cursus.client import NotFound, PermissionDenied
 
-        wanted: Mapping[str, _Wanted] = {}
-        closed: dict[str, str] = {}
+        wanted: Mapping[str, _WantedOffsets] = {}
+        forbidden: dict[str, str] = {}
         if file is not None:
             topics = sorted({name for offsets in from_file.values() for name in offsets})
-            readable, closed = await _by_access(client, topics)
-            if not await _belongs_here(client, file, readable, last_records):
+            readable, forbidden = await _split_by_access(client, topics)
+            if not await _file_matches_broker(client, file, readable, last_records):
                 show([], as_json)
                 return REFUSED
-            wanted = _without(from_file, closed)
+            wanted = _without_topics(from_file, forbidden)
         elif group is not None and to is not None:
-            wanted = {group: await _from_options(client, group, to, topic, partitions)}
+            wanted = {group: await _offsets_from_options(client, group, to, topic, partitions)}
         elif group is not None and model is not None:
-            wanted = {group: await _from_group(client, model, topic, partitions)}
+            wanted = {group: await _offsets_from_group(client, model, topic, partitions)}
         plans, refusals = {}, {}
         for name, offsets in wanted.items():
             try:
-                plans[name] = await _plan(client, name, offsets)
-                if refusal := await _refusal(client, name, plans[name], execute):
+                plans[name] = await _plan_moves(client, name, offsets)
+                if refusal := await _find_obstacle(client, name, plans[name], execute):
                     refusals[name] = refusal
             except (NotFound, PermissionDenied) as error:
                 refusals[name] = f"error: {error}"
-        show([_row(file and name, move) for name in plans for move in plans[name]], as_json)
+        show([_move_row(file and name, move) for name in plans for move in plans[name]], as_json)
         for name, moves in plans.items():
             if execute and name not in refusals and (refusal := await _commit(client, name, moves)):
                 refusals[name] = refusal
         for name, refusal in refusals.items():
             say(f"group {name}: {refusal}" if file else refusal)
-        left = {*refusals, *_say_logins(from_file, closed)}
+        unmoved = {*refusals, *_report_forbidden_topics(from_file, forbidden)}
         if len(refusals) < len(wanted):
             if not execute:
                 say("nothing was changed; repeat the command with --execute")
-            elif left:
-                say(f"moved {len(from_file) - len(left)} of {counted(len(from_file), 'group')}")
-        return REFUSED if left else 0
+            elif unmoved:
+                say(f"moved {len(from_file) - len(unmoved)} of {counted(len(from_file), 'group')}")
+        return REFUSED if unmoved else 0
 
     run(target, work)
 
 
-def _row(group: str | None, move: _Move) -> dict[str, object]:
+def _move_row(group: str | None, move: _Move) -> dict[str, object]:
     row = {"group": group} if group else {}
-    place = {"topic": move.topic, "partition": move.partition}
-    return {**row, **place, "old": move.old, "new": move.new, "difference": move.new - move.old}
+    location = {"topic": move.topic, "partition": move.partition}
+    return {**row, **location, "old": move.old, "new": move.new, "difference": move.new - move.old}
 
 
-def _from_file(
+def _offsets_from_file(
     file: str, group: str | None, topic: str | None, partitions: Sequence[int]
-) -> tuple[Mapping[str, _Wanted], Sequence[LastRecord] | None]:
+) -> tuple[Mapping[str, _WantedOffsets], Sequence[LastRecord] | None]:
+    """Read the selected offsets of a ``positions.json`` by group, and its last records."""
     from cursus.formats.recovery.positions import decode
 
-    found: dict[str, dict[str, dict[int, int]]] = {}
+    by_group: dict[str, dict[str, dict[int, int]]] = {}
     content = read_file(file, decode)
     for name, reason in content.unknown.items():
         if group in {None, name}:
@@ -182,21 +183,26 @@ def _from_file(
     for item in content.positions:
         chosen = group in {None, item.group} and topic in {None, item.topic}
         if chosen and (not partitions or item.partition in partitions):
-            offsets = found.setdefault(item.group, {}).setdefault(item.topic, {})
+            offsets = by_group.setdefault(item.group, {}).setdefault(item.topic, {})
             offsets[item.partition] = item.offset
     if not content.positions:
         raise click.ClickException(f"{file} has no position, so there is no group to move")
-    if not found:
+    if not by_group:
         raise click.ClickException(f"{file} has no position for this group, topic and partition")
-    return found, content.last_records
+    return by_group, content.last_records
 
 
-async def _by_access(client: Client, topics: Sequence[str]) -> tuple[list[str], dict[str, str]]:
-    """The topics that this login may read, and for each other one a text with its logins."""
+async def _split_by_access(
+    client: Client, topics: Sequence[str]
+) -> tuple[list[str], dict[str, str]]:
+    """Split topics into those that this client may read, and the others.
+
+    Each of the others is mapped to a text that says which principals may read it.
+    """
     from cursus.client import NotFound, PermissionDenied
     from cursus.formats.metadata import access_risks
 
-    readable, closed = [], {}
+    readable, forbidden = [], {}
     for topic in topics:
         try:
             await client.offsets(topic)
@@ -206,132 +212,152 @@ async def _by_access(client: Client, topics: Sequence[str]) -> tuple[list[str], 
             if error.code != "NOT_AUTHORIZED_FOR_TOPIC":
                 raise
             policy = (await client.describe(topic)).definition.policy
-            closed[topic] = access_risks.about_logins({topic: access_risks.readers(policy) or ()})
+            forbidden[topic] = access_risks.about_logins(
+                {topic: access_risks.readers(policy) or ()}
+            )
         else:
             readable.append(topic)
-    return readable, closed
+    return readable, forbidden
 
 
-def _without(wanted: Mapping[str, _Wanted], topics: Collection[str]) -> Mapping[str, _Wanted]:
-    """A group on a pattern keeps its other topics, because no single login may read them all."""
+def _without_topics(
+    wanted: Mapping[str, _WantedOffsets], topics: Collection[str]
+) -> Mapping[str, _WantedOffsets]:
+    """Remove these topics from the wanted offsets.
+
+    A group on a pattern keeps its other topics, because there may be no principal that can read
+    all.
+    """
     rest = {
-        group: {topic: to for topic, to in offsets.items() if topic not in topics}
+        group: {topic: offset for topic, offset in offsets.items() if topic not in topics}
         for group, offsets in wanted.items()
     }
     return {group: offsets for group, offsets in rest.items() if offsets}
 
 
-def _say_logins(wanted: Mapping[str, _Wanted], closed: Mapping[str, str]) -> set[str]:
-    """Name the topics that need another login. Return the groups that read them."""
-    left: set[str] = set()
-    for topic, need in closed.items():
+def _report_forbidden_topics(
+    wanted: Mapping[str, _WantedOffsets], forbidden: Mapping[str, str]
+) -> set[str]:
+    """Report the topics that need another principal. Return the groups that read them."""
+    unmoved: set[str] = set()
+    for topic, required_access in forbidden.items():
         groups = [group for group, offsets in wanted.items() if topic in offsets]
-        say(f"error: moving group {', '.join(groups)} needs access to {need}")
-        left.update(groups)
-    if closed:
+        say(f"error: moving group {', '.join(groups)} needs access to {required_access}")
+        unmoved.update(groups)
+    if forbidden:
         say(
             "before the consumers start, repeat the command for each of these topics with "
             "--topic, --principal and --token-file"
         )
-    return left
+    return unmoved
 
 
-async def _belongs_here(
+async def _file_matches_broker(
     client: Client, file: str, topics: Sequence[str], expected: Sequence[LastRecord] | None
 ) -> bool:
-    """Say why if a file is from another recovery, or if that cannot be checked."""
-    from cursus.restore.positions_check import match
+    """Return False if the file is from another recovery. Warn if that cannot be checked."""
+    from cursus.restore.positions_check import match_last_records
 
-    doubt = "make sure that it is from the recovery that is in service"
+    advice = "make sure that it is from the recovery that is in service"
     if expected is None:
-        say(f"warning: {file} does not say for which logs it was written; {doubt}")
+        say(f"warning: {file} does not say for which logs it was written; {advice}")
         return True
-    found = await match(client, topics, expected)
-    if found.differences:
+    result = await match_last_records(client, topics, expected)
+    if result.differences:
         say(f"error: {file} was written for other logs, so groups could skip records for good")
-        say(_some(found.differences, "; "))
+        say(_join_first(result.differences, "; "))
         say("no group was moved; use the file of the recovery that is in service")
-    elif found.unchecked:
+    elif result.unchecked:
         say(
-            f"warning: {file} cannot be checked against {_some(found.unchecked, ', ')}, because "
-            f"retention or compaction has removed the last restored record; {doubt}"
+            f"warning: {file} cannot be checked against {_join_first(result.unchecked, ', ')}, "
+            f"because retention or compaction has removed the last restored record; {advice}"
         )
-    return not found.differences
+    return not result.differences
 
 
-def _some(texts: Sequence[str], separator: str) -> str:
-    more = [f"and {len(texts) - _NAMED:,} more"] * (len(texts) > _NAMED)
-    return separator.join([*texts[:_NAMED], *more])
+def _join_first(texts: Sequence[str], separator: str) -> str:
+    more = [f"and {len(texts) - _MAX_LISTED:,} more"] * (len(texts) > _MAX_LISTED)
+    return separator.join([*texts[:_MAX_LISTED], *more])
 
 
-async def _from_options(
+async def _offsets_from_options(
     client: Client, group: str, to: str, topic: str | None, partitions: Sequence[int]
-) -> _Wanted:
-    found = await client.group(group)
-    if topic is None and is_pattern(found.topic_name):
-        names = ", ".join(await matching(client, found.topic_name))
-        raise ValueError(f"the group reads {found.topic_name!r}; choose with --topic: {names}")
-    topic = topic or found.topic_name
-    count = min(found.partition_count, (await client.topic(topic)).partitions)
-    if read := [n for n in partitions if 0 <= n < count]:  # if there are none, the plan refuses
-        for other in sorted({*partitions} - {*read}):
-            without_effect(f"--partition {other}", f"because group {group} does not read it")
-    chosen = read or partitions or range(count)
+) -> _WantedOffsets:
+    """Return the offsets that ``--to`` selects."""
+    status = await client.group(group)
+    if topic is None and is_pattern(status.topic_name):
+        names = ", ".join(await matching_topics(client, status.topic_name))
+        raise ValueError(f"the group reads {status.topic_name!r}; choose with --topic: {names}")
+    topic = topic or status.topic_name
+    count = min(status.partition_count, (await client.topic(topic)).partitions)
+    if valid := [n for n in partitions if 0 <= n < count]:  # if there are none, the plan refuses
+        for other in sorted({*partitions} - {*valid}):
+            warn_no_effect(f"--partition {other}", f"because group {group} does not read it")
+    chosen = valid or partitions or range(count)
     return {topic: dict.fromkeys(chosen, int(to) if to.isdecimal() else to)}
 
 
-async def _from_group(
-    client: Client, model: str, topic: str | None, partitions: Sequence[int]
-) -> _Wanted:
+async def _offsets_from_group(
+    client: Client, source_group: str, topic: str | None, partitions: Sequence[int]
+) -> _WantedOffsets:
+    """Return the committed offsets of the group ``source_group``, for ``--from-group``."""
     from cursus.client import NotFound
 
-    found = await client.group(model)
-    if topic is not None and not topic_matches(found.topic_name, topic):
-        raise NotFound(f"group {model} reads {found.topic_name}, not {topic}")
-    if found.members:
-        say(f"warning: group {model} has members, so its offsets can still move")
+    status = await client.group(source_group)
+    if topic is not None and not topic_matches(status.topic_name, topic):
+        raise NotFound(f"group {source_group} reads {status.topic_name}, not {topic}")
+    if status.members:
+        say(f"warning: group {source_group} has members, so its offsets can still move")
     wanted = {}
-    for name in [topic] if topic else await matching(client, found.topic_name):
-        count = min(found.partition_count, (await client.topic(name)).partitions)
+    for name in [topic] if topic else await matching_topics(client, status.topic_name):
+        count = min(status.partition_count, (await client.topic(name)).partitions)
         if others := [n for n in partitions if not 0 <= n < count]:
-            raise NotFound(f"group {model} does not read {name} partition {others[0]}")
+            raise NotFound(f"group {source_group} does not read {name} partition {others[0]}")
         wanted[name] = {
-            n: await client.committed(model, name, n) for n in partitions or range(count)
+            n: await client.committed(source_group, name, n) for n in partitions or range(count)
         }
     return wanted
 
 
-async def _plan(client: Client, group: str, wanted: _Wanted) -> list[_Move]:
+async def _plan_moves(client: Client, group: str, wanted: _WantedOffsets) -> list[_Move]:
+    """Look up the current offsets of a group, and resolve ``earliest`` and ``latest``."""
     from cursus.client import NotFound
 
-    found, moves, expired = await client.group(group), [], []
+    status = await client.group(group)
+    moves, expired = [], []
     for topic, offsets in wanted.items():
-        if not topic_matches(found.topic_name, topic):
-            raise NotFound(f"the group reads {found.topic_name}, not {topic}")
-        logs = (await client.offsets(topic))[: found.partition_count]
-        for partition, to in sorted(offsets.items()):
+        if not topic_matches(status.topic_name, topic):
+            raise NotFound(f"the group reads {status.topic_name}, not {topic}")
+        logs = (await client.offsets(topic))[: status.partition_count]
+        for partition, requested in sorted(offsets.items()):
             if not 0 <= partition < len(logs):
                 raise NotFound(f"the group does not read {topic} partition {partition}")
             old = await client.committed(group, topic, partition)
-            new = to if isinstance(to, int) else int(getattr(logs[partition], to))
+            new = (
+                requested
+                if isinstance(requested, int)
+                else int(getattr(logs[partition], requested))
+            )
             moves.append(_Move(topic, partition, old, new, logs[partition].latest))
             if old <= new < (first := logs[partition].earliest):
                 expired.append(f"{topic} partition {partition} begins at {first}, not at {new}")
     if expired:
         say(
             f"warning: the next records of group {group} no longer exist, so the `reset` of its "
-            f"consumers decides where they continue: {_some(expired, '; ')}"
+            f"consumers decides where they continue: {_join_first(expired, '; ')}"
         )
     return moves
 
 
-async def _refusal(client: Client, group: str, moves: Sequence[_Move], execute: bool) -> str | None:
+async def _find_obstacle(
+    client: Client, group: str, moves: Sequence[_Move], execute: bool
+) -> str | None:
     """Return the reason against moving a group, if there is one."""
-    if back := [
+    if backwards := [
         f"{move.topic} partition {move.partition}" for move in moves if move.new < move.old
     ]:
         return (
-            f"offset_regression: the broker refuses lower offsets ({', '.join(back)})"
+            f"offset_regression: the broker refuses lower offsets ({', '.join(backwards)})"
             "; to read these records again, use a new group"
         )
     if beyond := [move for move in moves if move.new > move.end]:
@@ -347,7 +373,7 @@ async def _refusal(client: Client, group: str, moves: Sequence[_Move], execute: 
 
 
 async def _commit(client: Client, group: str, moves: Sequence[_Move]) -> str | None:
-    """Commit the offsets as a member of the group. Return the reason if they are not there now."""
+    """Commit the offsets as a member of the group. Return a message if they then differ."""
     from cursus.client import Consumer
 
     for topic in dict.fromkeys(move.topic for move in moves):
@@ -355,8 +381,8 @@ async def _commit(client: Client, group: str, moves: Sequence[_Move]) -> str | N
         async with Consumer(client, topic, group=group, commit=None, reset="error") as consumer:
             await consumer.commit({m.partition: m.new for m in moves if m.topic == topic})
     for move in moves:
-        now = await client.committed(group, move.topic, move.partition)
-        if now != move.new:
+        committed = await client.committed(group, move.topic, move.partition)
+        if committed != move.new:
             where = f"{move.topic} partition {move.partition}"
-            return f"{where} is at {now}, not at {move.new}: somebody else has committed"
+            return f"{where} is at {committed}, not at {move.new}: somebody else has committed"
     return None

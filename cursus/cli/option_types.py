@@ -47,29 +47,29 @@ class Amount(click.ParamType):  # type: ignore[type-arg]  # generic only in rece
 
     def with_unit(self, text: str) -> Decimal | None:
         """Return the amount in the unit of the option, or ``None`` if the text has no unit."""
-        found = _AMOUNT.fullmatch(text.strip().lower())
-        if found is None or found[2] not in self._units:
+        match = _AMOUNT.fullmatch(text.strip().lower())
+        if match is None or match[2] not in self._units:
             return None
-        if found[2] == "m" and "M" in text:  # it may mean months
+        if match[2] == "m" and "M" in text:  # it may mean months
             return None
-        return Decimal(found[1]) * self._units[found[2]] / self._units[self._unit]
+        return Decimal(match[1]) * self._units[match[2]] / self._units[self._unit]
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
         """Parse a value, or fail with a usage error."""
         text = str(value)
-        found = self.with_unit(text)
-        if found is None:
+        amount = self.with_unit(text)
+        if amount is None:
             try:
                 return int(text)
             except ValueError:
-                self.fail(self._unknown(text), param, ctx)
-        if found != int(found):
+                self.fail(self._invalid_message(text), param, ctx)
+        if amount != int(amount):
             self.fail(f"{text!r} is not a whole number of {self._unit}", param, ctx)
-        return int(found)
+        return int(amount)
 
-    def _unknown(self, text: str) -> str:
+    def _invalid_message(self, text: str) -> str:
         return f"{text[:40]!r} is not a {self.name}; write, for example, {self._examples}"
 
 
@@ -80,11 +80,11 @@ class _TimeLimit(Amount):
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
         text = str(value)
-        found = self.with_unit(text)
+        amount = self.with_unit(text)
         try:
-            seconds = float(text if found is None else found)
+            seconds = float(text if amount is None else amount)
         except ValueError:
-            self.fail(self._unknown(text), param, ctx)
+            self.fail(self._invalid_message(text), param, ctx)
         if not seconds > 0:
             self.fail(f"{text!r} is not more than 0 seconds", param, ctx)
         return seconds
@@ -96,12 +96,12 @@ SECONDS: Final = _TimeLimit("duration", _MILLISECONDS, "seconds", "500ms, 5s or 
 BYTES: Final = Amount("size", _BYTES, "bytes", "4096, 1GB (1000³ bytes) or 1GiB (1024³ bytes)")
 
 
-def names(text: str) -> list[str]:
+def split_names(text: str) -> list[str]:
     """Split a list at its commas. Spaces around a name are not part of it."""
     return [name for part in text.split(",") if (name := part.strip())]
 
 
-def unescaped(text: str) -> bytes:
+def unescape(text: str) -> bytes:
     r"""Return the bytes of an argument in which ``\t``, ``\n``, ``\r``, ``\0`` and ``\x1f`` work.
 
     ``\\`` and ``\{`` stand for their second character. Every other backslash stands for itself.

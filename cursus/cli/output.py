@@ -37,8 +37,8 @@ def say(text: str) -> None:
     click.echo(safe_text(text), err=True)
 
 
-def without_effect(option: str, why: str) -> None:
-    """Warn of an option that has no effect. A refusal would break scripts for earlier releases."""
+def warn_no_effect(option: str, why: str) -> None:
+    """Warn that an option has no effect. An error would break scripts for earlier releases."""
     say(f"warning: {option} has no effect {why}")
 
 
@@ -59,7 +59,7 @@ def client_warnings() -> Iterator[None]:
         log.removeHandler(handler)
 
 
-def shortened(value: bytes) -> str:
+def shorten(value: bytes) -> str:
     """Return as much of a value as a terminal should get. The result is not escaped yet."""
     text = value[:_SHOWN_BYTES].decode("utf-8", "surrogateescape")
     if len(value) > _SHOWN_BYTES:
@@ -71,16 +71,19 @@ def for_terminal(value: bytes) -> bytes:
     """Shorten a value, and escape everything in it that could control a terminal."""
     from cursus.console.display import safe_text
 
-    return safe_text(shortened(value)).encode()
+    return safe_text(shorten(value)).encode()
 
 
 def json_for_terminal(line: bytes) -> bytes:
-    """Do the same for one line of JSON, with the escapes of JSON."""
+    """Like :func:`for_terminal`, for one line of JSON and with the escapes of JSON."""
     import json
 
-    text = shortened(line)
+    text = shorten(line)
     if not text.isprintable():
-        text = "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in text)
+        text = "".join(
+            character if character.isprintable() else json.dumps(character)[1:-1]
+            for character in text
+        )
     return text.encode()
 
 
@@ -95,13 +98,13 @@ def show(value: Any, as_json: bool) -> None:
         write(text + b"\n")
         return
     rows = value if isinstance(value, list | tuple) else [value]
-    found = [msgspec.to_builtins(row) for row in rows]
-    if not found:
+    builtins = [msgspec.to_builtins(row) for row in rows]
+    if not builtins:
         return
-    if isinstance(found[0], dict):
-        table(list(found[0]), [list(row.values()) for row in found])
+    if isinstance(builtins[0], dict):
+        table(list(builtins[0]), [list(row.values()) for row in builtins])
     else:
-        write_lines([_bytes(str(row)) for row in found])
+        write_lines([_bytes(str(row)) for row in builtins])
 
 
 def write_lines(values: Sequence[bytes]) -> None:

@@ -20,13 +20,13 @@ def perf() -> None:
     """Measure how fast a broker accepts records, sends records and commits offsets."""
 
 
-def _not_negative(option: str, value: int) -> int:
+def _clamp_to_zero(option: str, value: int) -> int:
     if value < 0:
         say(f"warning: {option} cannot be negative, so 0 is used")
     return max(value, 0)
 
 
-def _result(what: str, count: int, size: int, started: float) -> dict[str, object]:
+def _measurement(what: str, count: int, size: int, started: float) -> dict[str, object]:
     seconds = time.perf_counter() - started
     return {
         "what": what,
@@ -58,7 +58,7 @@ def perf_produce(
 
     if size > MAX_RECORD_BYTES:
         raise click.UsageError(f"--size is at most {MAX_RECORD_BYTES:,} bytes")
-    count, size = _not_negative("--count", count), _not_negative("--size", size)
+    count, size = _clamp_to_zero("--count", count), _clamp_to_zero("--size", size)
 
     async def work(client: Client) -> None:
         from cursus.client import Producer
@@ -68,7 +68,7 @@ def perf_produce(
         async with Producer(client, acks=acks) as producer:  # type: ignore[arg-type]
             for _ in range(count):
                 await producer.put(topic, value)
-        show(_result("produce", count, size, started), as_json)
+        show(_measurement("produce", count, size, started), as_json)
 
     run(target, work)
 
@@ -89,7 +89,7 @@ def perf_consume(topic: str, target: Target, as_json: bool) -> None:
             while records := await consumer.get_many():
                 count += len(records)
                 size += sum(len(record.value) for record in records)
-        show(_result("consume", count, size // max(count, 1), started), as_json)
+        show(_measurement("consume", count, size // max(count, 1), started), as_json)
 
     run(target, work)
 
@@ -107,7 +107,7 @@ def perf_consume(topic: str, target: Target, as_json: bool) -> None:
 @json_option
 def perf_commit(topic: str, group: str, count: int, target: Target, as_json: bool) -> None:
     """Measure how fast the broker commits offsets, one after another."""
-    count = _not_negative("--count", count)
+    count = _clamp_to_zero("--count", count)
 
     async def work(client: Client) -> None:
         from cursus.client import Consumer
@@ -117,6 +117,6 @@ def perf_commit(topic: str, group: str, count: int, target: Target, as_json: boo
             started = time.perf_counter()
             for n in range(count):
                 await consumer.commit({0: first + n + 1})
-        show(_result("commit", count, 0, started), as_json)
+        show(_measurement("commit", count, 0, started), as_json)
 
     run(target, work)

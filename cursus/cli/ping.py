@@ -1,4 +1,4 @@
-"""``cursus ping``: check whether a broker answers, and if not, print the reason."""
+"""``cursus ping``: check whether a broker responds, and if not, print the reason."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ def ping(target: Target, as_json: bool) -> None:
     from cursus.wire.command import CommandPayload
     from cursus.wire.frame import Command
 
-    async def ask() -> float:
+    async def measure_round_trip() -> float:
         client = target.client()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + target.timeout
         started = time.perf_counter()
         try:
-            link = await client.connect(deadline)
-            await link.ask(Command.HELP, CommandPayload(), deadline)
+            connection = await client.connect(deadline)
+            await connection.ask(Command.HELP, CommandPayload(), deadline)
             return time.perf_counter() - started
         finally:
             await client.close()
 
     try:
-        seconds = asyncio.run(ask())
+        seconds = asyncio.run(measure_round_trip())
     except CursusError as error:
         say(with_hint(error))
         if as_json:

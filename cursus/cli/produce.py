@@ -19,9 +19,9 @@ import click
 
 from cursus.cli.completion import topic_names
 from cursus.cli.input import Input, StoppedError
-from cursus.cli.option_types import unescaped
-from cursus.cli.output import say, without_effect
-from cursus.cli.signals import exit_code, signals_to
+from cursus.cli.option_types import unescape
+from cursus.cli.output import say, warn_no_effect
+from cursus.cli.signals import exit_code, handle_signals
 from cursus.cli.target import REFUSED, UNKNOWN, Target, acks_option, run, target_options
 
 if TYPE_CHECKING:
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 
 
 #: One record to send: value, key, topic, partition and optional fields.
-Item: TypeAlias = "tuple[bytes, bytes, str | None, int | None, Extras | None]"
-#: Turns the input into records. ``None`` stands for an empty line that is no record.
-Parse: TypeAlias = "Callable[[Input], Iterable[Item | None]]"
+InputRecord: TypeAlias = "tuple[bytes, bytes, str | None, int | None, Extras | None]"
+#: Turns the input into records. ``None`` stands for an empty line that is not a record.
+InputParser: TypeAlias = "Callable[[Input], Iterable[InputRecord | None]]"
 _Files: TypeAlias = Sequence[io.BufferedIOBase]
 #: JSON needs at most this many bytes for one byte of a record.
 _JSON_GROWTH: Final = 6
@@ -45,21 +45,23 @@ _EXCLUSIVE: Final = (
 _KEPT_CR: Final = "warning: the CR of Windows line ends stays in the values; dos2unix removes it"
 
 
-def _lines(files: _Files, key: bytes | None, separator: bytes, source: Input) -> Iterator[Item]:
+def _parse_lines(
+    files: _Files, key: bytes | None, separator: bytes, source: Input
+) -> Iterator[InputRecord]:
     from cursus.formats.record import MAX_RECORD_BYTES
 
     warned = False
     for file in files:
         for line in source.lines(file, MAX_RECORD_BYTES):
             value = line.removesuffix(b"\n")
-            # A value is any bytes, so its last one cannot be dropped on a guess.
+            # A value can be binary, so a trailing CR may belong to it.
             if not warned and line.endswith(b"\r\n"):
                 say(_KEPT_CR)
                 warned = True
             if separator:
-                found, mark, rest = value.partition(separator)
-                if mark:
-                    yield rest, found, None, None, None
+                line_key, matched, rest = value.partition(separator)
+                if matched:
+                    yield rest, line_key, None, None, None
                     continue
                 if key is None:
                     say("warning: a line has no key separator; such lines are sent without a key")
@@ -67,38 +69,35 @@ def _lines(files: _Files, key: bytes | None, separator: bytes, source: Input) ->
             yield value, key or b"", None, None, None
 
 
-def _whole_files(files: _Files, key: bytes | None, source: Input) -> Iterator[Item]:
+def _parse_whole_files(files: _Files, key: bytes | None, source: Input) -> Iterator[InputRecord]:
     from cursus.formats.record import MAX_RECORD_BYTES
 
     for file in files:
-        yield source.whole(file, MAX_RECORD_BYTES), key or b"", None, None, None
+        yield source.read_all(file, MAX_RECORD_BYTES), key or b"", None, None, None
 
 
-def _json_lines(files: _Files, key: bytes | None, source: Input) -> Iterator[Item | None]:
+def _parse_json_lines(
+    files: _Files, key: bytes | None, source: Input
+) -> Iterator[InputRecord | None]:
     from cursus.client import Extras
     from cursus.formats.record import MAX_RECORD_BYTES
     from cursus.formats.recovery.jsonl import raw, read
 
     for file in files:
-        for found in read(source.lines(file, _JSON_GROWTH * MAX_RECORD_BYTES)):
-            if found is None:
+        for line in read(source.lines(file, _JSON_GROWTH * MAX_RECORD_BYTES)):
+            if line is None:
                 yield None
                 continue
             extras = None
-            if (
-                found.event_type
-                or found.schema_version
-                or found.aggregate_version
-                or found.metadata
-            ):
+            if line.event_type or line.schema_version or line.aggregate_version or line.metadata:
                 extras = Extras(
-                    raw(found.event_type).decode("utf-8", "surrogateescape"),
-                    found.schema_version,
-                    found.aggregate_version,
-                    raw(found.metadata),
+                    raw(line.event_type).decode("utf-8", "surrogateescape"),
+                    line.schema_version,
+                    line.aggregate_version,
+                    raw(line.metadata),
                 )
-            chosen = raw(found.key) if key is None else key
-            yield raw(found.value), chosen, found.topic, found.partition, extras
+            record_key = raw(line.key) if key is None else key
+            yield raw(line.value), record_key, line.topic, line.partition, extras
 
 
 @click.command()
@@ -156,37 +155,37 @@ def produce(
     """
     if topic is None and not jsonl:
         raise click.UsageError("name a topic")
-    given = {"--whole": whole, "--jsonl": jsonl, "--key-separator": key_separator}
-    given |= {"--by-key": by_key, "--partition": partition is not None}
+    is_set = {"--whole": whole, "--jsonl": jsonl, "--key-separator": key_separator}
+    is_set |= {"--by-key": by_key, "--partition": partition is not None}
     for first, second in _EXCLUSIVE:
-        if given[first] and given[second]:
-            without_effect(second, f"with {first}")
-            given[second] = False
-    if given["--by-key"] and not given["--jsonl"]:
-        without_effect("--by-key", "without --jsonl; other records always follow their key")
-    separator = unescaped(key_separator)
+        if is_set[first] and is_set[second]:
+            warn_no_effect(second, f"with {first}")
+            is_set[second] = False
+    if is_set["--by-key"] and not is_set["--jsonl"]:
+        warn_no_effect("--by-key", "without --jsonl; other records always follow their key")
+    separator = unescape(key_separator)
     if b"\n" in separator:
         say("warning: a line feed ends the record, so --key-separator is used exactly as typed")
         separator = os.fsencode(key_separator)
     if not files and sys.stdin is None:
         raise click.UsageError("standard input is closed; name a file with -f")
-    fixed = os.fsencode(key) if key else None
+    fixed_key = os.fsencode(key) if key else None
     with ExitStack() as stack:
         inputs: _Files = [stack.enter_context(open(name, "rb")) for name in files]
         inputs = inputs or [cast(io.BufferedIOBase, sys.stdin.buffer)]
-        parse: Parse = partial(_lines, inputs, fixed, separator)
+        parse: InputParser = partial(_parse_lines, inputs, fixed_key, separator)
         if whole or jsonl:
-            parse = partial(_whole_files if whole else _json_lines, inputs, fixed)
+            parse = partial(_parse_whole_files if whole else _parse_json_lines, inputs, fixed_key)
 
         async def work(client: Client) -> int:
             # The partition in a JSON line belongs to the key that --key replaces.
-            sending = Sending(client, topic, partition, by_key or fixed is not None, acks)
-            return await sending.run(parse)
+            sender = RecordSender(client, topic, partition, by_key or fixed_key is not None, acks)
+            return await sender.run(parse)
 
         run(target, work)
 
 
-class Sending:
+class RecordSender:
     """Sends records, and finds the first one that was not accepted.
 
     A thread reads the input, so that the event loop can send while a read waits.
@@ -199,28 +198,28 @@ class Sending:
 
         checked = {"0": "0", "1": "1"}.get(acks, "all")
         self._producer = Producer(client, acks=checked, linger=0.005)  # type: ignore[arg-type]
-        self._producer.on_answer = self._answered
+        self._producer.on_answer = self._on_response
         self._topic = topic
         self._partition = partition
         self._by_key = by_key
-        self._sent = 0
+        self._sent_count = 0
         #: For each empty line, the number of records before it.
         self._empty_lines: list[int] = []
         #: The sent records, from the first one that is not known to be accepted.
-        self._open: list[Delivery] = []
+        self._unconfirmed: list[Delivery] = []
         #: The records that the thread has read since it last passed records to the event loop.
-        self._read: list[Item | None] = []
+        self._unsent: list[InputRecord | None] = []
         self._loop = asyncio.get_running_loop()
-        self._input = Input(self._pass_on)
+        self._input = Input(self._hand_to_event_loop)
         self._signal: signal.Signals | None = None
         self._failed = False
 
-    async def run(self, parse: Parse) -> int:
+    async def run(self, parse: InputParser) -> int:
         """Send everything and return the exit code."""
         from cursus.client import CursusError, OutcomeUnknown, RecordsLost
 
         problem: Exception | None = None
-        with signals_to(self._signalled):
+        with handle_signals(self._on_signal):
             try:
                 await asyncio.to_thread(self._read_all, parse)
             except (CursusError, ValueError, StoppedError) as error:
@@ -245,72 +244,76 @@ class Sending:
         return UNKNOWN if unknown else REFUSED
 
     def _report(self, reason: str, unknown: int) -> None:
-        next_line = self._line_after(self._sent - len(self._open) + self._accepted())
+        next_line = self._line_after(
+            self._sent_count - len(self._unconfirmed) + self._count_accepted()
+        )
         say(reason)
         say(
             f"{self._producer.acknowledged} accepted, {unknown} unknown, the others not; "
             f"the first that was not accepted is line {next_line}"
         )
 
-    def _signalled(self, number: signal.Signals) -> None:
+    def _on_signal(self, number: signal.Signals) -> None:
         if self._signal is None:
             self._signal = number
             self._input.stop()
             return
-        unknown = sum(not delivery.done for delivery in self._open)
+        unknown = sum(not delivery.done for delivery in self._unconfirmed)
         try:
             self._report(f"stopped by {number.name} without waiting for the broker", unknown)
         finally:  # an orderly exit would wait for the broker
             os._exit(UNKNOWN if unknown else exit_code(number))
 
-    def _answered(self, _topic: str, _number: int, _count: int, error: CursusError | None) -> None:
+    def _on_response(
+        self, _topic: str, _number: int, _count: int, error: CursusError | None
+    ) -> None:
         if error is not None:
             self._failed = True
             self._input.stop()
 
-    def _read_all(self, parse: Parse) -> None:
+    def _read_all(self, parse: InputParser) -> None:
         """Read until the input ends or a record fails. Runs in the thread."""
         try:
-            keep = self._read.append
+            keep = self._unsent.append
             for item in parse(self._input):
                 keep(item)
-        finally:  # the records before a wrong line are sent too
-            self._pass_on()
+        finally:  # the records before an invalid line are sent too
+            self._hand_to_event_loop()
 
-    def _pass_on(self) -> None:
+    def _hand_to_event_loop(self) -> None:
         """Wait until the producer has taken the records that were read. Runs in the thread."""
-        if self._read:
+        if self._unsent:
             try:
-                asyncio.run_coroutine_threadsafe(self._send(self._read), self._loop).result()
+                asyncio.run_coroutine_threadsafe(self._send(self._unsent), self._loop).result()
             finally:
-                self._read.clear()
+                self._unsent.clear()
 
-    async def _send(self, items: Iterable[Item | None]) -> None:
-        put, opened = self._producer.put, self._open
-        del opened[: self._accepted()]
+    async def _send(self, items: Iterable[InputRecord | None]) -> None:
+        put, unconfirmed = self._producer.put, self._unconfirmed
+        del unconfirmed[: self._count_accepted()]
         for item in items:
             if self._failed:
                 return
             if item is None:
-                self._empty_lines.append(self._sent)
+                self._empty_lines.append(self._sent_count)
                 continue
             value, key, topic, partition, extras = item
             topic = self._topic or topic
             if not topic:
-                line = self._line_after(self._sent)
+                line = self._line_after(self._sent_count)
                 raise ValueError(f"line {line} names no topic; name one on the command line")
             if self._partition is not None or self._by_key:
                 partition = self._partition
-            opened.append(await put(topic, value, key=key, partition=partition, extras=extras))
-            self._sent += 1
+            unconfirmed.append(await put(topic, value, key=key, partition=partition, extras=extras))
+            self._sent_count += 1
 
     def _line_after(self, records: int) -> int:
         """The line number of the record that follows this many records."""
         return records + bisect_right(self._empty_lines, records) + 1
 
-    def _accepted(self) -> int:
-        """Count the accepted records at the front of the list ``_open``.
+    def _count_accepted(self) -> int:
+        """Count the accepted records at the front of ``_unconfirmed``.
 
         The count ends at the first record that was not accepted.
         """
-        return sum(1 for _ in takewhile(attrgetter("accepted"), self._open))
+        return sum(1 for _ in takewhile(attrgetter("accepted"), self._unconfirmed))

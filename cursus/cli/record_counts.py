@@ -1,4 +1,4 @@
-"""Count records instead of offsets.
+"""Count records instead of offsets, for the lag of a group and for ``consume --from -N``.
 
 The marker that ends a transaction takes an offset, and compaction leaves offsets without a record.
 So the difference between two offsets is not a number of records.
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from cursus.client import Client, PartitionOffsets
 
 
-async def records_from(
+async def count_records(
     client: Client, topic: str, partition: int, first: int, end: int | None = None
 ) -> int | None:
     """Count the offsets from ``first`` to ``end`` that are in the log and are not markers.
@@ -24,12 +24,12 @@ async def records_from(
     from cursus.client.network import responses
     from cursus.wire.frame import Command
 
-    given = {"topic": topic, "partition": partition, "count_from": first, "count_to": end}
-    found = responses.fields(await client.ask(Command.LIST_OFFSETS, given)).get("records")
-    return None if found is None else int(found)
+    arguments = {"topic": topic, "partition": partition, "count_from": first, "count_to": end}
+    count = responses.fields(await client.ask(Command.LIST_OFFSETS, arguments)).get("records")
+    return None if count is None else int(count)
 
 
-async def last_records(
+async def find_start_of_last_records(
     client: Client, topic: str, logs: Sequence[PartitionOffsets], count: int, committed_only: bool
 ) -> Mapping[int, int]:
     """Return the offset at which the last ``count`` records of each partition begin.
@@ -40,22 +40,35 @@ async def last_records(
     from cursus.client import Consumer
 
     starts = {log.partition: log.latest for log in logs}
-    short = {log.partition: log for log in logs if count}
+    unfinished = {log.partition: log for log in logs if count}
     span = count
-    while short:
-        starts |= {n: max(log.earliest, log.latest - span) for n, log in short.items()}
-        seen = {n: array("Q") for n, log in short.items() if log.latest - log.earliest > count}
-        if not seen:
+    while unfinished:
+        starts |= {n: max(log.earliest, log.latest - span) for n, log in unfinished.items()}
+        offsets_read = {
+            n: array("Q") for n, log in unfinished.items() if log.latest - log.earliest > count
+        }
+        if not offsets_read:
             break
         async with Consumer(
-            client, topic, partitions=seen, start=starts, until="end", committed_only=committed_only
+            client,
+            topic,
+            partitions=offsets_read,
+            start=starts,
+            until="end",
+            committed_only=committed_only,
         ) as reader:
             while records := await reader.get_many():
                 partition = records[0].partition
-                end = short[partition].latest
-                seen[partition].extend(item.offset for item in records if item.offset < end)
-        enough = {n: offsets[-count] for n, offsets in seen.items() if len(offsets) >= count}
-        starts |= enough
-        short = {n: short[n] for n in seen if n not in enough and starts[n] > short[n].earliest}
+                end = unfinished[partition].latest
+                offsets_read[partition].extend(item.offset for item in records if item.offset < end)
+        resolved = {
+            n: offsets[-count] for n, offsets in offsets_read.items() if len(offsets) >= count
+        }
+        starts |= resolved
+        unfinished = {
+            n: unfinished[n]
+            for n in offsets_read
+            if n not in resolved and starts[n] > unfinished[n].earliest
+        }
         span *= 4
     return starts

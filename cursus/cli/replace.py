@@ -1,4 +1,4 @@
-"""``cursus replace``: archive a log directory, and put a recovery or a backup in its place."""
+"""``cursus replace``: archive a log directory, and install a recovered directory or a backup."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def replace(
     if archive_only and source is not None:
         raise click.UsageError("--archive-only changes nothing in DIR, so it takes no --with")
     show_on_terminal()
-    begun = None
+    started_job = None
     config_file = config and os.path.abspath(config)
     try:
         with replacement(
@@ -74,33 +74,33 @@ def replace(
             archive,
             archive_only=archive_only,
             delete_later_release=delete_later_release,
-            config=None if config is None else _configuration(config),
+            config=None if config is None else _load_config(config),
             config_file=config_file,
-        ) as found:
-            repeated = found.stage == "done"
-            plan = [] if repeated else _plan(found, executing=execute)
+        ) as job:
+            repeated = job.stage == "done"
+            plan = [] if repeated else _plan_lines(job, executing=execute)
             if execute:
                 _announce(plan)
-                begun = found
-                found.execute()
+                started_job = job
+                job.execute()
     except ReplaceError as error:
         say(f"error: {error}")
-        _say_state(begun)
+        _say_state(started_job)
         sys.exit(_FAILED)
     except KeyboardInterrupt:
-        _say_state(begun)
+        _say_state(started_job)
         raise
     if execute or repeated:
-        _show(replace_plan.result(found, repeated=repeated))
+        _show(replace_plan.result(job, repeated=repeated))
     else:
-        _show([*plan, *replace_plan.directory_correction(found)])
+        _show([*plan, *replace_plan.directory_correction(job)])
         _show(["Nothing was changed. To do this, add --execute."])
-    paths = found.paths
-    for warning in (*found.archived.warnings(paths.archive), *found.placed.warnings(paths.log_dir)):
+    paths = job.paths
+    for warning in (*job.archived.warnings(paths.archive), *job.placed.warnings(paths.log_dir)):
         say(f"warning: {warning}")
 
 
-def _configuration(file: str) -> Config:
+def _load_config(file: str) -> Config:
     try:
         loaded = load_to_predict(file)
     except ConfigError as error:
@@ -110,16 +110,19 @@ def _configuration(file: str) -> Config:
     return loaded.config
 
 
-def _plan(found: Replacement, *, executing: bool) -> list[str]:
+def _plan_lines(job: Replacement, *, executing: bool) -> list[str]:
     return [
-        *replace_plan.access_warnings(found),
-        *replace_plan.steps(found, executing=executing),
-        *replace_plan.consequences(found, time.time_ns(), executing=executing),
+        *replace_plan.access_warnings(job),
+        *replace_plan.steps(job, executing=executing),
+        *replace_plan.consequences(job, time.time_ns(), executing=executing),
     ]
 
 
 def _announce(plan: Iterable[str]) -> None:
-    """The replacement would take an error of stdout for one of the log directory."""
+    """Print the plan before it is executed.
+
+    An error of stdout is converted here, because it would otherwise be blamed on the log directory.
+    """
     try:
         _show(plan)
     except OSError as error:
@@ -132,11 +135,15 @@ def _show(lines: Iterable[str]) -> None:
         click.echo(safe_line(line))
 
 
-def _say_state(begun: Replacement | None) -> None:
-    if begun is None:
+def _say_state(started_job: Replacement | None) -> None:
+    """After an error or Ctrl-C, say what has changed and how to continue."""
+    if started_job is None:
         say("Nothing was changed.")
-    elif begun.unfinished:
+    elif started_job.unfinished:
         say("No data is lost, but no broker starts until this command has finished the job:")
-        click.echo(f"  {begun.paths.command(begun.paths.log_dir, begun.config_file)}", err=True)
+        click.echo(
+            f"  {started_job.paths.command(started_job.paths.log_dir, started_job.config_file)}",
+            err=True,
+        )
     else:
         say("No data is lost. Repeat the command to finish the job.")

@@ -1,4 +1,4 @@
-"""``cursus restore``: send a salvage to a new broker."""
+"""``cursus restore``: send the records that ``inspect-db salvage`` saved to a new broker."""
 
 from __future__ import annotations
 
@@ -84,13 +84,13 @@ def restore(
     try:
         salvage = library.Salvage(directory)
     except library.RestoreError as error:
-        raise click.ClickException(_shown(error)) from error
+        raise click.ClickException(_error_text(error)) from error
 
     async def work(client: Client) -> int:
         report = salvage.report
         total = sum(item.records for item in report.partitions) if report else None
         try:
-            with _progress({"checking": total}) as progress:
+            with _progress_bars({"checking": total}) as progress:
                 plan = await library.plan(
                     client, salvage, expected=expected, only=only, edited=edited, progress=progress
                 )
@@ -100,21 +100,21 @@ def restore(
             say("nothing was changed")
             return REFUSED
         if plan.positions or plan.dated or plan.unproven:
-            _check_place(file)
+            _require_writable(file)
         for text in access_risks.warnings(plan.risks):
             say(text)
         if not (as_json and execute):
-            show(_document(plan) if as_json else _rows(plan), as_json)
-        told = list(_messages(plan))
-        for text in told:
+            show(_plan_document(plan) if as_json else _topic_rows(plan), as_json)
+        printed = list(_messages(plan))
+        for text in printed:
             say(text)
         if not execute:
             say("nothing was changed; repeat the command with --execute")
         elif await _execute(client, plan):
             if as_json:
-                show(_document(plan), True)
+                show(_plan_document(plan), True)
             for text in _messages(plan):
-                if text not in told:
+                if text not in printed:
                     say(text)
             _finish(plan, file)
         else:
@@ -124,14 +124,14 @@ def restore(
     run(target, lambda client: cancelled_by_signals(work(client)))
 
 
-def _shown(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     from cursus.console.display import safe_text
 
     return safe_text("; ".join(error.args))
 
 
 @contextmanager
-def _progress(totals: Mapping[str, int | None]) -> Iterator[Progress]:
+def _progress_bars(totals: Mapping[str, int | None]) -> Iterator[Progress]:
     """Show a bar for each stage that has begun."""
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
         yield lambda _stage, _records: None
@@ -157,6 +157,7 @@ def _progress(totals: Mapping[str, int | None]) -> Iterator[Progress]:
 
 
 async def _execute(client: Client, plan: Plan) -> bool:
+    """Carry out the plan with progress bars. After an error, print it and return False."""
     from asyncio import CancelledError
 
     from cursus.client import CursusError
@@ -169,7 +170,7 @@ async def _execute(client: Client, plan: Plan) -> bool:
         "snapshots": sum(item.snapshots.count for item in parts),
     }
     try:
-        with _progress(totals) as progress:
+        with _progress_bars(totals) as progress:
             await execute(client, plan, progress)
     except (CursusError, RestoreError) as error:
         for reason in error.args if isinstance(error, RestoreError) else [error]:
@@ -182,7 +183,7 @@ async def _execute(client: Client, plan: Plan) -> bool:
     return True
 
 
-def _rows(plan: Plan) -> list[dict[str, Any]]:
+def _topic_rows(plan: Plan) -> list[dict[str, Any]]:
     from cursus.formats.topic_pattern import topic_matches
 
     return [
@@ -198,11 +199,11 @@ def _rows(plan: Plan) -> list[dict[str, Any]]:
     ]
 
 
-def _document(plan: Plan) -> dict[str, Any]:
+def _plan_document(plan: Plan) -> dict[str, Any]:
     from cursus.console.display import safe_text
 
     return {
-        "topics": _rows(plan),
+        "topics": _topic_rows(plan),
         "access": plan.risks,
         "notes": list(map(safe_text, plan.notes)),
         "left_out": list(map(safe_text, plan.left_out)),
@@ -220,8 +221,8 @@ def _messages(plan: Plan) -> Iterator[str]:
     yield from (f"left out: {text}" for text in plan.left_out)
 
 
-def _check_place(file: Path) -> None:
-    """Refuse now, and not after hours, if the positions cannot be written."""
+def _require_writable(file: Path) -> None:
+    """Fail now, and not after hours of sending, if the offsets file cannot be written."""
     from cursus.formats.recovery.positions import decode
 
     if file.exists():
@@ -233,25 +234,26 @@ def _check_place(file: Path) -> None:
 def _write_positions(
     plan: Plan, file: Path, positions: Sequence[Position], unknown: Mapping[str, str]
 ) -> None:
-    """Replace the file in one step. It keeps the positions of topics that this run has skipped."""
+    """Replace an offsets file atomically. It keeps the offsets of topics that this run skipped."""
     from cursus.formats.recovery.positions import Positions, decode, encode
 
     names = {topic.wanted.name for topic in plan.topics}
     earlier = read_file(str(file), decode) if file.exists() else Positions(1, ())
     kept = [item for item in earlier.positions if item.topic not in names]
     ends = [item for item in earlier.last_records or () if item.topic not in names]
-    unfinished = file.with_name(f".{file.name}.{os.getpid()}")
+    temporary = file.with_name(f".{file.name}.{os.getpid()}")
     try:
-        with unfinished.open("wb") as output:
+        with temporary.open("wb") as output:
             output.write(encode([*kept, *positions], [*ends, *plan.last_records], unknown))
             output.flush()
             sync_to_disk(output.fileno())
-        unfinished.replace(file)
+        temporary.replace(file)
     except OSError as error:
         raise click.ClickException(f"cannot write {file}: {error.strerror}") from error
 
 
 def _finish(plan: Plan, file: Path) -> None:
+    """Write the files with the new consumer offsets, and print the summary."""
     from cursus.formats.recovery.positions import UNPROVEN_NAME, UNPROVEN_RISK, warn_of_new_records
 
     if plan.positions:
@@ -270,12 +272,12 @@ def _finish(plan: Plan, file: Path) -> None:
             "a group would be unknown"
         )
     moved = {item.topic for item in (*(plan.positions or ()), *plan.dated)}
-    if outrun := sorted(moved.intersection(plan.outrun_topics)):
-        say(f"warning: {warn_of_new_records(outrun)}")
+    if beyond_end := sorted(moved.intersection(plan.outrun_topics)):
+        say(f"warning: {warn_of_new_records(beyond_end)}")
     if plan.unproven:
         _write_positions(plan, unproven := file.with_name(UNPROVEN_NAME), plan.unproven, {})
         say(f"{unproven} has the last readable commits, but {UNPROVEN_RISK}")
-    rows = _rows(plan)
+    rows = _topic_rows(plan)
     counts = (
         f"{counted(len(rows), 'topic')}, {counted(len(plan.groups), 'group')}, "
         f"{counted(sum(row['records'] for row in rows), 'record')} and "

@@ -20,17 +20,17 @@ def _with_settings(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add an option for each setting that can be set on the command line."""
     for key, setting in reversed(list(SETTINGS.items())):
         if setting.flag:
-            flag = isinstance(setting.default, bool)
+            is_boolean = isinstance(setting.default, bool)
             text = setting.meaning
-            if not flag and setting.default != "":
+            if not is_boolean and setting.default != "":
                 text += f"  [default: {setting.default}]"
             command = click.option(
                 setting.flag,
                 key,
                 help=text,
-                metavar="BOOL" if flag else setting.form.upper(),
+                metavar="BOOL" if is_boolean else setting.form.upper(),
                 is_flag=False,
-                flag_value="true" if flag else None,
+                flag_value="true" if is_boolean else None,
             )(command)
     return command
 
@@ -40,8 +40,8 @@ def _without_unit(key: str, text: str) -> str:
     amount = {"ms": option_types.MILLISECONDS, "bytes": option_types.BYTES}.get(
         key.rpartition("_")[2]
     )
-    found = None if amount is None else amount.with_unit(text)
-    return text if found is None else f"{found.normalize():f}"
+    converted = None if amount is None else amount.with_unit(text)
+    return text if converted is None else f"{converted.normalize():f}"
 
 
 @click.command()
@@ -57,16 +57,16 @@ def serve(file: str | None, **options: str | None) -> None:
         cursus serve --host 127.0.0.1 --log-dir /var/lib/cursus
     """
     logs.set_up("info")
-    given = {key: _without_unit(key, text) for key, text in options.items() if text is not None}
+    arguments = {key: _without_unit(key, text) for key, text in options.items() if text is not None}
     try:
-        loaded = load(given, os.environ, file)
+        loaded = load(arguments, os.environ, file)
         certificate = tls.Certificate(loaded.config)
     except ConfigError as error:
         process.log.critical("Failed to load config: %s", error)
         sys.exit(1)
 
-    def load_again() -> Loaded:
+    def reload_config() -> Loaded:
         tls.require_regular(os.path.expanduser(file or os.environ.get("CONFIG_PATH", "")))
-        return load(given, os.environ, file)
+        return load(arguments, os.environ, file)
 
-    sys.exit(process.run(loaded, certificate, load_again))
+    sys.exit(process.run(loaded, certificate, reload_config))

@@ -1,4 +1,4 @@
-"""What Ctrl-C, SIGTERM and SIGHUP do while a command runs its event loop."""
+"""Handle Ctrl-C, SIGTERM and SIGHUP while a command runs its event loop."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Final
 
-ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+TERMINATING_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _GRACE_SECONDS: Final = 2.0
 
 
-def _handled(number: signal.Signals) -> bool:
-    """A signal that ``nohup`` or a shell has set to be ignored stays ignored."""
+def _can_handle(number: signal.Signals) -> bool:
+    """May we install a handler? A signal that ``nohup`` or a shell ignores stays ignored."""
     main = threading.current_thread() is threading.main_thread()
     return main and signal.getsignal(number) is not signal.SIG_IGN
 
@@ -26,13 +26,14 @@ def exit_code(number: signal.Signals) -> int:
 
 
 @contextmanager
-def signals_to(
-    handler: Callable[[signal.Signals], None], numbers: Sequence[signal.Signals] = ENDING
+def handle_signals(
+    handler: Callable[[signal.Signals], None],
+    numbers: Sequence[signal.Signals] = TERMINATING_SIGNALS,
 ) -> Iterator[None]:
     """Call ``handler`` in the running event loop for each of these signals."""
     loop = asyncio.get_running_loop()
     with ExitStack() as stack:
-        for number in filter(_handled, numbers):
+        for number in filter(_can_handle, numbers):
             stack.callback(signal.signal, number, signal.getsignal(number))
             stack.callback(loop.remove_signal_handler, number)
             loop.add_signal_handler(number, handler, number)
@@ -52,7 +53,7 @@ async def cancelled_by_signals(work: Awaitable[int]) -> int:
             received.append(number)
             task.cancel()
 
-    with signals_to(cancel, (signal.SIGTERM, signal.SIGHUP)):
+    with handle_signals(cancel, (signal.SIGTERM, signal.SIGHUP)):
         try:
             return await work
         except asyncio.CancelledError:
@@ -62,10 +63,11 @@ async def cancelled_by_signals(work: Awaitable[int]) -> int:
 
 
 @contextmanager
-def blocking() -> Iterator[None]:
-    """Let SIGTERM and SIGHUP end the process if the block keeps the event loop from handling them.
+def killable_blocking_call() -> Iterator[None]:
+    """Guard a blocking call: after SIGTERM or SIGHUP, kill the process if the call does not return.
 
-    A write to a pipe that nobody reads never returns.
+    The event loop cannot handle signals meanwhile, and a write to a pipe that nobody reads never
+    returns.
     """
     with ExitStack() as stack:
 
@@ -75,16 +77,16 @@ def blocking() -> Iterator[None]:
             stack.callback(timer.cancel)
             timer.start()
 
-        for number in filter(_handled, (signal.SIGTERM, signal.SIGHUP)):
+        for number in filter(_can_handle, (signal.SIGTERM, signal.SIGHUP)):
             stack.callback(signal.signal, number, signal.signal(number, end_soon))
         yield
 
 
 @contextmanager
-def prompting() -> Iterator[None]:
-    """Let Ctrl-C end a question at once. asyncio would first wait for the answer."""
+def interruptible_prompt() -> Iterator[None]:
+    """Let Ctrl-C interrupt a prompt at once. asyncio would first wait for the user's input."""
     with ExitStack() as stack:
-        if _handled(signal.SIGINT):
+        if _can_handle(signal.SIGINT):
             before = signal.signal(signal.SIGINT, signal.default_int_handler)
             stack.callback(signal.signal, signal.SIGINT, before)
         yield

@@ -4,7 +4,7 @@ Each command parses its flags, calls one function and prints one JSON document o
 is printed on stderr as one line, ``error: …``. Exit codes: 0 done (even if the report lists
 problems), 1 failed, 2 usage, 130 interrupted.
 
-Flags have the syntax of the original broker: one dash or two, ``--name value`` or ``--name=value``.
+Flags have the syntax of upstream's tool: one dash or two, ``--name value`` or ``--name=value``.
 The flags end at the first word that is not a flag.
 
 Source: docs/spec/manifest.md, sections 8.1, 8.8 and 9.
@@ -23,7 +23,7 @@ from cursus import __version__
 from cursus.console.display import safe_text
 from cursus.console.progress_line import show_on_terminal
 from cursus.evidence.backup_validation import BackupReport, backup_document, validate_backup
-from cursus.evidence.confirm import Concern, reported
+from cursus.evidence.confirm import Concern, confirmed_report
 from cursus.evidence.detect import require_log_directory
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.gc_tuning import collect_rarely
@@ -95,9 +95,9 @@ class Arguments:
 def parse_flags(
     words: Sequence[str], names: Mapping[str, str], switches: Mapping[str, str]
 ) -> Arguments:
-    """Parse flags as the original broker does. Raises :class:`UsageError`, :class:`HelpRequest`."""
+    """Parse flags as upstream's tool does. Raises :class:`UsageError`, :class:`HelpRequest`."""
     values: dict[str, str] = {}
-    on: set[str] = set()
+    enabled: set[str] = set()
     rest = list(words)
     while rest:
         word = rest[0]
@@ -111,7 +111,7 @@ def parse_flags(
         if not name or name.startswith("-"):
             raise UsageError(f"bad flag syntax: {word}")
         if name in switches:
-            _switch(on, name, value if equals else "true")
+            _set_switch(enabled, name, value if equals else "true")
         elif name in names:
             if not equals:
                 if not rest:
@@ -127,14 +127,14 @@ def parse_flags(
             raise UsageError(f"--{name} is required")
     if rest:
         raise UsageError(f"unexpected argument: {rest[0]}")
-    return Arguments(values, frozenset(on))
+    return Arguments(values, frozenset(enabled))
 
 
-def _switch(on: set[str], name: str, value: str) -> None:
+def _set_switch(enabled: set[str], name: str, value: str) -> None:
     if value in _TRUE:
-        on.add(name)
+        enabled.add(name)
     elif value in _FALSE:
-        on.discard(name)
+        enabled.discard(name)
     else:
         raise UsageError(f"--{name} is true or false, not {value}")
 
@@ -142,31 +142,35 @@ def _switch(on: set[str], name: str, value: str) -> None:
 # -- commands ------------------------------------------------------------------------
 
 
-def _inspect(document: Callable[[Inventory], Mapping[str, Writable]], given: Arguments) -> int:
-    def concerns(found: Inventory) -> list[Concern]:
-        return [Concern(item.path, item.message) for item in found.problems]
+def _inspect(document: Callable[[Inventory], Mapping[str, Writable]], arguments: Arguments) -> int:
+    def concerns(inventory: Inventory) -> list[Concern]:
+        return [Concern(item.path, item.message) for item in inventory.problems]
 
-    _print(document(_reported(given.values["log-dir"], take_inventory, concerns)))
+    _print(document(_create_report(arguments.values["log-dir"], take_inventory, concerns)))
     return DONE
 
 
-def _reported(
+def _create_report(
     log_dir: str, report: Callable[[LogDirectory], T], concerns: Callable[[T], list[Concern]]
 ) -> T:
+    """Create a report whose problems are confirmed, even if a broker is writing."""
     require_log_directory(log_dir)
     try:
-        found = reported(log_dir, report, concerns)
+        result = confirmed_report(log_dir, report, concerns)
     except (InventoryError, FormatError):
         _warn_of_later_release(log_dir)
         raise
-    # A concern without a path stands for the whole report, and names only its first problem.
-    if any(not item.path or "format: clean bootstrap" in item.code for item in concerns(found)):
+    # A concern without a path stands for the whole report, and has only its first problem.
+    if any(not item.path or "format: clean bootstrap" in item.code for item in concerns(result)):
         _warn_of_later_release(log_dir)
-    return found
+    return result
 
 
 def _warn_of_later_release(log_dir: str) -> None:
-    """The reports keep the original's words, which demand a clean bootstrap of other formats."""
+    """Warn if a later upstream release wrote the directory.
+
+    The reports keep upstream's wording, which wrongly demands a clean bootstrap in this case.
+    """
     with LogDirectory.at(log_dir) as evidence:
         release = startup.plan(evidence).release
     if release.age == "later":
@@ -176,23 +180,23 @@ def _warn_of_later_release(log_dir: str) -> None:
         )
 
 
-def _manifest_inspect(given: Arguments) -> int:
-    return _inspect(inventory_document, given)
+def _manifest_inspect(arguments: Arguments) -> int:
+    return _inspect(inventory_document, arguments)
 
 
-def _consumer_inspect(given: Arguments) -> int:
-    return _inspect(consumer_document, given)
+def _consumer_inspect(arguments: Arguments) -> int:
+    return _inspect(consumer_document, arguments)
 
 
-def _orphan_inspect(given: Arguments) -> int:
-    return _inspect(orphan_document, given)
+def _orphan_inspect(arguments: Arguments) -> int:
+    return _inspect(orphan_document, arguments)
 
 
-def _backup_validate(given: Arguments) -> int:
-    def concerns(found: BackupReport) -> list[Concern]:
-        return [Concern("", found.problem[1])] if found.problem is not None else []
+def _backup_validate(arguments: Arguments) -> int:
+    def concerns(result: BackupReport) -> list[Concern]:
+        return [Concern("", result.problem[1])] if result.problem is not None else []
 
-    report = _reported(given.values["log-dir"], validate_backup, concerns)
+    report = _create_report(arguments.values["log-dir"], validate_backup, concerns)
     _print(backup_document(report))
     if report.problem is None:
         return DONE
@@ -210,7 +214,7 @@ def _inventory(log_dir: str, *, held: bool = False) -> Inventory:
         return take_inventory(evidence)
 
 
-def _copy(source: str, destination: str, dry_run: bool) -> None:
+def _move_by_copy(source: str, destination: str, dry_run: bool) -> None:
     from cursus.backup.archive import ArchiveTakenError, move_by_copy
     from cursus.backup.trees import ReplaceError
 
@@ -227,55 +231,57 @@ def _copy(source: str, destination: str, dry_run: bool) -> None:
         _warn(warning)
 
 
-def _orphan_archive(given: Arguments) -> int:
+def _orphan_archive(arguments: Arguments) -> int:
     """Archive a topic directory.
 
     Always prints the result, which shows whether the directory was moved.
     """
     result = ArchiveResult()
     # With a switch, the command may copy. A rename never leaves the mount of the log directory.
-    places = given.values["archive-dir"], given.values["log-dir"]
-    if given.switches and (short_lived := archive_warning(*places)):
-        planned = "dry-run" in given.switches
+    directories = arguments.values["archive-dir"], arguments.values["log-dir"]
+    if arguments.switches and (short_lived := archive_warning(*directories)):
+        planned = "dry-run" in arguments.switches
         _warn(f"{short_lived}. {'Choose' if planned else 'Copy them to'} a persistent disk.")
     try:
         archive_orphan(
-            given.values["log-dir"],
-            given.values["archive-dir"],
-            given.values["topic"],
-            dry_run="dry-run" in given.switches,
+            arguments.values["log-dir"],
+            arguments.values["archive-dir"],
+            arguments.values["topic"],
+            dry_run="dry-run" in arguments.switches,
             take_inventory=_inventory,
             take_held=lambda log_dir: _inventory(log_dir, held=True),
             result=result,
-            copy=_copy if "copy" in given.switches else None,
+            copy=_move_by_copy if "copy" in arguments.switches else None,
         )
     finally:
-        found: dict[str, Writable] = {
+        document: dict[str, Writable] = {
             "changed": result.changed,
             "committed": result.committed,
             "source": result.source,
             "destination": result.destination,
         }
         if result.problems:
-            # A renamed folder has a problem for each record. Programs get all of them.
+            # A renamed directory has a problem for each record. Programs get all of them.
             shown = (
-                _folded(result.problems) if sys.stdout and sys.stdout.isatty() else result.problems
+                _merge_similar(result.problems)
+                if sys.stdout and sys.stdout.isatty()
+                else result.problems
             )
-            found["problems"] = problems_document(shown)
-        _print(found)
+            document["problems"] = problems_document(shown)
+        _print(document)
     return DONE
 
 
-def _folded(problems: Iterable[ProblemView]) -> list[ProblemView]:
-    """One problem for all that differ only in their numbers."""
-    alike: dict[str, list[ProblemView]] = {}
+def _merge_similar(problems: Iterable[ProblemView]) -> list[ProblemView]:
+    """Merge the problems that differ only in their numbers."""
+    similar: dict[str, list[ProblemView]] = {}
     for item in problems:
-        alike.setdefault(re.sub("[0-9]+", "", f"{item.path}\0{item.message}"), []).append(item)
+        similar.setdefault(re.sub("[0-9]+", "", f"{item.path}\0{item.message}"), []).append(item)
     return [
         Problem(first.path, f"{first.message} (and {len(more):,} more like this)")
         if more
         else first
-        for first, *more in alike.values()
+        for first, *more in similar.values()
     ]
 
 
@@ -375,13 +381,13 @@ def _run(words: list[str]) -> int:
         _say(USAGE)
         return WRONG_USAGE
     try:
-        given = parse_flags(words[2:], command.names, command.switches)
+        arguments = parse_flags(words[2:], command.names, command.switches)
     except HelpRequest:
         _say(_help(name, command))
         return DONE
     except UsageError as error:
         return _fail(str(error), WRONG_USAGE)
-    return command.run(given)
+    return command.run(arguments)
 
 
 def _silence() -> None:

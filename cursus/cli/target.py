@@ -1,4 +1,4 @@
-"""The broker that a command connects to, and the exit code of the command.
+"""The connection options of the ``cursus`` commands, and :func:`run`, which connects and exits.
 
 An option overrides the environment, the environment overrides the profile, and the profile
 overrides the default. Do not put the token on the command line, because other users could read it
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import click
 
 from cursus.cli import option_types
-from cursus.cli.output import client_warnings, say, without_effect
+from cursus.cli.output import client_warnings, say, warn_no_effect
 from cursus.console.shell import quote
 from cursus.formats.user_text import decode_typed
 from cursus.user_files import SETTINGS_BYTES, read_limited
@@ -31,11 +31,11 @@ from cursus.user_files import SETTINGS_BYTES, read_limited
 if TYPE_CHECKING:
     from cursus.client import Client, CursusError
 
-#: The exit codes for a refused request and for an unknown outcome.
+#: The exit codes for a rejected request and for an unknown outcome.
 REFUSED: Final = 1
 UNKNOWN: Final = 3
-_NAMES: Final = ("broker", "principal", "token", "token_file", "tls", "ca")
-#: The client's errors name no option, because programs get them too.
+_SETTING_NAMES: Final = ("broker", "principal", "token", "token_file", "tls", "ca")
+#: The option to suggest for an error code. The client library's own messages mention no options.
 _HINTS: Final = {
     "tls_required": "add --tls",
     "unknown_authority": "for a private authority, add --ca FILE",
@@ -108,11 +108,11 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the connection options to a command, which receives one argument ``target``."""
 
     @wraps(command)
-    def with_target(**given: Any) -> Any:
-        timeout = given.pop("timeout")
-        profile = given.pop("profile")
-        options = {name: given.pop(name) for name in _NAMES}
-        return command(target=resolve(options, profile, timeout, os.environ), **given)
+    def with_target(**arguments: Any) -> Any:
+        timeout = arguments.pop("timeout")
+        profile = arguments.pop("profile")
+        options = {name: arguments.pop(name) for name in _SETTING_NAMES}
+        return command(target=resolve(options, profile, timeout, os.environ), **arguments)
 
     for option in reversed(
         [
@@ -159,36 +159,36 @@ def resolve(
     """
     if options.get("token"):
         say("--token is visible to other users; use --token-file or CURSUS_TOKEN")
-    named = profile or environment.get("CURSUS_PROFILE")
-    section = _profile(named, environment) if named else {}
+    profile_name = profile or environment.get("CURSUS_PROFILE")
+    section = _read_profile(profile_name, environment) if profile_name else {}
 
-    def value(name: str) -> Any:
+    def lookup(name: str) -> Any:
         for source in (options.get(name), environment.get(f"CURSUS_{name.upper()}")):
             if source not in {None, ""}:
                 return source
         return section.get(name)
 
     if options.get("token") and options.get("token_file"):
-        without_effect("--token-file", "with --token")
-    token = (options.get("token") if options.get("token_file") else value("token")) or ""
-    if not token and value("token_file"):
-        token = _secret(Path(os.path.expanduser(value("token_file"))))
-    ca = os.path.expanduser(value("ca") or "")
+        warn_no_effect("--token-file", "with --token")
+    token = (options.get("token") if options.get("token_file") else lookup("token")) or ""
+    if not token and lookup("token_file"):
+        token = _read_token_file(Path(os.path.expanduser(lookup("token_file"))))
+    ca = os.path.expanduser(lookup("ca") or "")
     if ca and options.get("tls") is False:
-        without_effect("--no-tls", f"with the certificate authority {ca}")
-    tls = bool(ca) or _tls(value("tls"), has_token=bool(token))
-    broker = str(value("broker") or "localhost:9000")
-    return Target(broker, str(value("principal") or ""), str(token), tls, ca, timeout)
+        warn_no_effect("--no-tls", f"with the certificate authority {ca}")
+    tls = bool(ca) or _parse_tls(lookup("tls"), has_token=bool(token))
+    broker = str(lookup("broker") or "localhost:9000")
+    return Target(broker, str(lookup("principal") or ""), str(token), tls, ca, timeout)
 
 
-def _tls(given: str | bool | None, *, has_token: bool) -> bool:
-    """A misspelt value means "no", unless this would send a token unencrypted."""
-    if not isinstance(given, str):
-        return bool(given)
+def _parse_tls(setting: str | bool | None, *, has_token: bool) -> bool:
+    """Parse the TLS setting. A misspelt value means "no", unless that would expose a token."""
+    if not isinstance(setting, str):
+        return bool(setting)
     from cursus.settings.values import boolean
 
     try:
-        return boolean(given)
+        return boolean(setting)
     except ValueError as error:
         if has_token:
             raise click.ClickException(f"CURSUS_TLS: {error}") from None
@@ -196,12 +196,12 @@ def _tls(given: str | bool | None, *, has_token: bool) -> bool:
         return False
 
 
-def _profile(name: str, environment: Mapping[str, str]) -> Mapping[str, Any]:
+def _read_profile(name: str, environment: Mapping[str, str]) -> Mapping[str, Any]:
     from cursus.settings import document, values
     from cursus.settings.table import ConfigError
 
     path = os.path.expanduser(environment.get("CURSUS_CONFIG") or "~/.config/cursus/profiles.yaml")
-    found: dict[str, str | bool] = {}
+    settings: dict[str, str | bool] = {}
     try:
         profiles = document.read(path).members("profiles by name")
         if name not in profiles:
@@ -210,20 +210,20 @@ def _profile(name: str, environment: Mapping[str, str]) -> Mapping[str, Any]:
             if profiles[name].null:
                 raise ConfigError("it is empty; indent its settings")
             for key, node in profiles[name].members("settings").items():
-                if key not in _NAMES:
+                if key not in _SETTING_NAMES:
                     # A key without a value may be a part of a token, as in {token: ab,cd}.
                     what = "a key without a value" if node.null else repr(key)
-                    raise ConfigError(f"{what} is not one of {', '.join(_NAMES)}")
+                    raise ConfigError(f"{what} is not one of {', '.join(_SETTING_NAMES)}")
                 with values.about(key):
                     if text := node.text():
-                        found[key] = values.boolean(text) if key == "tls" else values.name(text)
+                        settings[key] = values.boolean(text) if key == "tls" else values.name(text)
     except (OSError, ConfigError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise click.ClickException(f"cannot read the profiles in {path}: {reason}") from None
-    return found
+    return settings
 
 
-def _secret(path: Path) -> str:
+def _read_token_file(path: Path) -> str:
     try:
         if stat.S_IMODE(path.stat().st_mode) & 0o077:
             raise click.ClickException(
@@ -237,7 +237,7 @@ def _secret(path: Path) -> str:
 
 
 def with_hint(error: CursusError) -> str:
-    """The text of an error, and the option that the command lacks."""
+    """Return the text of an error, with the option that would avoid it."""
     return f"{error}; {_HINTS[error.code]}" if error.code in _HINTS else str(error)
 
 

@@ -11,9 +11,9 @@ import click
 from cursus.cli import option_types
 from cursus.cli.completion import topic_names
 from cursus.cli.files import read_file
-from cursus.cli.output import json_option, say, show, without_effect
-from cursus.cli.record_counts import records_from
-from cursus.cli.signals import prompting
+from cursus.cli.output import json_option, say, show, warn_no_effect
+from cursus.cli.record_counts import count_records
+from cursus.cli.signals import interruptible_prompt
 from cursus.cli.target import Target, run, target_options
 from cursus.cli.unread_partitions import warn_of_groups
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from cursus.client import Client, TopicDefinition
     from cursus.formats.recovery.expectations import Expectations
 
-_name = click.argument("name", shell_complete=topic_names)
+_name_argument = click.argument("name", shell_complete=topic_names)
 
 
 @click.group()
@@ -69,24 +69,25 @@ def _definition_options(command: Any) -> Any:
     return command
 
 
-def _given(definition: dict[str, Any]) -> dict[str, Any]:
+def _explicit_settings(definition: dict[str, Any]) -> dict[str, Any]:
     """Return the options that were given, as arguments of ``Client.create_topic``."""
-    found = {name: value for name, value in definition.items() if value is not None}
-    for name in found.keys() & {"read_acl", "write_acl"}:
-        found[name] = option_types.names(found[name])
-    if "cleanup_policy" in found:
-        found["cleanup_policy"] = ",".join(option_types.names(found["cleanup_policy"]))
-    return found
+    settings = {name: value for name, value in definition.items() if value is not None}
+    for name in settings.keys() & {"read_acl", "write_acl"}:
+        settings[name] = option_types.split_names(settings[name])
+    if "cleanup_policy" in settings:
+        settings["cleanup_policy"] = ",".join(option_types.split_names(settings["cleanup_policy"]))
+    return settings
 
 
-async def _define(client: Client, name: str, given: dict[str, Any]) -> TopicDefinition:
-    found = await client.create_topic(name, **given)
-    if (given.get("read_acl") or given.get("write_acl")) and found.auth_policy != "acl":
+async def _define_topic(client: Client, name: str, settings: dict[str, Any]) -> TopicDefinition:
+    """Create or alter a topic, and warn if its access lists have no effect."""
+    definition = await client.create_topic(name, **settings)
+    if (settings.get("read_acl") or settings.get("write_acl")) and definition.auth_policy != "acl":
         say(
-            f"warning: the policy of {name} is {found.auth_policy}, so the broker ignores its "
+            f"warning: the policy of {name} is {definition.auth_policy}, so the broker ignores its "
             "lists of principals; to apply them, use --auth-policy acl"
         )
-    return found
+    return definition
 
 
 async def _warn_of_growth(client: Client, name: str, old: int, new: int | None) -> bool:
@@ -98,20 +99,25 @@ async def _warn_of_growth(client: Client, name: str, old: int, new: int | None) 
 
 
 async def _warn_of_access(client: Client, wanted: Expectations) -> None:
-    """A file also changes the topics that exist, and it may be outdated."""
+    """Warn if the file would give an existing topic more access, as an outdated file can."""
     from cursus.client import NotFound, PermissionDenied
     from cursus.formats.metadata import access_risks
 
-    now = {}
+    current_policies = {}
     for name in wanted.policies:
         with suppress(NotFound, PermissionDenied):
-            now[name] = (await client.describe(name)).definition.policy
-    for text in access_risks.warnings(access_risks.risks(wanted.policies, {"the broker": now})):
+            current_policies[name] = (await client.describe(name)).definition.policy
+    for text in access_risks.warnings(
+        access_risks.risks(wanted.policies, {"the broker": current_policies})
+    ):
         say(text)
 
 
-async def _existing(client: Client, name: str) -> TopicDefinition | None:
-    """The list of topics does not tell, because it omits those that the client may not read."""
+async def _find_topic(client: Client, name: str) -> TopicDefinition | None:
+    """Return the definition of a topic, or ``None`` if it does not exist.
+
+    The list of topics cannot be used for this, because it omits those that the client may not read.
+    """
     from cursus.client import NotFound
 
     try:
@@ -141,34 +147,34 @@ def create(
     """
     if (name is None) == (file is None):
         raise click.UsageError("give a name or --from FILE")
-    given = _given(definition)
+    settings = _explicit_settings(definition)
     if file is not None:
-        for option in given:
-            without_effect(f"--{option.replace('_', '-')}", "with --from; edit the file instead")
+        for option in settings:
+            warn_no_effect(f"--{option.replace('_', '-')}", "with --from; edit the file instead")
 
     async def work(client: Client) -> None:
         if name is not None:
-            if await _existing(client, name):
+            if await _find_topic(client, name):
                 raise click.ClickException(f"{name} exists; change it with: cursus topic alter")
-            show(await _define(client, name, given), as_json)
+            show(await _define_topic(client, name, settings), as_json)
             return
         from cursus.client import PermissionDenied
         from cursus.formats.recovery.expectations import decode
 
-        wanted, made = read_file(str(file), decode), []
+        wanted, created = read_file(str(file), decode), []
         await _warn_of_access(client, wanted)
         for item in wanted.topics:
             with suppress(PermissionDenied):  # creating a topic needs no permission to read
-                if old := await _existing(client, item.topic):
+                if old := await _find_topic(client, item.topic):
                     await _warn_of_growth(client, item.topic, old.partitions, item.partitions)
-            made.append(await _define(client, item.topic, item.definition()))
-        show(made, as_json)
+            created.append(await _define_topic(client, item.topic, item.definition()))
+        show(created, as_json)
 
     run(target, work)
 
 
 @topic.command()
-@_name
+@_name_argument
 @_definition_options
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @target_options
@@ -186,11 +192,13 @@ def alter(name: str, yes: bool, target: Target, as_json: bool, **definition: Any
     async def work(client: Client) -> None:
         old = await client.topic(name)
         unread = await _warn_of_growth(client, name, old.partitions, definition["partitions"])
-        asks = unread and not yes and _can_ask() and sys.stderr.isatty()
-        with prompting():
-            if asks and not click.confirm("Add the partitions? This cannot be undone", err=True):
+        must_confirm = unread and not yes and _can_prompt() and sys.stderr.isatty()
+        with interruptible_prompt():
+            if must_confirm and not click.confirm(
+                "Add the partitions? This cannot be undone", err=True
+            ):
                 raise click.ClickException("nothing was done")
-        show(await _define(client, name, _given(definition)), as_json)
+        show(await _define_topic(client, name, _explicit_settings(definition)), as_json)
 
     run(target, work)
 
@@ -208,7 +216,7 @@ def list_(target: Target, as_json: bool) -> None:
 
 
 @topic.command()
-@_name
+@_name_argument
 @target_options
 @json_option
 def describe(name: str, target: Target, as_json: bool) -> None:
@@ -234,30 +242,30 @@ def describe(name: str, target: Target, as_json: bool) -> None:
     run(target, work)
 
 
-def _can_ask() -> bool:
+def _can_prompt() -> bool:
     return sys.stdin is not None and sys.stdin.isatty()
 
 
-def _confirmed(name: str, what: str, yes: bool) -> None:
+def _require_confirmation(name: str, what: str, yes: bool) -> None:
     """Ask the user to type the name of the topic. Scripts must use --yes."""
     if yes:
         return
     say(what)
-    if not _can_ask():
+    if not _can_prompt():
         raise click.UsageError("this cannot be undone; say --yes")
-    with prompting():
+    with interruptible_prompt():
         if click.prompt("Type the name of the topic to continue", err=True) != name:
             raise click.ClickException("the names differ; nothing was done")
 
 
-async def _loss(client: Client, name: str) -> str:
+async def _describe_loss(client: Client, name: str) -> str:
     """Describe what is deleted together with a topic."""
     from cursus.client import PermissionDenied
 
     try:
         records = 0
         for item in await client.offsets(name):
-            count = await records_from(client, name, item.partition, 0)
+            count = await count_records(client, name, item.partition, 0)
             records += item.latest - item.earliest if count is None else count
     except PermissionDenied:
         records = sum(item.hwm for item in (await client.describe(name)).partitions)
@@ -277,18 +285,18 @@ async def _confirm_cleanup(client: Client, name: str) -> bool:
     from cursus.formats.topic_pattern import topic_matches
 
     topics = {group: (await client.group(group)).topic_name for group in await client.groups()}
-    groups = [group for group, read in topics.items() if topic_matches(read, name)]
+    groups = [group for group, subscription in topics.items() if topic_matches(subscription, name)]
     if patterns := [group for group in groups if topics[group] != name]:
         what = (
             f"{name} does not exist. If the groups {', '.join(patterns)} have offsets in it, they "
             "will be gone with their offsets in all topics"
         )
-        _confirmed(name, what, yes=False)
+        _require_confirmation(name, what, yes=False)
     return bool(groups)
 
 
 @topic.command()
-@_name
+@_name_argument
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @target_options
 @json_option
@@ -302,19 +310,19 @@ def delete(name: str, yes: bool, target: Target, as_json: bool) -> None:
 
     async def work(client: Client) -> None:
         try:
-            loss = await _loss(client, name)
+            loss = await _describe_loss(client, name)
         except NotFound:
             if not (yes or await _confirm_cleanup(client, name)):
                 raise
         else:
-            _confirmed(name, loss, yes)
+            _require_confirmation(name, loss, yes)
         show(await client.delete_topic(name), as_json)
 
     run(target, work)
 
 
 @topic.command()
-@_name
+@_name_argument
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @target_options
 @json_option
@@ -323,7 +331,7 @@ def truncate(name: str, yes: bool, target: Target, as_json: bool) -> None:
 
     async def work(client: Client) -> None:
         revision = (await client.topic(name)).revision
-        _confirmed(name, await _loss(client, name), yes)
+        _require_confirmation(name, await _describe_loss(client, name), yes)
         show(await client.truncate_topic(name, revision), as_json)
 
     run(target, work)

@@ -35,11 +35,11 @@ def status(transactional_id: str, target: Target, as_json: bool) -> None:
     async def work(client: Client) -> None:
         from cursus.wire.reasons import timed_out
 
-        found = await client.transaction_status(transactional_id)
-        show(found, as_json)
-        if found.exceeded_timeout_ms is not None:
-            why = timed_out(found.exceeded_timeout_ms)
-            say(f"the broker has aborted transaction {transactional_id}, because {why}")
+        transaction = await client.transaction_status(transactional_id)
+        show(transaction, as_json)
+        if transaction.exceeded_timeout_ms is not None:
+            reason = timed_out(transaction.exceeded_timeout_ms)
+            say(f"the broker has aborted transaction {transactional_id}, because {reason}")
 
     run(target, work)
 

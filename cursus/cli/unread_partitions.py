@@ -1,4 +1,4 @@
-"""Tell people about partitions that a group does not read.
+"""Warn about partitions that a group does not read.
 
 The number of partitions of a group never changes, so a group does not read the partitions that are
 added to its topic later.
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 async def warn_of_groups(client: Client, topic: str, partitions: int) -> bool:
-    """Name the groups that read fewer than this many partitions of a topic.
+    """Warn about each group that reads fewer than this many partitions of a topic.
 
     Return False if there are none.
     """
@@ -35,7 +35,7 @@ async def warn_of_groups(client: Client, topic: str, partitions: int) -> bool:
             f"a group does not read partitions that were added to {topic} after its creation"
         )
         return True
-    found = False
+    warned = False
     for name in names:
         try:  # Client.group would list all groups again
             group = responses.group_status(await client.ask(Command.GROUP_STATUS, {"group": name}))
@@ -45,5 +45,5 @@ async def warn_of_groups(client: Client, topic: str, partitions: int) -> bool:
             continue
         if topic_matches(group.topic_name, topic) and group.partition_count < partitions:
             say(f"warning: {unread_partitions(group, topic, partitions)}")
-            found = True
-    return found
+            warned = True
+    return warned

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from cursus.cli.completion import topic_names
+from cursus.cli.help_layout import Group
 from cursus.cli.output import json_option, say, shorten, show, table, write_lines
 from cursus.cli.target import REFUSED, Target, run, target_options
 
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 _VERSION = click.IntRange(1, 2**64 - 1)
 
 
-@click.group()
+@click.group(cls=Group)
 def aggregate() -> None:
     """Append and read the events and snapshots of aggregates.
 
@@ -75,13 +76,16 @@ def append(
     target: Target,
     as_json: bool,
 ) -> None:
-    """Append one event to an aggregate. With - as VALUE, read it from stdin.
+    """Append one event to an aggregate.
 
-    If another writer has appended this version first, the command appends nothing and exits with 1.
+    With - as VALUE, the event is read from stdin.
 
     \b
-        cursus aggregate append accounts alice '{"cents":500}' --type Opened --version 1
-        cursus aggregate append accounts alice --type Paid -- -20
+    Examples:
+      cursus aggregate append accounts alice '{"cents":500}' --version 1
+      cursus aggregate append accounts alice --type Paid -- -20
+
+    If another writer has appended this version first, the command appends nothing and exits with 1.
     """
     data = _read_value(value)
 
@@ -124,7 +128,8 @@ def read(
     """Print the newest usable snapshot of an aggregate, and the events after it.
 
     \b
-        cursus aggregate read accounts alice
+    Example:
+      cursus aggregate read accounts alice
     """
 
     async def work(client: Client) -> None:
@@ -186,7 +191,8 @@ def version(topic: str, key: str, target: Target) -> None:
     """Print the version of an aggregate's last event, or 0 if it has no events.
 
     \b
-        cursus aggregate version accounts alice
+    Example:
+      cursus aggregate version accounts alice
     """
 
     async def work(client: Client) -> None:
@@ -210,11 +216,14 @@ def snapshot(
 ) -> None:
     """Print the newest snapshot of an aggregate, or replace it with VALUE.
 
-    With - as VALUE, read it from stdin. If there is no snapshot to print, exit with 1.
+    With - as VALUE, the snapshot is read from stdin.
 
     \b
-        cursus aggregate snapshot accounts alice '{"cents":500}' --version 1
-        cursus aggregate snapshot accounts alice --json
+    Examples:
+      cursus aggregate snapshot accounts alice '{"cents":500}' --version 1
+      cursus aggregate snapshot accounts alice --json
+
+    The exit code is 1 if there is no snapshot to print.
     """
     if (value is None) != (version is None):
         raise click.UsageError("to save a snapshot, give both VALUE and --version")

@@ -24,20 +24,29 @@ _LEFT_OUT: Final = 3
 
 
 @click.command()
-@click.option("--log-dir", required=True, metavar="DIR", help="The log directory to copy.")
+@click.option("--log-dir", required=True, metavar="DIR", help="The log directory to back up.")
 @click.option(
-    "-o", "--output", required=True, metavar="NEW_DIR", help="The backup. It must not exist yet."
+    "-o",
+    "--output",
+    required=True,
+    metavar="NEW_DIR",
+    help="The directory for the backup. It must not exist yet.",
 )
 def backup(log_dir: str, output: str) -> None:
-    """Copy a log directory from one point in time, whether its broker runs or not.
+    """Back up a log directory, whether its broker is running or not.
 
-    The copy has everything that was acknowledged before the command began, and a list of checksums.
-    Run the command on the broker's machine, as the broker's account or as root. Check the copy
-    with `cursus-storage backup validate`, and put it into service with `cursus replace`. Example:
+    The backup is consistent: it has every record that was acknowledged before the command began. It
+    also has a list of checksums. Run the command on the broker's machine, as the broker's account
+    or as root.
 
     \b
-        cursus backup --log-dir /var/lib/cursus -o /var/backups/cursus/monday
-        cursus-storage backup validate --log-dir /var/backups/cursus/monday
+    Examples:
+      cursus backup --log-dir /var/lib/cursus -o /var/backups/cursus/monday
+      cursus-storage backup validate --log-dir /var/backups/cursus/monday
+
+    To restore the backup, use `cursus replace`.
+
+    The exit code is 1 if no backup was made, and 3 if a link or a special file was left out.
     """
     existed = os.path.lexists(output)
     try:

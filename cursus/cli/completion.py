@@ -19,7 +19,8 @@ def completion(shell: str) -> None:
     """Print the completion script for a shell.
 
     \b
-        eval "$(cursus completion bash)"
+    Example:
+      eval "$(cursus completion bash)"
     """
     main = click.get_current_context().find_root().command
     completion_class = get_completion_class(shell)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, Literal
 import click
 
 from cursus.cli.completion import topic_names
+from cursus.cli.help_layout import Command
 from cursus.cli.option_types import unescape
 from cursus.cli.output import for_terminal, json_for_terminal, say, warn_no_effect, write
 from cursus.cli.record_counts import find_start_of_last_records
@@ -139,19 +140,19 @@ def _describe_held(consumer: Consumer) -> str:
     return f"other members of group {consumer.group} hold {which} of {consumer.topic}"
 
 
-@click.command()
+@click.command(cls=Command)
 @click.argument("topic", shell_complete=topic_names)
 @click.option(
     "--from",
     "start",
     help="First offset: earliest (the default), latest, a number, or -N for the last N records "
-    "of each partition. A new group can start at earliest or latest, and commits this position.",
+    "of each partition. A new group can start at earliest or latest, and commits this offset.",
 )
 @click.option(
     "--until",
     type=click.Choice(["end"]),
-    help="Stop at the current end of the log. With --group: of this member's partitions; "
-    "a warning names the others.",
+    help="Stop at the current end of the log. With --group, read only the partitions "
+    "assigned to this member, and warn about the others.",
 )
 @click.option("--count", type=int, help="Stop after this number of records.")
 @partitions_option
@@ -184,14 +185,20 @@ def consume(
 ) -> None:
     """Print the records of a topic.
 
-    Without --group, the broker stores no offsets for this command. On a terminal, long values are
-    shortened and control characters are escaped. A pipe or a file gets the exact bytes. After
-    Ctrl-C, SIGTERM or SIGHUP, the command leaves its group, and with --commit commits first.
-
     \b
-        cursus consume bills --until end
-        cursus consume bills --from -10 --format '{key}: {value}\\n'
-        cursus consume bills --jsonl --until end | cursus produce --jsonl --broker other:9000
+    Examples:
+      cursus consume bills --until end
+      cursus consume bills --from -10 --format '{key}: {value}\\n'
+      cursus consume bills --group mail --commit
+      cursus consume bills --jsonl --until end |
+          cursus produce --jsonl --broker other:9000
+
+    Without --group, the broker stores no offsets for this command. After Ctrl-C, SIGTERM or SIGHUP,
+    the command leaves its group, and with --commit it commits first. An option without effect, such
+    as --from latest for an existing group, only causes a warning.
+
+    On a terminal, the command escapes control characters and shows the first 4,096 bytes of each
+    value. A pipe or a file gets the exact bytes.
     """
     if commit and group is None:
         raise click.UsageError("--commit needs --group")

@@ -8,6 +8,7 @@ import click
 
 from cursus.cli.completion import group_names
 from cursus.cli.files import read_file
+from cursus.cli.help_layout import Group
 from cursus.cli.output import json_option, say, show, warn_no_effect
 from cursus.cli.record_counts import count_records
 from cursus.cli.target import REFUSED, Target, run, target_options
@@ -17,11 +18,12 @@ if TYPE_CHECKING:
     from cursus.client import Client, GroupStatus
 
 
-@click.group()
+@click.group(cls=Group)
 def group() -> None:
     """List, describe and register consumer groups.
 
-    To delete a group, you must delete its topic, which also deletes all records of the topic.
+    There is no command that deletes only a group. `cursus topic delete` and `cursus topic truncate`
+    delete the groups of a topic, together with all of its records.
     """
 
 
@@ -29,7 +31,12 @@ def group() -> None:
 @target_options
 @json_option
 def list_(target: Target, as_json: bool) -> None:
-    """Print the names of all groups."""
+    """Print the names of all groups.
+
+    \b
+    Example:
+      cursus group list
+    """
 
     async def work(client: Client) -> None:
         show(await client.groups(), as_json)
@@ -55,14 +62,17 @@ def list_(target: Target, as_json: bool) -> None:
 def register(
     name: str | None, topic: str | None, file: str | None, partitions: int | None, target: Target
 ) -> None:
-    """Register one group on a topic or a pattern, or all groups listed in a file.
+    """Register a group, or all groups listed in a file.
 
-    If the broker refuses a group of the file, the command registers the others and exits with 1.
+    TOPIC can also be a pattern that matches several topics.
 
     \b
-        cursus group register mail bills
-        cursus group register watch 'bills-*'
-        cursus group register --from expected.json
+    Examples:
+      cursus group register mail bills
+      cursus group register watch 'bills-*'
+      cursus group register --from expected.json
+
+    If the broker rejects a group of the file, the command registers the others and exits with 1.
     """
     if (topic is None) == (file is None):
         raise click.UsageError("give a name and a topic, or --from FILE")
@@ -186,11 +196,15 @@ def show_lags(rows: list[dict[str, Any]]) -> None:
 def describe(name: str, target: Target, as_json: bool) -> None:
     """Print the members of a group and the lag of each partition.
 
-    The column lag counts offsets. The column record_lag leaves out the markers that end
-    transactions, which no consumer receives.
+    \b
+    Example:
+      cursus group describe mail
+
+    The column lag counts offsets. The column record_lag leaves out transaction markers, which no
+    consumer receives.
 
     The state Dead only means that no member is connected; the group keeps its offsets. The offset
-    "0 or none" means that the broker answers 0, as it also does before the first commit.
+    "0 or none" means that the broker reports 0, as it also does before the first commit.
     """
 
     async def work(client: Client) -> None:

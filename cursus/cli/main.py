@@ -1,6 +1,6 @@
 """``cursus``: the broker, and a client for people and scripts.
 
-Exit codes: 0 done, 1 refused or failed, 2 wrong usage, 3 outcome unknown or something left out,
+Exit codes: 0 done, 1 rejected or failed, 2 wrong usage, 3 outcome unknown or something left out,
 130 after Ctrl-C, 141 if the program that reads the output has exited. The module of a command is
 imported when the command runs, so that help and completion are fast.
 """
@@ -14,32 +14,35 @@ from typing import Any, Final
 import click
 
 from cursus import __version__
+from cursus.cli.help_layout import RECOVERY_COMMANDS
 from cursus.cli.lazy_group import Commands
 from cursus.cli.output import ReaderGoneError, silence
 from cursus.system import require_unix
 
 #: The commands and their help lines, by task. Each command has the same name as its module.
 TASKS: Final = {
-    "Run a broker": {
+    "Start here": {
         "serve": "Run the broker.",
         "ping": "Check whether clients can connect to a broker.",
-        "perf": "Measure the speed of a broker.",
-    },
-    "Write and read": {
         "topic": "Create, change, list and delete topics.",
-        "produce": "Send lines, files or JSON lines.",
+        "produce": "Send lines, files or JSON lines to a topic.",
         "consume": "Print the records of a topic.",
+    },
+    "Consumer groups": {
         "group": "List, describe and register consumer groups.",
         "offset": "Print or change the committed offsets of a group.",
-        "aggregate": "Append and read events and snapshots of aggregates.",
+    },
+    "Backup and repair": {
+        "backup": "Back up a log directory, even while its broker runs.",
+        "replace": "Restore a backup, or install a recovered log directory.",
+    },
+    "Advanced": {
+        "restore": "Load salvaged records into a new broker.",
         "txn": "Show and abort transactions.",
+        "aggregate": "Append and read events and snapshots of aggregates.",
+        "perf": "Measure the speed of a broker.",
+        "completion": "Print the completion script for a shell.",
     },
-    "Back up and recover": {
-        "backup": "Copy a log directory, even while its broker runs.",
-        "replace": "Put a recovery or a backup in place of a log directory.",
-        "restore": "Send a salvage to a new broker.",
-    },
-    "Set up a shell": {"completion": "Print the completion script for a shell."},
 }
 _INTERRUPTED, _PIPE_CLOSED = 130, 141
 
@@ -59,15 +62,18 @@ class _Program(Commands):
 
 
 @click.group(
-    cls=_Program, tasks=TASKS, load=_load, context_settings={"help_option_names": ["-h", "--help"]}
+    cls=_Program,
+    tasks=TASKS,
+    load=_load,
+    epilog=RECOVERY_COMMANDS,
+    context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.version_option(__version__, prog_name="cursus")
 def main() -> None:
     """Run a Cursus broker, or send commands to one.
 
-    \b
-    `inspect-db` examines and recovers the storage of a broker.
-    `cursus-storage` validates backups and archives orphaned topics.
+    To examine or recover the files of a broker, use `inspect-db`. To check a backup or archive an
+    orphaned topic, use `cursus-storage`.
     """
 
 

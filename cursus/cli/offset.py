@@ -10,6 +10,7 @@ import click
 from cursus.cli.completion import group_names, topic_names
 from cursus.cli.files import read_file
 from cursus.cli.group import fetch_lags, matching_topics, show_lags
+from cursus.cli.help_layout import Group
 from cursus.cli.output import json_option, say, show, warn_no_effect
 from cursus.cli.target import REFUSED, Target, partitions_option, run, target_options
 from cursus.console.terminal import counted
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 _MAX_LISTED: Final = 5
 
 
-@click.group()
+@click.group(cls=Group)
 def offset() -> None:
     """Print or change the committed offsets of a group."""
 
@@ -33,7 +34,12 @@ def offset() -> None:
 @target_options
 @json_option
 def get(group: str, target: Target, as_json: bool) -> None:
-    """Print the committed offsets of a group."""
+    """Print the committed offsets of a group.
+
+    \b
+    Example:
+      cursus offset get mail
+    """
 
     async def work(client: Client) -> None:
         rows = await fetch_lags(client, group)
@@ -66,15 +72,15 @@ _WantedOffsets = Mapping[str, Mapping[int, int | str]]
     "--from",
     "file",
     metavar="FILE",
-    help="Take the offsets from this file, which `cursus restore` wrote. "
-    "Without GROUP, move all groups of the file.",
+    help="Read the offsets from this positions.json, which `inspect-db recover` or "
+    "`cursus restore` wrote. Without GROUP, move all groups of the file.",
 )
 @click.option(
     "--from-group",
     "model",
     metavar="OLD",
     shell_complete=group_names,
-    help="Take the offsets from this group, to continue where it has stopped.",
+    help="Copy the offsets of this group, to continue where it has stopped.",
 )
 @click.option(
     "--topic",
@@ -100,18 +106,21 @@ def reset(
 ) -> None:
     """Move the committed offsets of a group forward.
 
-    The group must have no members, because this command joins the group to commit the offsets. The
-    broker refuses an offset below the committed one. To read older records again, use a new group.
-    If one group of a file cannot be moved, the command moves the others and exits with 1. If the
-    file is from another recovery, it moves none.
-    After a restore, the application's owner runs --from before the consumers start, so that the
-    groups do not repeat what they have read.
+    Stop the consumers of the group first, because this command joins the group to commit the
+    offsets. Offsets cannot be moved back. To read older records again, use a new group.
+
+    After a recovery, use --from to restore the consumer offsets before you start any consumer.
+    Otherwise, the groups will reprocess records that they have already read.
 
     \b
-        cursus offset reset mail --to latest
-        cursus offset reset mail --to latest --execute
-        cursus offset reset --from saved/positions.json --execute
-        cursus offset reset mail-2 --from-group mail --execute
+    Examples:
+      cursus offset reset mail --to latest
+      cursus offset reset mail --to latest --execute
+      cursus offset reset --from saved/positions.json --execute
+      cursus offset reset mail-2 --from-group mail --execute
+
+    The exit code is 1 if a group cannot be moved. The other groups of the file are still moved,
+    unless the file is from another recovery.
     """
     if [to, file, model].count(None) != 2 or (file is None and group is None):
         raise click.UsageError("give a group and --to or --from-group, or --from FILE")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from cursus.cli import option_types
+from cursus.cli.help_layout import Group
 from cursus.cli.output import json_option, say, show
 from cursus.cli.target import Target, acks_option, run, target_options
 
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
     from cursus.client import Client
 
 
-@click.group()
+@click.group(cls=Group)
 def perf() -> None:
     """Measure how fast a broker accepts records, sends records and commits offsets."""
 
@@ -45,7 +46,7 @@ def _measurement(what: str, count: int, size: int, started: float) -> dict[str, 
     type=option_types.BYTES,
     default=100,
     show_default=True,
-    help="Size of each record, in bytes or such as 1KiB.",
+    help="Size of each record, such as 100 (bytes) or 1KiB.",
 )
 @acks_option
 @target_options
@@ -53,7 +54,14 @@ def _measurement(what: str, count: int, size: int, started: float) -> dict[str, 
 def perf_produce(
     topic: str, count: int, size: int, acks: str, target: Target, as_json: bool
 ) -> None:
-    """Measure how fast the broker accepts records."""
+    """Measure how fast the broker accepts records.
+
+    The records stay in the topic, so use a topic that you can delete afterwards.
+
+    \b
+    Example:
+      cursus perf produce scratch --count 10000 --size 1KiB
+    """
     from cursus.formats.record import MAX_RECORD_BYTES
 
     if size > MAX_RECORD_BYTES:
@@ -78,7 +86,12 @@ def perf_produce(
 @target_options
 @json_option
 def perf_consume(topic: str, target: Target, as_json: bool) -> None:
-    """Measure how fast the broker returns all records of a topic."""
+    """Measure how fast the broker returns all records of a topic.
+
+    \b
+    Example:
+      cursus perf consume scratch
+    """
 
     async def work(client: Client) -> None:
         from cursus.client import Consumer
@@ -106,7 +119,14 @@ def perf_consume(topic: str, target: Target, as_json: bool) -> None:
 @target_options
 @json_option
 def perf_commit(topic: str, group: str, count: int, target: Target, as_json: bool) -> None:
-    """Measure how fast the broker commits offsets, one after another."""
+    """Measure how fast the broker commits offsets, one after another.
+
+    Offsets cannot be moved back, so use a group that no application needs.
+
+    \b
+    Example:
+      cursus perf commit scratch --group scratch-reader --count 500
+    """
     count = _clamp_to_zero("--count", count)
 
     async def work(client: Client) -> None:

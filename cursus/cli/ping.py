@@ -6,15 +6,23 @@ import time
 
 import click
 
+from cursus.cli import help_layout
 from cursus.cli.output import json_option, say, show
 from cursus.cli.target import REFUSED, Target, target_options, with_hint
 
 
-@click.command()
+@click.command(cls=help_layout.Command)
 @target_options
 @json_option
 def ping(target: Target, as_json: bool) -> None:
-    """Connect to a broker and log in. Print how long this took, or the error."""
+    """Connect to a broker and log in. Print how long this took, or the error.
+
+    \b
+    Example:
+      cursus ping --broker localhost:9000
+
+    The exit code is 1 if the connection or the login fails.
+    """
     import asyncio
 
     from cursus.client import CursusError

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias, cast
 import click
 
 from cursus.cli.completion import topic_names
+from cursus.cli.help_layout import Command
 from cursus.cli.input import Input, StoppedError
 from cursus.cli.option_types import unescape
 from cursus.cli.output import say, warn_no_effect
@@ -100,7 +101,7 @@ def _parse_json_lines(
             yield raw(line.value), record_key, line.topic, line.partition, extras
 
 
-@click.command()
+@click.command(cls=Command)
 @click.argument("topic", required=False, shell_complete=topic_names)
 @click.option(
     "-f",
@@ -113,7 +114,7 @@ def _parse_json_lines(
 @click.option("--jsonl", is_flag=True, help="Read the output of `cursus consume --jsonl`.")
 @click.option("--whole", is_flag=True, help="Send each file as one record.")
 @click.option(
-    "--key", help="Key of all records. With --key-separator: of the lines without a separator."
+    "--key", help="Key of all records. With --key-separator, only for lines without a separator."
 )
 @click.option(
     "--key-separator",
@@ -139,19 +140,22 @@ def produce(
     """Send each line of standard input, or of files, as a record.
 
     \b
-        echo hello | cursus produce bills
-        tail -f shop.log | cursus produce lines
-        cursus produce --jsonl -f chosen.jsonl
-        cursus produce pictures --whole -f cat.png -f dog.png
+    Examples:
+      echo hello | cursus produce bills
+      tail -f shop.log | cursus produce lines
+      cursus produce --jsonl -f chosen.jsonl
+      cursus produce pictures --whole -f cat.png -f dog.png
 
     Lines are sent as they arrive. After Ctrl-C, SIGTERM or SIGHUP, the command sends the lines that
-    it has read. A second signal ends it immediately. Only the line feed is removed: the CR of a
-    Windows line end stays in the value, with one warning.
+    it has read. A second signal ends it immediately.
 
-    The exit code is 1 if the broker refused records, 3 if the outcome of some records is unknown,
-    and otherwise 128 plus the number of a signal. In these cases, the command prints how many
-    records were accepted, and the line from which to continue. With `--acks 0`, the broker does not
-    answer, so the exit code can be 0 although it refused records.
+    Only the line feed is removed from each line. The CR of a Windows line end stays in the value,
+    and the command warns once. To drop it, pipe the input through `dos2unix`.
+
+    The exit code is 1 if the broker rejected records, 3 if the outcome of some records is unknown,
+    and 128 plus the signal number after a signal. In these cases, the command prints how many
+    records were accepted, and the line from which to continue. With `--acks 0`, the broker sends no
+    response, so the exit code can be 0 although it rejected records.
     """
     if topic is None and not jsonl:
         raise click.UsageError("name a topic")

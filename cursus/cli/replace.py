@@ -28,7 +28,7 @@ _FAILED: Final = 1
     "--with",
     "source",
     metavar="SOURCE",
-    help="The recovery or backup to copy into DIR. Without it, DIR is left empty.",
+    help="The backup or recovered directory to copy into DIR. Without it, DIR is left empty.",
 )
 @click.option(
     "--archive", required=True, metavar="ARCHIVE", help="The new directory for the old files."
@@ -40,9 +40,13 @@ _FAILED: Final = 1
 )
 @click.option("--archive-only", is_flag=True, help="Make the archive, and change nothing in DIR.")
 @click.option(
-    "--delete-later-release", is_flag=True, help="Continue even if a later release wrote DIR."
+    "--delete-later-release",
+    is_flag=True,
+    help="Continue even if a later upstream release wrote DIR.",
 )
-@click.option("--execute", is_flag=True, help="Do it. Without this option, only print the plan.")
+@click.option(
+    "--execute", is_flag=True, help="Make the changes. By default, only the plan is printed."
+)
 def replace(
     log_dir: str,
     source: str | None,
@@ -52,15 +56,20 @@ def replace(
     delete_later_release: bool,
     execute: bool,
 ) -> None:
-    """Archive a log directory, and put a recovery or a backup in its place.
+    """Restore a backup, or install a directory that `inspect-db recover` built.
 
-    Stop the broker first. The command deletes nothing that is not in ARCHIVE, and does not change
-    SOURCE. If it is interrupted, no broker starts on a mixture, and the same command finishes the
-    job. Run it as the broker's account or as root. Example:
+    Stop the broker first. The command moves the current files of DIR to ARCHIVE, and then copies
+    SOURCE into DIR. It deletes nothing that is not in ARCHIVE, and does not change SOURCE. Run it
+    as the broker's account or as root.
 
     \b
-        cursus replace --log-dir /var/lib/cursus --with /var/backups/cursus/monday \\
-            --archive /var/backups/cursus/damaged --execute
+    Example:
+      cursus replace --log-dir /var/lib/cursus \\
+          --with /var/backups/cursus/monday \\
+          --archive /var/backups/cursus/damaged --execute
+
+    If the command is interrupted, run it again to finish. No broker will start on a mixture of old
+    and new files.
     """
     if archive_only and source is not None:
         raise click.UsageError("--archive-only changes nothing in DIR, so it takes no --with")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from cursus.cli.files import read_file
+from cursus.cli.help_layout import Command
 from cursus.cli.output import json_option, say, show
 from cursus.cli.signals import cancelled_by_signals
 from cursus.cli.target import REFUSED, Target, run, target_options
@@ -30,21 +31,23 @@ if TYPE_CHECKING:
 _LEFT_OUT: Final = 3
 
 
-@click.command()
+@click.command(cls=Command)
 @click.argument("directory", metavar="SALVAGE_DIR")
-@click.option("--execute", is_flag=True, help="Restore. By default, only the plan is printed.")
+@click.option(
+    "--execute", is_flag=True, help="Send the records. By default, only the plan is printed."
+)
 @click.option("--topic", "only", multiple=True, help="Restore only this topic. Can be repeated.")
 @click.option(
     "--expect",
     metavar="FILE",
-    help="Take the settings of topics, and further groups, from this file, "
+    help="Read topic settings and additional groups from this expected.json, "
     "which `inspect-db bootstrap-plan` wrote.",
 )
-@click.option("--edited", is_flag=True, help="Accept files that have changed since the salvage.")
+@click.option("--edited", is_flag=True, help="Accept salvaged files that you have edited.")
 @click.option(
     "--positions",
     metavar="FILE",
-    help="Write the new positions of the groups here. Default: SALVAGE_DIR/positions.json.",
+    help="Write the new consumer offsets to this file. Default: SALVAGE_DIR/positions.json.",
 )
 @target_options
 @json_option
@@ -58,21 +61,24 @@ def restore(
     target: Target,
     as_json: bool,
 ) -> None:
-    """Send the output of `inspect-db salvage` to a new broker.
+    """Load the records that `inspect-db salvage` saved into a new broker.
 
-    It takes a salvage, not a backup. `cursus replace` puts a backup into service.
+    This command does not restore a backup. For that, use `cursus replace`.
 
-    The command creates the topics and groups, sends the records and aggregate snapshots, and reads
-    them back. It refuses topics that hold other records. After an interruption, repeat it: no
-    record is stored twice. It commits no offsets, but writes the new position of each group to a
-    file for `cursus offset reset --from`.
+    It creates the topics and groups, sends the records and aggregate snapshots, and reads them back
+    to verify them. It rejects topics that already hold other records. If it is interrupted, run it
+    again: no record is stored twice.
 
-    The exit code is 1 if the restore was refused or has stopped, and 3 if a part of the salvage
-    cannot be carried over.
+    It commits no consumer offsets. Instead, it writes the new offsets of each group to
+    positions.json, for `cursus offset reset --from`.
 
     \b
-        cursus restore saved
-        cursus restore saved --execute
+    Examples:
+      cursus restore saved
+      cursus restore saved --execute
+
+    The exit code is 1 if the restore could not begin or has stopped, and 3 if some of the salvaged
+    data cannot be restored.
     """
     from cursus import restore as library
     from cursus.formats.metadata import access_risks

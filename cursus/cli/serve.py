@@ -5,33 +5,56 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 import click
 
 from cursus.cli import option_types
+from cursus.cli.help_layout import Command, options_under
 from cursus.server import logs, process
 from cursus.server.network import tls
 from cursus.settings.load import Loaded, load
 from cursus.settings.table import SETTINGS, ConfigError
 
+#: The options under each heading of the help, in order. Any others are listed under "Options".
+_SECTIONS: Final = {
+    "Network": "--host --port --health-port --exporter --exporter-port",
+    "Security": "--tls --tls-cert --tls-key --enable-sasl",
+    "Storage": "--log-dir --segment-size --segment-roll-time-ms --index-size "
+    "--index-interval-bytes",
+    "Retention and compaction": "--cleanup-policy --retention-hours --retention-bytes "
+    "--retention-check-interval --compaction-check-interval --min-cleanable-dirty-ratio",
+    "Logging": "--log-level --log-format",
+    "Topics": "--max-topics --max-partitions-per-topic --max-partitions --min-insync-replicas "
+    "--default-replication-factor",
+    "Producers and transactions": "--enable-idempotence --producer-state-ttl-ms "
+    "--transactional-id-expiration-ms --transaction-timeout-ms --transaction-max-open-bytes",
+    "Consumer groups": "--consumer-session-timeout --consumer-heartbeat-check",
+    "Client limits": "--max-client-connections --client-idle-timeout-ms "
+    "--client-request-timeout-ms --max-inflight-requests --max-inflight-request-bytes "
+    "--max-stream-connections",
+}
+
 
 def _with_settings(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add an option for each setting that can be set on the command line."""
-    for key, setting in reversed(list(SETTINGS.items())):
-        if setting.flag:
-            is_boolean = isinstance(setting.default, bool)
-            text = setting.meaning
-            if not is_boolean and setting.default != "":
-                text += f"  [default: {setting.default}]"
-            command = click.option(
-                setting.flag,
-                key,
-                help=text,
-                metavar="BOOL" if is_boolean else setting.form.upper(),
-                is_flag=False,
-                flag_value="true" if is_boolean else None,
-            )(command)
+    by_flag = {setting.flag: setting for setting in SETTINGS.values() if setting.flag}
+    headings = {flag: heading for heading, flags in _SECTIONS.items() for flag in flags.split()}
+    headings |= {flag: "Options" for flag in by_flag if flag not in headings}
+    for flag, heading in reversed(headings.items()):
+        setting = by_flag[flag]
+        is_boolean = isinstance(setting.default, bool)
+        text = setting.meaning
+        if not is_boolean and setting.default != "":
+            text += f"  [default: {setting.default}]"
+        command = options_under(heading)(
+            flag,
+            setting.key,
+            help=text,
+            metavar="BOOL" if is_boolean else setting.form.upper(),
+            is_flag=False,
+            flag_value="true" if is_boolean else None,
+        )(command)
     return command
 
 
@@ -44,17 +67,20 @@ def _without_unit(key: str, text: str) -> str:
     return text if converted is None else f"{converted.normalize():f}"
 
 
-@click.command()
+@click.command(cls=Command)
 @click.option("--config", "file", help="Configuration file, YAML or JSON.", metavar="FILE")
 @_with_settings
 def serve(file: str | None, **options: str | None) -> None:
     """Run the broker until SIGTERM or Ctrl-C.
 
-    The configuration file overrides options, and environment variables override the file. Options
-    for times and sizes accept a unit, as in 5s, 7d, 1GB and 1GiB. Example:
-
     \b
-        cursus serve --host 127.0.0.1 --log-dir /var/lib/cursus
+    Example:
+      cursus serve --host 127.0.0.1 --log-dir /var/lib/cursus
+
+    By default, the broker listens on every interface and has no authentication.
+
+    The configuration file overrides options, and environment variables override the file. Options
+    for times and sizes accept a unit, as in 5s, 7d, 1GB and 1GiB.
     """
     logs.set_up("info")
     arguments = {key: _without_unit(key, text) for key, text in options.items() if text is not None}

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import click
 
 from cursus.cli import option_types
+from cursus.cli.help_layout import options_under
 from cursus.cli.output import client_warnings, say, warn_no_effect
 from cursus.console.shell import quote
 from cursus.formats.user_text import decode_typed
@@ -34,12 +35,13 @@ if TYPE_CHECKING:
 #: The exit codes for a rejected request and for an unknown outcome.
 REFUSED: Final = 1
 UNKNOWN: Final = 3
+CONNECTION_HEADING: Final = "Connection options"
 _SETTING_NAMES: Final = ("broker", "principal", "token", "token_file", "tls", "ca")
 #: The option to suggest for an error code. The client library's own messages mention no options.
 _HINTS: Final = {
     "tls_required": "add --tls",
     "unknown_authority": "for a private authority, add --ca FILE",
-    "wrong_host_name": "give --broker a name that the certificate has",
+    "wrong_host_name": "pass --broker a host name that is in the certificate",
     "authentication_required": "add --principal and --token-file",
 }
 
@@ -100,7 +102,7 @@ acks_option: Final = click.option(
     type=click.Choice(["0", "1", "all"]),
     default="all",
     show_default=True,
-    help="Acknowledgement to wait for. 0 for none.",
+    help="Acknowledgement to wait for. With 0, do not wait.",
 )
 
 
@@ -114,32 +116,35 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         options = {name: arguments.pop(name) for name in _SETTING_NAMES}
         return command(target=resolve(options, profile, timeout, os.environ), **arguments)
 
+    connection_option = options_under(CONNECTION_HEADING)
     for option in reversed(
         [
-            click.option(
+            connection_option(
                 "--broker",
                 metavar="HOST:PORT",
                 help="Address of the broker. Default: localhost:9000.",
             ),
-            click.option("--profile", help="Use this section of ~/.config/cursus/profiles.yaml."),
-            click.option("--principal", help="Principal to log in as."),
-            click.option(
+            connection_option(
+                "--profile", help="Use this section of ~/.config/cursus/profiles.yaml."
+            ),
+            connection_option("--principal", help="Principal to log in as."),
+            connection_option(
                 "--token", help="Token of the principal. Prefer --token-file or CURSUS_TOKEN."
             ),
-            click.option(
+            connection_option(
                 "--token-file",
                 metavar="FILE",
                 help="File with the token. It must be accessible only to you.",
             ),
-            click.option("--tls/--no-tls", default=None, help="Encrypt the connection."),
-            click.option(
+            connection_option("--tls/--no-tls", default=None, help="Encrypt the connection."),
+            connection_option(
                 "--ca", metavar="FILE", help="Certificate authority to trust. Implies --tls."
             ),
-            click.option(
+            connection_option(
                 "--timeout",
                 type=option_types.SECONDS,
                 default=10.0,
-                help="Time limit for each request, in seconds or such as 500ms. Default: 10s.",
+                help="Timeout of each request, such as 30s or 500ms. Default: 10s.",
             ),
         ]
     ):

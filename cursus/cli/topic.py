@@ -11,6 +11,7 @@ import click
 from cursus.cli import option_types
 from cursus.cli.completion import topic_names
 from cursus.cli.files import read_file
+from cursus.cli.help_layout import Group
 from cursus.cli.output import json_option, say, show, warn_no_effect
 from cursus.cli.record_counts import count_records
 from cursus.cli.signals import interruptible_prompt
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 _name_argument = click.argument("name", shell_complete=topic_names)
 
 
-@click.group()
+@click.group(cls=Group)
 def topic() -> None:
     """Create, change, list and delete topics."""
 
@@ -41,14 +42,14 @@ def _definition_options(command: Any) -> Any:
             click.option(
                 "--retention-hours",
                 type=option_types.HOURS,
-                help="Age at which closed segments are deleted, in hours or such as 7d. "
+                help="Age at which closed segments are deleted, such as 12 (hours) or 7d. "
                 "0 for the broker's default.",
             ),
             click.option(
                 "--retention-bytes",
                 type=option_types.BYTES,
                 help="Partition size above which the oldest segments are deleted, "
-                "in bytes or such as 1GB or 1GiB. 0 for the broker's default.",
+                "such as 4096 (bytes), 1GB or 1GiB. 0 for the broker's default.",
             ),
             click.option(
                 "--idempotent", type=bool, help="Check the sequence numbers of all producers."
@@ -142,8 +143,9 @@ def create(
     """Create a topic, or all topics listed in a file.
 
     \b
-        cursus topic create bills --partitions 3 --retention-hours 7d
-        cursus topic create --from expected.json
+    Examples:
+      cursus topic create bills --partitions 3 --retention-hours 7d
+      cursus topic create --from expected.json
     """
     if (name is None) == (file is None):
         raise click.UsageError("give a name or --from FILE")
@@ -180,13 +182,16 @@ def create(
 @target_options
 @json_option
 def alter(name: str, yes: bool, target: Target, as_json: bool, **definition: Any) -> None:
-    """Change the definition of a topic. Omitted options keep their values.
+    """Change the definition of a topic.
 
-    Existing groups do not read added partitions. The command names these groups first. On a
-    terminal, it then asks for confirmation.
+    Omitted options keep their values.
 
     \b
-        cursus topic alter bills --partitions 6
+    Example:
+      cursus topic alter bills --partitions 6
+
+    Existing groups do not read added partitions. The command lists these groups first, and on a
+    terminal it asks for confirmation.
     """
 
     async def work(client: Client) -> None:
@@ -207,7 +212,12 @@ def alter(name: str, yes: bool, target: Target, as_json: bool, **definition: Any
 @target_options
 @json_option
 def list_(target: Target, as_json: bool) -> None:
-    """Print the names of all topics."""
+    """Print the names of all topics.
+
+    \b
+    Example:
+      cursus topic list
+    """
 
     async def work(client: Client) -> None:
         show(await client.topics(), as_json)
@@ -220,7 +230,12 @@ def list_(target: Target, as_json: bool) -> None:
 @target_options
 @json_option
 def describe(name: str, target: Target, as_json: bool) -> None:
-    """Print the definition and offsets of a topic."""
+    """Print the definition and offsets of a topic.
+
+    \b
+    Example:
+      cursus topic describe bills
+    """
 
     async def work(client: Client) -> None:
         from cursus.client import PermissionDenied
@@ -303,8 +318,14 @@ async def _confirm_cleanup(client: Client, name: str) -> bool:
 def delete(name: str, yes: bool, target: Target, as_json: bool) -> None:
     """Delete a topic with its records and groups.
 
-    If the topic is already gone, this deletes the groups that it has left behind, which prevent a
-    new topic with the same name.
+    The command asks you to type the name of the topic. In a script, pass --yes.
+
+    \b
+    Example:
+      cursus topic delete bills
+
+    If the topic is already gone, this deletes the groups that it has left behind. Such groups
+    prevent you from creating a topic with the same name.
     """
     from cursus.client import NotFound
 
@@ -327,7 +348,14 @@ def delete(name: str, yes: bool, target: Target, as_json: bool) -> None:
 @target_options
 @json_option
 def truncate(name: str, yes: bool, target: Target, as_json: bool) -> None:
-    """Delete all records and groups of a topic."""
+    """Delete all records and groups of a topic, but keep the topic.
+
+    The command asks you to type the name of the topic. In a script, pass --yes.
+
+    \b
+    Example:
+      cursus topic truncate bills
+    """
 
     async def work(client: Client) -> None:
         revision = (await client.topic(name)).revision

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from cursus.cli.help_layout import Group
 from cursus.cli.output import json_option, say, show
 from cursus.cli.target import REFUSED, Target, run, target_options
 
@@ -13,7 +14,7 @@ if TYPE_CHECKING:
     from cursus.client import Client
 
 
-@click.group()
+@click.group(cls=Group)
 def txn() -> None:
     """Show and abort transactions."""
 
@@ -26,10 +27,11 @@ def status(transactional_id: str, target: Target, as_json: bool) -> None:
     """Print the state of the latest transaction of an ID.
 
     The state is open, committing, committed or aborted. If the broker has aborted the transaction
-    after its time-out, the command says so until the broker restarts.
+    after its timeout, the command says so until the broker restarts.
 
     \b
-        cursus txn status transfer-17
+    Example:
+      cursus txn status transfer-17
     """
 
     async def work(client: Client) -> None:
@@ -54,7 +56,8 @@ def abort(transactional_id: str, target: Target) -> None:
     this command runs, the commit can still succeed. A transaction that is not open is not changed.
 
     \b
-        cursus txn abort transfer-17
+    Example:
+      cursus txn abort transfer-17
     """
 
     async def work(client: Client) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from pathlib import Path
 
 import click
@@ -60,6 +61,62 @@ def test_a_command_of_another_program_gets_a_pointer_to_it(
 @pytest.mark.parametrize(("guess", "command"), [("check", "verdict"), ("repair", "recover")])
 def test_a_guessed_command_gets_a_pointer(program: click.Group, guess: str, command: str) -> None:
     assert f"`inspect-db {command}`" in CliRunner().invoke(program, [guess]).stderr
+
+
+def find_command(path: list[str]) -> click.Command:
+    command: click.Command = cursus
+    for name in path:
+        assert isinstance(command, click.Group)
+        command = command.commands[name]
+    return command
+
+
+def help_text(path: list[str]) -> str:
+    return CliRunner().invoke(cursus, [*path, "--help"], terminal_width=78).stdout
+
+
+def test_each_command_has_valid_examples_before_its_exit_codes() -> None:
+    for path in paths(cursus):
+        command, text = find_command(path), help_text(path)
+        if isinstance(command, click.Group):
+            assert not re.search(r"\w\.\.\.$", text, re.M), path
+            continue
+        before, examples = re.split(r"\n  Examples?:\n", text)
+        assert "exit" not in before, path
+        lines = examples.partition("\n\n")[0].replace("\\\n", "")
+        calls = re.findall(rf"cursus {' '.join(path)}\b([^|)\n]*)", lines)
+        assert calls, path
+        for arguments in calls:
+            parser = command.make_parser(click.Context(command))
+            _, unused, _ = parser.parse_args(shlex.split(arguments))
+            assert unused == [], path
+
+
+def test_the_connection_options_have_their_own_heading() -> None:
+    for path in paths(cursus):
+        if "--token-file" in help_text(path):
+            section = help_text(path).partition("\nConnection options:\n")[2]
+            assert re.findall(r"^  --([a-z-]+)", section, re.M) == [
+                *("broker", "profile", "principal", "token", "token-file", "tls", "ca", "timeout")
+            ], path
+
+
+def test_every_setting_of_serve_is_under_a_heading() -> None:
+    ungrouped, _, grouped = help_text(["serve"]).partition("\nNetwork:\n")
+    assert re.findall(r"^  (-[a-z-]+)", ungrouped, re.M) == ["--config", "-h"]
+    assert grouped.startswith("  --host ")
+
+
+def test_the_commands_in_the_recovery_table_exist() -> None:
+    table = help_text([]).partition("Which command do I need")[2]
+    rows = re.findall(r"  (inspect-db|cursus|cursus-storage) ([a-z ]+?)(?: --from)?$", table, re.M)
+    existing = {
+        "cursus": paths(cursus),
+        "inspect-db": paths(inspect_db),
+        "cursus-storage": [list(words) for words in storage.COMMANDS],
+    }
+    assert len(rows) == 7
+    assert all(words.split() in existing[program] for program, words in rows)
 
 
 def test_a_new_case_goes_to_the_folder_of_the_short_option(tmp_path: Path) -> None:

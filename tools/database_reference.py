@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
 from itertools import groupby
 from typing import Final
 
-from inspect_db.pages.table_list import SUBJECTS
+from inspect_db.pages.table_list import FIRST, SUBJECTS
 from inspect_db.schema import (
     PACKED_TABLES,
+    SchemaObject,
     column_types,
     empty_database,
     schema_objects,
@@ -23,8 +26,11 @@ def _cell(text: str) -> str:
 _INTRODUCTION: Final = """\
 `inspect-db build LOG_DIR -o DATABASE` makes this database. You can delete it and build it
 again at any time. `.schema` in `sqlite3` shows the same descriptions as this page.
+"""
+_CONVENTIONS: Final = """\
+## Terms and values
 
-Three words are used everywhere in the same sense:
+The descriptions use three terms for records that a consumer cannot get:
 
 - *missing*: the record is not on the disk.
 - *unreachable*: the record is on the disk, but an error comes before it in its file, so no
@@ -46,6 +52,19 @@ Tables whose names begin with an underscore serve the views and `build --update`
 """
 
 
+#: The ten tables and views that the page lists first. The browser begins with most of them too.
+_MOST_USEFUL: Final = (*FIRST, "committed_records", "consumer_lag")
+
+
+def _overview(objects: Mapping[str, SchemaObject]) -> list[str]:
+    """Return a table of the most useful tables and views, each with its first sentence."""
+    lines = ["## The most useful tables\n", "| Table or view | Content |\n|---|---|"]
+    for name in _MOST_USEFUL:
+        summary = re.split(r"(?<=\.) ", objects[name].comment)[0]
+        lines.append(f"| [`{name}`](#{name}) | {_cell(summary)} |")
+    return [*lines, ""]
+
+
 def schema_page(note: str) -> str:
     """The page that describes all tables, views and columns, grouped by subject."""
     objects = schema_objects()
@@ -56,7 +75,7 @@ def schema_page(note: str) -> str:
             | dict(list(connection.execute(generated, (name,))))
             for name in objects
         }
-    lines = ["# Tables and views\n", note, _INTRODUCTION]
+    lines = ["# Tables and views\n", note, _INTRODUCTION, *_overview(objects), _CONVENTIONS]
     for script, text in schema_scripts():
         shown = [item for item in objects.values() if f"create {item.type} {item.name} (" in text]
         if not shown:

@@ -226,7 +226,7 @@ def snapshot(
     The exit code is 1 if there is no snapshot to print.
     """
     if (value is None) != (version is None):
-        raise click.UsageError("to save a snapshot, give both VALUE and --version")
+        raise click.UsageError("to save a snapshot, pass both VALUE and --version")
     data = None if value is None else _read_value(value)
 
     async def work(client: Client) -> int:

@@ -59,9 +59,9 @@ def backup(log_dir: str, output: str) -> None:
         with suppress(OSError):  # after SIGHUP, the terminal is gone
             if not existed and os.path.lexists(output):
                 hint = _validation_hint(os.path.abspath(output))
-                say(f"interrupted after the copy was made. {hint}")
+                say(f"interrupted after the backup was made. {hint}")
             else:
-                say("interrupted: no backup was made, and no data was changed. Repeat the command")
+                say("interrupted: no backup was made, and no data was changed. Run it again")
         raise
     for path in result.left_out:
         say(f"warning: {path} was left out, because it is a link or a special file")
@@ -77,7 +77,7 @@ def backup(log_dir: str, output: str) -> None:
 
 
 def _validation_hint(path: str) -> str:
-    return f"Check the copy with: cursus-storage backup validate --log-dir {quote(path)}"
+    return f"Check the backup with: cursus-storage backup validate --log-dir {quote(path)}"
 
 
 @contextmanager

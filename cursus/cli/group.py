@@ -75,7 +75,7 @@ def register(
     If the broker rejects a group of the file, the command registers the others and exits with 1.
     """
     if (topic is None) == (file is None):
-        raise click.UsageError("give a name and a topic, or --from FILE")
+        raise click.UsageError("pass a name and a topic, or --from FILE")
     if name is not None and file is not None:
         warn_no_effect(f"the name {name}", "with --from, which registers all groups of the file")
     if partitions and not is_pattern(topic or ""):

@@ -123,7 +123,7 @@ def reset(
     unless the file is from another recovery.
     """
     if [to, file, model].count(None) != 2 or (file is None and group is None):
-        raise click.UsageError("give a group and --to or --from-group, or --from FILE")
+        raise click.UsageError("pass a group and --to or --from-group, or --from FILE")
     if to not in {None, "earliest", "latest"} and not (to and to.isdecimal()):
         text = f"--to is earliest, latest or an offset, not {to!r}; records have no time"
         raise click.UsageError(text)
@@ -164,7 +164,7 @@ def reset(
         unmoved = {*refusals, *_report_forbidden_topics(from_file, forbidden)}
         if len(refusals) < len(wanted):
             if not execute:
-                say("nothing was changed; repeat the command with --execute")
+                say("nothing was changed; run the command again with --execute")
             elif unmoved:
                 say(f"moved {len(from_file) - len(unmoved)} of {counted(len(from_file), 'group')}")
         return REFUSED if unmoved else 0
@@ -188,16 +188,16 @@ def _offsets_from_file(
     content = read_file(file, decode)
     for name, reason in content.unknown.items():
         if group in {None, name}:
-            say(f"warning: group {name} has no positions, so it reads all records again: {reason}")
+            say(f"warning: group {name} has no saved offsets, so it rereads all records: {reason}")
     for item in content.positions:
         chosen = group in {None, item.group} and topic in {None, item.topic}
         if chosen and (not partitions or item.partition in partitions):
             offsets = by_group.setdefault(item.group, {}).setdefault(item.topic, {})
             offsets[item.partition] = item.offset
     if not content.positions:
-        raise click.ClickException(f"{file} has no position, so there is no group to move")
+        raise click.ClickException(f"{file} has no offsets, so there is no group to move")
     if not by_group:
-        raise click.ClickException(f"{file} has no position for this group, topic and partition")
+        raise click.ClickException(f"{file} has no offset for this group, topic and partition")
     return by_group, content.last_records
 
 
@@ -255,7 +255,7 @@ def _report_forbidden_topics(
         unmoved.update(groups)
     if forbidden:
         say(
-            "before the consumers start, repeat the command for each of these topics with "
+            "before the consumers start, run the command for each of these topics with "
             "--topic, --principal and --token-file"
         )
     return unmoved
@@ -267,15 +267,15 @@ async def _file_matches_broker(
     """Return False if the file is from another recovery. Warn if that cannot be checked."""
     from cursus.restore.positions_check import match_last_records
 
-    advice = "make sure that it is from the recovery that is in service"
+    advice = "make sure that it is from the recovery that you installed"
     if expected is None:
         say(f"warning: {file} does not say for which logs it was written; {advice}")
         return True
     result = await match_last_records(client, topics, expected)
     if result.differences:
-        say(f"error: {file} was written for other logs, so groups could skip records for good")
+        say(f"error: {file} was written for other logs, so groups could permanently skip records")
         say(_join_first(result.differences, "; "))
-        say("no group was moved; use the file of the recovery that is in service")
+        say("no group was moved; use the file of the recovery that you installed")
     elif result.unchecked:
         say(
             f"warning: {file} cannot be checked against {_join_first(result.unchecked, ', ')}, "
@@ -366,7 +366,7 @@ async def _find_obstacle(
         f"{move.topic} partition {move.partition}" for move in moves if move.new < move.old
     ]:
         return (
-            f"offset_regression: the broker refuses lower offsets ({', '.join(backwards)})"
+            f"offset_regression: the broker rejects lower offsets ({', '.join(backwards)})"
             "; to read these records again, use a new group"
         )
     if beyond := [move for move in moves if move.new > move.end]:
@@ -393,5 +393,5 @@ async def _commit(client: Client, group: str, moves: Sequence[_Move]) -> str | N
         committed = await client.committed(group, move.topic, move.partition)
         if committed != move.new:
             where = f"{move.topic} partition {move.partition}"
-            return f"{where} is at {committed}, not at {move.new}: somebody else has committed"
+            return f"{where} is at {committed}, not at {move.new}: another client has committed"
     return None

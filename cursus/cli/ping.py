@@ -52,4 +52,4 @@ def ping(target: Target, as_json: bool) -> None:
     if as_json:
         show({"broker": target.broker, "ok": True, "milliseconds": milliseconds}, True)
     else:
-        click.echo(f"{target.broker} answers after {milliseconds} ms")
+        click.echo(f"{target.broker} responded in {milliseconds} ms")

@@ -158,7 +158,7 @@ def produce(
     response, so the exit code can be 0 although it rejected records.
     """
     if topic is None and not jsonl:
-        raise click.UsageError("name a topic")
+        raise click.UsageError("pass a topic")
     is_set = {"--whole": whole, "--jsonl": jsonl, "--key-separator": key_separator}
     is_set |= {"--by-key": by_key, "--partition": partition is not None}
     for first, second in _EXCLUSIVE:
@@ -172,7 +172,7 @@ def produce(
         say("warning: a line feed ends the record, so --key-separator is used exactly as typed")
         separator = os.fsencode(key_separator)
     if not files and sys.stdin is None:
-        raise click.UsageError("standard input is closed; name a file with -f")
+        raise click.UsageError("standard input is closed; pass a file with -f")
     fixed_key = os.fsencode(key) if key else None
     with ExitStack() as stack:
         inputs: _Files = [stack.enter_context(open(name, "rb")) for name in files]
@@ -305,7 +305,7 @@ class RecordSender:
             topic = self._topic or topic
             if not topic:
                 line = self._line_after(self._sent_count)
-                raise ValueError(f"line {line} names no topic; name one on the command line")
+                raise ValueError(f"line {line} has no topic; pass one on the command line")
             if self._partition is not None or self._by_key:
                 partition = self._partition
             unconfirmed.append(await put(topic, value, key=key, partition=partition, extras=extras))

@@ -155,4 +155,4 @@ def _say_state(started_job: Replacement | None) -> None:
             err=True,
         )
     else:
-        say("No data is lost. Repeat the command to finish the job.")
+        say("No data is lost. Run the command again to finish the job.")

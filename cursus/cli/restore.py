@@ -115,7 +115,7 @@ def restore(
         for text in printed:
             say(text)
         if not execute:
-            say("nothing was changed; repeat the command with --execute")
+            say("nothing was changed; run the command again with --execute")
         elif await _execute(client, plan):
             if as_json:
                 show(_plan_document(plan), True)
@@ -181,10 +181,10 @@ async def _execute(client: Client, plan: Plan) -> bool:
     except (CursusError, RestoreError) as error:
         for reason in error.args if isinstance(error, RestoreError) else [error]:
             say(f"error: {reason}")
-        say("the restore has stopped; remove the cause and repeat the command to continue")
+        say("the restore has stopped; remove the cause and run the command again to continue")
         return False
     except CancelledError:
-        say("the restore is unfinished; repeat the command to continue")
+        say("the restore is unfinished; run the command again to continue")
         raise
     return True
 
@@ -219,7 +219,7 @@ def _plan_document(plan: Plan) -> dict[str, Any]:
 def _messages(plan: Plan) -> Iterator[str]:
     yield from (f"note: {text}" for text in plan.notes)
     for group, reason in plan.unknown.items():
-        yield f"note: the salvage has no positions of group {group}: {reason}"
+        yield f"note: no consumer offsets were salvaged for group {group}: {reason}"
     yield (
         "note: records get new offsets, and their retention begins again; "
         "producer IDs and transactional IDs are not carried over"
@@ -232,9 +232,9 @@ def _require_writable(file: Path) -> None:
     from cursus.formats.recovery.positions import decode
 
     if file.exists():
-        read_file(str(file), decode, "; name another file with --positions")
+        read_file(str(file), decode, "; pass another file with --positions")
     if not os.access(file.parent, os.W_OK | os.X_OK):
-        raise click.UsageError(f"cannot write {file}; name another file with --positions")
+        raise click.UsageError(f"cannot write {file}; pass another file with --positions")
 
 
 def _write_positions(
@@ -265,17 +265,17 @@ def _finish(plan: Plan, file: Path) -> None:
     if plan.positions:
         _write_positions(plan, file, plan.positions, plan.unknown)
         say(
-            "no offsets were committed, so groups read all records again; to prevent that, the "
-            "application's owner runs this before the consumers start: "
+            "no offsets were committed, so groups would reread all records; check with the team "
+            "that runs the consumers, and restore the consumer offsets before any of them starts: "
             f"cursus offset reset --from {quote(str(file))}"
         )
     elif plan.positions is None:
-        say("no file of positions was written, because the salvage has no reliable offsets")
+        say("no positions.json was written, because no reliable consumer offsets were salvaged")
     if plan.dated:
         _write_positions(plan, dated := file.with_name(plan.dated_name), plan.dated, {})
         say(
-            f"{dated} has earlier positions of groups without exact ones; a later deletion of such "
-            "a group would be unknown"
+            f"{dated} has older offsets for the groups whose exact offsets are unknown; "
+            "it does not show whether such a group was deleted later"
         )
     moved = {item.topic for item in (*(plan.positions or ()), *plan.dated)}
     if beyond_end := sorted(moved.intersection(plan.outrun_topics)):

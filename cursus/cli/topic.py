@@ -148,7 +148,7 @@ def create(
       cursus topic create --from expected.json
     """
     if (name is None) == (file is None):
-        raise click.UsageError("give a name or --from FILE")
+        raise click.UsageError("pass a name or --from FILE")
     settings = _explicit_settings(definition)
     if file is not None:
         for option in settings:
@@ -267,7 +267,7 @@ def _require_confirmation(name: str, what: str, yes: bool) -> None:
         return
     say(what)
     if not _can_prompt():
-        raise click.UsageError("this cannot be undone; say --yes")
+        raise click.UsageError("this cannot be undone; add --yes to confirm")
     with interruptible_prompt():
         if click.prompt("Type the name of the topic to continue", err=True) != name:
             raise click.ClickException("the names differ; nothing was done")

@@ -298,7 +298,7 @@ class _Planner:
             if admitting(existing, self._client.address.principal) != existing:
                 raise RestoreError(
                     f"{start}, and this client may not both read and write the topic; "
-                    "give the settings with --expect"
+                    "pass the settings with --expect"
                 )
             self._note_missing(f"{start}, so it keeps those that it has on the broker")
             return {}
@@ -329,14 +329,14 @@ class _Planner:
         if not 0 <= log.partition < wanted.partitions:
             raise RestoreError(
                 f"the salvage has {log}, but the topic would have "
-                f"{counted(wanted.partitions, 'partition')}; give the right number with --expect"
+                f"{counted(wanted.partitions, 'partition')}; pass the right number with --expect"
             )
         saved = self._saved_definitions.get(log.topic)
         has_events = log.snapshot_file.path.exists() or (saved is not None and saved.event_sourcing)
         if has_events and not wanted.event_sourcing:
             raise RestoreError(
                 f"{log.topic} holds events, but would not use event sourcing; set event_sourcing "
-                "in the file of expectations, and delete the topic if it already exists"
+                "in the --expect file, and delete the topic if it already exists"
             )
         log.events = wanted.event_sourcing
         sources = (self._exact, self._dated, self._unproven)

@@ -68,7 +68,7 @@ async def compare(
     if offsets.earliest == end:
         raise RestoreError(
             f"{log} cannot be compared with the salvage, because retention has deleted all its "
-            "records; to restore them, delete the topic and repeat the restore, with higher "
+            "records; to restore them, delete the topic and rerun the restore, with higher "
             "retention limits from --expect if they must stay"
         )
     compacted = "compact" in topic.policy.cleanup_policy

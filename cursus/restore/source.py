@@ -395,7 +395,7 @@ class Salvage:
     def _read_report(self) -> Report | None:
         directory = self.directory
         if directory.is_file():
-            raise RestoreError(f"{directory} is a file; name the directory of a salvage, unpacked")
+            raise RestoreError(f"{directory} is a file; pass the unpacked directory of a salvage")
         names = {path.name for path in directory.iterdir()}
         if salvage_report.FILE_NAME in names:
             path = directory / salvage_report.FILE_NAME
@@ -412,7 +412,7 @@ class Salvage:
         if any(directory.glob("*.unfinished")) or any(directory.glob("*/*.unfinished")):
             raise RestoreError(
                 f"the salvage in {directory} was interrupted; "
-                "remove it, and repeat inspect-db salvage"
+                "remove it, and run inspect-db salvage again"
             )
         return None
 

@@ -155,7 +155,7 @@ def test_a_reset_waits_for_members_to_stop(broker: BrokerProcess, cursus: Cursus
 
 
 def test_ping_says_why(broker: BrokerProcess, cursus: Cursus) -> None:
-    assert cursus("ping").out.startswith(f"127.0.0.1:{broker.port} answers".encode())
+    assert cursus("ping").out.startswith(f"127.0.0.1:{broker.port} responded in".encode())
     refused = cursus("ping", "--broker", f"127.0.0.1:{free_port()}")
     assert (refused.status, refused.out, refused.err.count("\n")) == (1, b"", 1)
     assert "connection refused" in refused.err

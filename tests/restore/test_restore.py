@@ -390,7 +390,7 @@ def test_a_signal_puts_the_policy_back(cursus, client, saved, monkeypatch, numbe
     audit = client.topic("audit")
     assert (found.status, audit.auth_policy, audit.write_acl) == (128 + number, "acl", ("ann",))
     assert during == ["open"]
-    assert "repeat the command to continue" in found.err
+    assert "run the command again to continue" in found.err
 
 
 def test_a_restore_that_opens_a_topic_says_so_first(cursus, client, saved):

@@ -229,7 +229,7 @@ def broker_page() -> str:
         names = [f"`{name}`" if name else "" for name in (shown, setting.flag, setting.variable)]
         meaning = setting.meaning.replace("|", "\\|")
         lines.append(f"| `{key}` | {' | '.join(names)} | {meaning} |")
-    names = ", ".join(f"`{name}`" for name in sorted(WITHOUT_EFFECT))
+    keys = ", ".join(f"`{name}`" for name in sorted(WITHOUT_EFFECT))
     variables = ", ".join(f"`{name}`" for name in VARIABLES_WITHOUT_EFFECT)
     lines += [
         "",
@@ -240,7 +240,7 @@ def broker_page() -> str:
             if setting.json_key != key.replace("_", ".")
         )
         + ".\n",
-        f"These keys of other brokers are accepted and have no effect: {names}.\n",
+        f"These keys of other brokers are accepted and have no effect: {keys}.\n",
         f"These variables have no effect either: {variables}.\n",
         "The broker reports such a key or variable in its log when it starts.\n",
         "## Commands\n",

@@ -1,11 +1,11 @@
 """Format the verdict as text.
 
-The page begins with the verdict and its first cause, including the position, the loss and the
+The report begins with the verdict and its first cause, including the position, the loss and the
 advice. After that, it lists the five steps and all other findings. Names from the log directory are
 shown with escapes for invisible characters.
 
-A broker that refuses to start writes this page to its log. ``inspect-db verdict`` puts the incident
-between its parts, and prints only :func:`briefly` unless it has ``--all``.
+A broker that refuses to start writes this report to its log. ``inspect-db verdict`` puts the
+incident between its parts, and prints only :func:`briefly` unless it has ``--all``.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ _SEVERITIES: Final = ("error", "warning", "info")
 
 
 class Judged(Protocol):
-    """The data for the page, from a plan or a database."""
+    """The result of a startup check, from a plan or from a database."""
 
     @property
     def log_dir(self) -> str: ...
@@ -99,8 +99,8 @@ def headline(
 ) -> tuple[str, str]:
     """Return the verdict in capitals, and the sentence that explains it.
 
-    ``may_lack`` means that data may be missing, even if no finding shows it. A copy can prove that,
-    and so can the impact in a database of 0.3.0.
+    ``may_lack`` means that data may be missing, even if no finding shows it. A backup can prove
+    that, and so can the impact in a database of 0.3.0.
     """
     if any(item.code in _OF_PARTS for item in findings):
         return PARTIAL
@@ -135,28 +135,28 @@ def lost_text(lost: Lost | None) -> str:
     return ", ".join(parts)
 
 
-# -- the page -------------------------------------------------------------------------
+# -- the report -------------------------------------------------------------------------
 
 
 def page(judged: Judged, *, everything: bool = False) -> Iterator[str]:
-    """Return the lines of the page."""
-    yield from opening(judged)
-    yield from details(judged, everything=everything)
+    """Yield the lines of the whole report."""
+    yield from format_opening(judged)
+    yield from format_details(judged, everything=everything)
 
 
-def opening(judged: Judged, *, may_lack: bool = False) -> Iterator[str]:
+def format_opening(judged: Judged, *, may_lack: bool = False) -> Iterator[str]:
     """Return the headline and the directory."""
     if notice := Release.of(judged.findings).notice:
         yield safe_text(notice)
         yield ""
-    yield answer(judged, may_lack=may_lack)
+    yield format_headline(judged, may_lack=may_lack)
     yield ""
     yield f"  {safe_text(judged.log_dir)}"
     second = judged.as_of - judged.as_of % timestamps.SECOND
-    yield f"  checked as of {timestamps.canonical(second)}; {_use(judged.in_use)}"
+    yield f"  checked as of {timestamps.canonical(second)}; {_describe_use(judged.in_use)}"
 
 
-def answer(judged: Judged, *, may_lack: bool = False) -> str:
+def format_headline(judged: Judged, *, may_lack: bool = False) -> str:
     """Return the headline with its sentence."""
     word, sentence = headline(judged.verdict, judged.findings, may_lack=may_lack)
     if judged.verdict == "starts_clean" and judged.holds_nothing and word != DOUBTFUL[0]:
@@ -172,19 +172,21 @@ def briefly(judged: Judged) -> Iterator[str]:
     Every kind that prevents startup is listed, because the reader must solve all of them.
     """
     release, cause = Release.of(judged.findings), judged.first_cause
-    yield from _never_stored(release)
+    yield from _format_never_stored(release)
     signs = signs_of_loss(judged.findings)
     # Nothing else can show that a payload in a backup has changed.
-    noted = "backup_checksum_mismatch"
-    items = [item for item in judged.findings if item.severity != "info" or item.code == noted]
-    items += [item for item in signs if item.severity == "info" and item.code != noted]
+    checksum_code = "backup_checksum_mismatch"
+    items = [
+        item for item in judged.findings if item.severity != "info" or item.code == checksum_code
+    ]
+    items += [item for item in signs if item.severity == "info" and item.code != checksum_code]
     if release.age == "older":
         items = [
             item for item in items if "older_release" in item.detail and not is_of_format(item)
         ]
     groups = sorted(
-        _by_code(items),
-        key=lambda group: (not any(it is cause for it in group), not stops(group[0])),
+        _group_by_code(items),
+        key=lambda group: (not any(item is cause for item in group), not stops(group[0])),
     )
     shown = max(KINDS, sum(stops(group[0]) for group in groups))
     if groups:
@@ -197,23 +199,23 @@ def briefly(judged: Judged) -> Iterator[str]:
         yield f"  … and {counted(sum(map(len, groups[shown:])), 'more finding')}"
 
 
-def _never_stored(release: Release) -> Iterator[str]:
+def _format_never_stored(release: Release) -> Iterator[str]:
     if release.never_stored:
         yield ""
         yield "That release never stored"
         yield from (f"  {text}" for text in release.never_stored)
 
 
-def details(judged: Judged, *, everything: bool = False) -> Iterator[str]:
+def format_details(judged: Judged, *, everything: bool = False) -> Iterator[str]:
     """Return the first cause, the steps, the other findings and the actions."""
     release = Release.of(judged.findings)
     signs = signs_of_loss(judged.findings) if judged.verdict == "starts_clean" else []
-    cause = judged.first_cause or min(signs, key=_weight, default=None)
+    cause = judged.first_cause or min(signs, key=_severity_rank, default=None)
     if cause is not None:
         yield ""
         label = "First blocking problem" if judged.verdict == "refuses" else "First problem"
-        yield from _cause(cause, "Possible data loss" if signs else label)
-    yield from _never_stored(release)
+        yield from _format_cause(cause, "Possible data loss" if signs else label)
+    yield from _format_never_stored(release)
     rest = [item for item in judged.findings if item is not cause]
     if release.age == "older" and not everything:
         # Every segment has a finding about its format, and these would hide real damage.
@@ -225,14 +227,14 @@ def details(judged: Judged, *, everything: bool = False) -> Iterator[str]:
     if rest:
         yield ""
         yield "Also found" if cause is not None else "Found"
-        yield from _summary(rest, everything, cause)
+        yield from _format_findings(rest, everything, cause)
     if judged.actions:
         yield ""
         yield "What a broker would do at startup"
-        yield from _actions(judged.actions, everything)
+        yield from _format_actions(judged.actions, everything)
 
 
-def _use(in_use: bool | None) -> str:
+def _describe_use(in_use: bool | None) -> str:
     if in_use:
         return "A BROKER IS USING IT: files that are being written can look incomplete"
     if in_use is None:
@@ -240,24 +242,24 @@ def _use(in_use: bool | None) -> str:
     return "no broker is using it"
 
 
-def _weight(item: Finding) -> int:
+def _severity_rank(item: Finding) -> int:
     return _SEVERITIES.index(item.severity)
 
 
-def _cause(item: Finding, label: str) -> Iterator[str]:
+def _format_cause(item: Finding, label: str) -> Iterator[str]:
     title = STEP_TITLES[item.step] if item.step else ""
     yield f"{label}, step {item.step} ({title}): {item.code}"
     yield f"  {place(item, length=False)}"
-    yield f"  {_sentence(safe_text(item.message, MESSAGE))}"
+    yield f"  {_as_sentence(safe_text(item.message, MESSAGE))}"
     lost = lost_text(item.lost)
     if lost and not is_of_format(item):
-        word = {"refuses": "At risk", "unknown": "At risk"}.get(item.effect, "Lost")
+        label_of_loss = {"refuses": "At risk", "unknown": "At risk"}.get(item.effect, "Lost")
         markers = " (including any transaction markers)" if item.lost and item.lost.records else ""
-        yield f"  {word}: {lost}{markers}"
+        yield f"  {label_of_loss}: {lost}{markers}"
     yield f"  What to do: {item.action}"
 
 
-def _sentence(text: str) -> str:
+def _as_sentence(text: str) -> str:
     return text[:1].upper() + text[1:] + ("" if text.endswith(".") else ".")
 
 
@@ -271,26 +273,28 @@ def _step_line(step: StepOutcome) -> str:
     return (line + ", ".join(counts)).rstrip()
 
 
-def _by_code(items: Iterable[Finding]) -> list[list[Finding]]:
+def _group_by_code(items: Iterable[Finding]) -> list[list[Finding]]:
     """Group findings by code, severity and effect. The highest severity is first."""
     groups: dict[tuple[str, str, str], list[Finding]] = {}
     for item in items:
         groups.setdefault((item.code, item.severity, item.effect), []).append(item)
-    return sorted(groups.values(), key=lambda group: _weight(group[0]))
+    return sorted(groups.values(), key=lambda group: _severity_rank(group[0]))
 
 
-def _summary(items: Sequence[Finding], everything: bool, cause: Finding | None) -> Iterator[str]:
+def _format_findings(
+    items: Sequence[Finding], everything: bool, cause: Finding | None
+) -> Iterator[str]:
     """Return the lines about all findings, by code.
 
-    ``cause`` is the first cause, whose advice is already on the page.
+    ``cause`` is the first cause, whose advice is already in the report.
     """
-    told = {cause.code: [cause.action]} if cause is not None else {}
-    for group in _by_code(items):
+    printed = {cause.code: [cause.action]} if cause is not None else {}
+    for group in _group_by_code(items):
         first = group[0]
         head = f"{first.severity:<8}{first.code}"
         if len(group) > 1:
             head += f", {len(group):,} times"
-        yield f"  {head} ({_steps(group)}{first.effect.replace('_', ' ')})"
+        yield f"  {head} ({_format_step_numbers(group)}{first.effect.replace('_', ' ')})"
         shown = group if everything else group[:PLACES]
         for item in shown:
             text = place(item, length=False)
@@ -303,30 +307,30 @@ def _summary(items: Sequence[Finding], everything: bool, cause: Finding | None) 
         if len(group) > len(shown):
             yield f"    … and {len(group) - len(shown):,} more (--all shows them)"
         if first.severity != "info":
-            yield from _advice(shown, told)
+            yield from _format_advice(shown, printed)
 
 
-def _steps(group: Sequence[Finding]) -> str:
+def _format_step_numbers(group: Sequence[Finding]) -> str:
     """Return the steps of a group of findings as text, for example ``steps 2 and 3, ``."""
     steps = sorted({str(item.step) for item in group if item.step})
     return f"step{'s' * (len(steps) > 1)} {' and '.join(steps)}, " if steps else ""
 
 
-def _advice(group: Sequence[Finding], told: dict[str, list[str]]) -> Iterator[str]:
+def _format_advice(group: Sequence[Finding], printed: dict[str, list[str]]) -> Iterator[str]:
     """Return the advice for a group of findings.
 
-    ``told`` contains the advice that is already on the page, by code. If this is the only advice
-    for another code, the result refers to that code.
+    ``printed`` contains the advice that is already in the report, by code. If this is the only
+    advice for another code, the result refers to that code.
     """
     for action in dict.fromkeys(item.action for item in group):
-        code = next((code for code, actions in told.items() if actions == [action]), None)
-        known = told.setdefault(group[0].code, [])
+        code = next((code for code, actions in printed.items() if actions == [action]), None)
+        known = printed.setdefault(group[0].code, [])
         if action not in known:
             known.append(action)
         yield f"    What to do: {f'as for {code} above.' if code else action}"
 
 
-def _actions(actions: Sequence[Action], everything: bool) -> Iterator[str]:
+def _format_actions(actions: Sequence[Action], everything: bool) -> Iterator[str]:
     groups: dict[str, list[Action]] = {}
     for action in actions:
         groups.setdefault(action.kind, []).append(action)

@@ -1,9 +1,8 @@
-"""Plan a clean bootstrap of one log directory, as the runbook describes it.
+"""Plan a clean bootstrap for ``inspect-db bootstrap-plan``: empty a log directory and refill it.
 
-This module deletes nothing.
-
-The plan lists the files that belong to the old storage, and all other files. It marks the directory
-as safe to empty only if all checks pass.
+This module deletes nothing. The plan lists the files that belong to the old storage and all other
+files, and has the commands that save the data, empty the directory and restore the data. It marks
+the directory as safe to empty only if all checks pass.
 
 Source: docs/spec/runbook.md, "Clean bootstrap".
 """
@@ -57,9 +56,10 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
     ``litter`` has the paths, such as ``lost+found``, that the commands leave alone.
     ``older_release`` is the approximate date of an older release that wrote the directory, and
     ``never_stored`` says what no salvage of it can contain. ``route`` has the commands of ``steps``
-    that change something, and ends with ``owner_step``, which applies the positions of the groups.
+    that change something, and ends with ``owner_step``, which restores the consumer offsets.
     ``without_positions`` says for each group that it cannot move why its offsets are unknown.
-    ``access`` has the topics of ``expectations`` that the law on access names.
+    ``access`` has the topics of ``expectations`` whose new settings are less protective than
+    before.
     """
 
     log_dir: str
@@ -96,9 +96,9 @@ def plan(
     """Plan the bootstrap of ``log_dir``. ``settings`` are from the broker's configuration file.
 
     ``expect`` is the file to which the caller writes the expectations. The commands write the
-    backup to ``backup_dir``, by default the working directory. ``fill_from`` are the copies from
-    which the salvage takes lost records. Raises :class:`Failure` if the directory or a copy cannot
-    be examined.
+    backup to ``backup_dir``, by default the working directory. ``fill_from`` are the backups from
+    which the salvage takes lost records. Raises :class:`Failure` if the directory or a backup
+    cannot be examined.
     """
     if not log_dir:
         raise Failure("the path of the directory is empty; is a variable not set?")
@@ -112,8 +112,8 @@ def plan(
     resolved = os.path.realpath(log_dir)
     if why := ownership.forbidden_place(resolved):
         raise Failure(why)
-    expect = None if expect is None else _outside(resolved, expect)
-    backup_dir = _backup_dir(resolved, backup_dir)
+    expect = None if expect is None else _resolve_outside(resolved, expect)
+    backup_dir = _choose_backup_dir(resolved, backup_dir)
     try:
         evidence = LogDirectory.at(resolved)
     except LogDirectoryError as error:
@@ -121,13 +121,13 @@ def plan(
     with evidence, stage("checking"):
         checked = startup.plan(evidence)
         with (
-            undone(evidence, checked) as (view, judged, _),
-            opened_copies(fill_from, view, judged) as copies,
+            undone(evidence, checked) as (view, reverted_plan, _),
+            opened_copies(fill_from, view, reverted_plan) as copies,
         ):
-            return _plan_of(
+            return _build_plan(
                 evidence,
                 checked,
-                Directory(view, judged, copies, settings=settings),
+                Directory(view, reverted_plan, copies, settings=settings),
                 settings,
                 name=log_dir,
                 expect=expect,
@@ -147,12 +147,12 @@ def obstacles(
     """The reasons not to empty a directory on disk. ``checked`` is its startup check.
 
     ``salvage`` reads the directory as it would be without renames. A broker that may be running is
-    no such reason: every route stops it first, and ``cursus replace`` takes the lock itself.
+    no such reason: the recovery steps stop it first, and ``cursus replace`` takes the lock itself.
     """
     resolved, owners = os.path.realpath(evidence.log_dir), ownership.ownership(evidence, checked)
     yield from filter(None, [ownership.forbidden_place(resolved)])
-    yield from _dangers(evidence, owners)
-    yield from _other_directory(resolved, settings or {})
+    yield from _check_contents(evidence, owners)
+    yield from _check_configured_directory(resolved, settings or {})
     for copy in (item.copy for item in salvage.named):
         if is_inside(copy.name, resolved):
             yield f"the backup {copy.name} is inside the log directory, so it would be deleted"
@@ -160,7 +160,7 @@ def obstacles(
         yield ownership.later_danger(later)
 
 
-def _plan_of(
+def _build_plan(
     evidence: Evidence,
     checked: Plan,
     salvage: Directory,
@@ -171,25 +171,25 @@ def _plan_of(
     backup_dir: str,
     delete_later_release: bool,
 ) -> BootstrapPlan:
-    resolved, judged = os.path.realpath(evidence.log_dir), salvage.plan
+    resolved, reverted_plan = os.path.realpath(evidence.log_dir), salvage.plan
     owners = ownership.ownership(evidence, checked)
-    parts = tuple(_parts(evidence, owners))
+    parts = tuple(_list_top_level(evidence, owners))
     dangers = [
-        *_use(evidence),
+        *_check_not_in_use(evidence),
         *obstacles(evidence, checked, salvage, settings, delete_later_release=delete_later_release),
     ]
     doubts: list[str] = []
-    known = salvage.settings_of_topics
+    known_settings = salvage.settings_of_topics
     expectations = expectations_of(
-        salvage.evidence, doubts, known=known, borrowed_groups=salvage.borrowed_groups
+        salvage.evidence, doubts, known=known_settings, borrowed_groups=salvage.borrowed_groups
     )
-    wanted = expectations.policies
-    shown = policies.by_source(salvage.evidence, judged, salvage.named)
-    access = risks(wanted, shown, wanted.keys() - known.keys())
-    doubts += _contradictions(access)
+    new_policies = expectations.policies
+    policies_by_source = policies.by_source(salvage.evidence, reverted_plan, salvage.named)
+    access = risks(new_policies, policies_by_source, new_policies.keys() - known_settings.keys())
+    doubts += _describe_access_risks(access)
     doubts += salvage.about_borrowed()
     groups = salvage.positions.groups
-    if later := ownership.later_formats(judged, owners):
+    if later := ownership.later_formats(reverted_plan, owners):
         doubts.append(
             "a later release of upstream Cursus wrote the directory, so groups and settings may "
             "be missing"
@@ -199,7 +199,7 @@ def _plan_of(
         backup_dir,
         expect,
         settings or {},
-        has_records=any(topic != layout.INTERNAL_TOPIC for topic, _ in judged.partitions),
+        has_records=any(topic != layout.INTERNAL_TOPIC for topic, _ in reverted_plan.partitions),
         later_release=bool(later),
         fill_from=[item.copy.name for item in salvage.named],
         has_positions=any(any(group.offsets.values()) for group in groups),
@@ -214,8 +214,8 @@ def _plan_of(
         expectations=expectations,
         doubts=tuple(doubts),
         litter=tuple(owners.litter),
-        older_release=judged.release.date or None,
-        never_stored=judged.release.never_stored,
+        older_release=reverted_plan.release.date or None,
+        never_stored=reverted_plan.release.never_stored,
         route=() if dangers else route(target),
         owner_step=None if dangers else owner_step(target),
         without_positions={group.group: group.doubt for group in groups if group.doubt},
@@ -223,8 +223,8 @@ def _plan_of(
     )
 
 
-def _contradictions(access: Sequence[Risk]) -> Iterator[str]:
-    """Programs that do not know ``access`` read only the doubts."""
+def _describe_access_risks(access: Sequence[Risk]) -> Iterator[str]:
+    """Describe the access risks as doubts, for programs that do not know the field ``access``."""
     for item in access:
         if item.kind == "wider_access":
             yield f"{item.topic} admits clients that {item.sources[0]} denies"
@@ -232,7 +232,7 @@ def _contradictions(access: Sequence[Risk]) -> Iterator[str]:
             yield f"retention deletes live keys of {item.topic}, which {item.sources[0]} compacts"
 
 
-def _outside(log_dir: str, path: str) -> str:
+def _resolve_outside(log_dir: str, path: str) -> str:
     """Resolve a path that is going to be written."""
     resolved = os.path.realpath(path)
     if is_inside(resolved, log_dir):
@@ -240,16 +240,16 @@ def _outside(log_dir: str, path: str) -> str:
     return resolved
 
 
-def _backup_dir(log_dir: str, given: str | None) -> str:
-    if given is None:
+def _choose_backup_dir(log_dir: str, requested: str | None) -> str:
+    if requested is None:
         # A backup inside the log directory would be deleted with it.
         return os.path.dirname(log_dir) if is_inside(os.getcwd(), log_dir) else os.getcwd()
-    if not os.path.isdir(given):
-        raise Failure(f"{given}: no such directory")
-    return _outside(log_dir, given)
+    if not os.path.isdir(requested):
+        raise Failure(f"{requested}: no such directory")
+    return _resolve_outside(log_dir, requested)
 
 
-def _parts(evidence: Evidence, owners: Ownership) -> Iterator[Part]:
+def _list_top_level(evidence: Evidence, owners: Ownership) -> Iterator[Part]:
     files: Counter[str] = Counter()
     sizes: Counter[str] = Counter()
     for entry in evidence.entries:
@@ -262,8 +262,8 @@ def _parts(evidence: Evidence, owners: Ownership) -> Iterator[Part]:
         yield Part(entry.path, str(kind), files[entry.path], sizes[entry.path])
 
 
-def _use(evidence: Evidence) -> Iterator[str]:
-    """Scripts delete by themselves after a safe plan, so it needs the proof that no broker runs."""
+def _check_not_in_use(evidence: Evidence) -> Iterator[str]:
+    """Yield a danger unless it is proven that no broker runs. Scripts delete after a safe plan."""
     if evidence.in_use:
         yield "a broker is using the directory; stop it first"
     elif evidence.in_use is None:
@@ -274,14 +274,15 @@ def _use(evidence: Evidence) -> Iterator[str]:
         )
 
 
-def _dangers(evidence: Evidence, owners: Ownership) -> Iterator[str]:
+def _check_contents(evidence: Evidence, owners: Ownership) -> Iterator[str]:
     """The reasons in the directory itself not to empty it."""
     yield from ownership.dangers(evidence, owners)
     if not owners.ours and not owners.foreign:
         yield detect.recognise(evidence.log_dir).mistake or "it contains no files of a broker"
 
 
-def _other_directory(log_dir: str, settings: Mapping[str, Any]) -> Iterator[str]:
+def _check_configured_directory(log_dir: str, settings: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a danger if the configuration sets another log directory."""
     configured = settings.get("log_dir")
     if configured is not None and os.path.realpath(str(configured)) != log_dir:
         yield f"the configuration sets another log_dir: {configured}"

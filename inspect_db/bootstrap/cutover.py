@@ -1,4 +1,9 @@
-"""The names and the room beside a recovered directory, and the steps that put it into service."""
+"""The paths and steps of a cutover: replacing a log directory with a recovered one.
+
+Both ``inspect-db verdict`` and ``inspect-db recover`` print these steps, so they agree in text and
+numbering. The step that restores the consumer offsets has ``owner`` set, because the team that runs
+the consumers must agree to it.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,7 @@ from cursus.formats.recovery import positions
 from cursus.formats.recovery.salvage_report import DatedPositions
 from cursus.layout import FileClass
 from cursus.replay.interfaces import Entry
-from inspect_db.bootstrap.steps import about_owner_access, addresses, quote, warn_of_address
+from inspect_db.bootstrap.steps import addresses, advise_on_client_access, quote, warn_of_address
 from inspect_db.check.assessment import Step
 
 # Nothing in a log directory says how its broker is run.
@@ -39,7 +44,10 @@ _GROWTH: Final = 1.35
 
 @dataclass(frozen=True, slots=True)
 class Beside:
-    """The paths that belong to ``new_dir``, which is absolute and has no slash at its end."""
+    """The paths that a recovery writes next to ``new_dir``.
+
+    ``new_dir`` is absolute and has no trailing slash.
+    """
 
     new_dir: str
 
@@ -50,16 +58,20 @@ class Beside:
         An unfinished recovery does not use up a name, because the next one removes it.
         """
         choices = (cls(f"{wanted}-{n}" if n > 1 else wanted) for n in count(1))
-        return next(it for it in choices if not any(map(os.path.lexists, (*it.made, it.archive))))
+        return next(
+            paths
+            for paths in choices
+            if not any(map(os.path.lexists, (*paths.made, paths.archive)))
+        )
 
     @property
     def salvage(self) -> str:
-        """The salvage, which also has the records that were not restored."""
+        """The directory of salvaged records, including those that were not restored."""
         return f"{self.new_dir}-salvage"
 
     @property
     def positions(self) -> str:
-        """The file for the owner's step."""
+        """The file with the consumer offsets."""
         return os.path.join(self.salvage, positions.FILE_NAME)
 
     @property
@@ -69,17 +81,17 @@ class Beside:
 
     @property
     def screen(self) -> str:
-        """The result as text."""
+        """The report as text."""
         return f"{self.new_dir}-report.txt"
 
     @property
     def report(self) -> str:
-        """The result as JSON."""
+        """The report as JSON."""
         return recovery_report.report_path(self.new_dir)
 
     @property
     def unfinished(self) -> str:
-        """The folder in which everything is built."""
+        """The staging directory, in which everything is built."""
         return f"{self.new_dir}-unfinished"
 
     @property
@@ -89,7 +101,7 @@ class Beside:
 
     @property
     def made(self) -> tuple[str, ...]:
-        """What a recovery leaves, in the order in which it appears."""
+        """The outputs of a recovery, in the order in which they appear."""
         return self.salvage, self.screen, self.report, self.new_dir
 
 
@@ -118,16 +130,20 @@ def recover_command(
     config: str | None = None,
     expect: str | None = None,
 ) -> str:
-    """The command as a step of a route, which continues although something is missing."""
-    given = [("--config", config), ("--expect", expect), *(("--fill-from", it) for it in fill_from)]
-    options = "".join(f" {flag} {quote(path)}" for flag, path in given if path)
+    """Return the ``recover`` command for a step. It exits with 0 even if data is missing."""
+    path_options = [
+        ("--config", config),
+        ("--expect", expect),
+        *(("--fill-from", path) for path in fill_from),
+    ]
+    options = "".join(f" {flag} {quote(path)}" for flag, path in path_options if path)
     return f"inspect-db recover {quote(source)} -o {quote(new_dir)} --allow-missing{options}"
 
 
 def replace_command(
     log_dir: str, source: str, archive: str, config: str | None, *, execute: bool = True
 ) -> str:
-    """With the broker's ``config``, the command forecasts what its retention deletes."""
+    """Return the ``replace`` command. With ``config``, it forecasts what retention deletes."""
     paths = f"--log-dir {quote(log_dir)} --with {quote(source)} --archive {quote(archive)}"
     options = f" --config {quote(config)}" if config else ""
     return f"cursus replace {paths}{options}{' --execute' * execute}"
@@ -135,11 +151,12 @@ def replace_command(
 
 @dataclass(frozen=True, slots=True)
 class Offsets:
-    """The records that the owner's step spares the groups, by ``exact`` and by ``earlier`` offsets.
+    """How many records the groups need not reprocess if their offsets are restored.
 
-    Each is a sum of offsets in the new directory, where each offset is one record. The old ones
-    also count markers, and records that are gone. ``dated`` is the source of the earlier ones.
-    ``outrun`` names the topics with a log that ends before an offset.
+    ``exact`` counts those of groups whose last offsets are known, and ``earlier`` those of groups
+    that continue from older commits, which ``dated`` describes. Each is a sum of offsets in the new
+    directory, where each offset is one record; old offsets would also count markers and deleted
+    records. ``outrun`` lists the topics with a log that ends before a committed offset.
     """
 
     exact: int = 0
@@ -149,7 +166,7 @@ class Offsets:
 
     @property
     def file_name(self) -> str:
-        """The file of the salvage that has them all."""
+        """The name of the file that has all these offsets."""
         if not (self.earlier and self.dated):
             return positions.FILE_NAME
         return positions.ALL_NAME if self.exact else positions.dated_name(self.dated.date)
@@ -157,7 +174,7 @@ class Offsets:
 
 def list_steps(
     log_dir: str,
-    beside: Beside,
+    paths: Beside,
     settings: Mapping[str, Any],
     offsets: Offsets,
     *,
@@ -171,51 +188,66 @@ def list_steps(
     """
     replace = Step(
         "Install the recovered directory, and archive the old one.",
-        replace_command(log_dir, beside.new_dir, beside.archive, config),
+        replace_command(log_dir, paths.new_dir, paths.archive, config),
     )
-    owners = []
-    if again := offsets.exact + offsets.earlier:
-        file = os.path.join(beside.salvage, offsets.file_name)
-        origin = _name_origin(offsets)
-        owners.append(owners_step(file, settings, state_cost(again), origin, offsets.outrun))
-    return [STOP, build, replace, *after_replace(owners, older_release=older_release)]
+    offset_steps = []
+    if spared_records := offsets.exact + offsets.earlier:
+        file = os.path.join(paths.salvage, offsets.file_name)
+        origin = _describe_origin(offsets)
+        offset_steps.append(
+            build_offsets_step(
+                file, settings, describe_skipping(spared_records), origin, offsets.outrun
+            )
+        )
+    return [
+        STOP,
+        build,
+        replace,
+        *list_steps_after_replace(offset_steps, older_release=older_release),
+    ]
 
 
-def after_replace(owners: Iterable[Step], *, older_release: bool = False) -> list[Step]:
-    """The steps around those of the application's owner."""
+def list_steps_after_replace(
+    offset_steps: Iterable[Step], *, older_release: bool = False
+) -> list[Step]:
+    """Return the steps that follow ``cursus replace``, including ``offset_steps``."""
     # The unit of the service may still name the older program.
     current = Step("Start the current broker, not the older one, for example:", START.command)
-    return [current if older_release else START, *owners, START_APPLICATIONS, NEW_BACKUP]
+    return [current if older_release else START, *offset_steps, START_APPLICATIONS, NEW_BACKUP]
 
 
-def owners_step(
+def build_offsets_step(
     file: str,
     settings: Mapping[str, Any],
     without: str,
     origin: str = "",
-    outrun: Sequence[str] = (),
+    short_topics: Sequence[str] = (),
 ) -> Step:
-    """The step that applies a file of positions. ``without`` says what it prevents.
+    """Return the step that restores the consumer offsets in ``file``.
 
-    ``origin`` is a sentence about the source of the offsets, if some of them are not exact.
+    ``without`` says what happens if the step is skipped. ``origin`` is a sentence about the source
+    of the offsets, if some of them are not exact. ``short_topics`` have a log that ends before a
+    committed offset.
     """
     notes = f" {origin}{_IF_DELETED}" if origin else ""
-    notes += f" {positions.warn_of_new_records(outrun, _REMOVE_TOPIC)}." if outrun else ""
+    notes += (
+        f" {positions.warn_of_new_records(short_topics, _REMOVE_TOPIC)}." if short_topics else ""
+    )
     return Step(
-        f"{RESTORE_OFFSETS} {ASK_CONSUMER_TEAM}{notes}" + about_connecting(settings),
+        f"{RESTORE_OFFSETS} {ASK_CONSUMER_TEAM}{notes}" + advise_on_connection(settings),
         reset_command(file, settings),
         owner=True,
         without=without,
     )
 
 
-def state_cost(records: int) -> str:
-    """What it costs to skip the owner's step."""
+def describe_skipping(records: int) -> str:
+    """Say what happens if the consumer offsets are not restored."""
     return f"If you skip this step, consumers reprocess up to {counted(records, 'more record')}."
 
 
-def _name_origin(offsets: Offsets) -> str:
-    """Where the offsets that are not exact come from. It is empty if all are exact."""
+def _describe_origin(offsets: Offsets) -> str:
+    """Say where the inexact offsets come from, or return ``""`` if all are exact."""
     if not (offsets.earlier and (dated := offsets.dated)):
         return ""
     copied = any(item.group not in dated.last_readable for item in dated.groups)
@@ -228,10 +260,10 @@ def _name_origin(offsets: Offsets) -> str:
 
 
 def reset_command(file: str, settings: Mapping[str, Any]) -> str:
-    """The command that gives the groups the offsets in a file of positions."""
+    """Return the command that commits the consumer offsets in ``file``."""
     return f"cursus offset reset{addresses(settings)[0]} --from {quote(file)} --execute"
 
 
-def about_connecting(settings: Mapping[str, Any]) -> str:
-    """What the owner must check or add in a command for the running broker."""
-    return warn_of_address(settings) + about_owner_access(settings)
+def advise_on_connection(settings: Mapping[str, Any]) -> str:
+    """Say which connection options the user must check or add, with a leading space."""
+    return warn_of_address(settings) + advise_on_client_access(settings)

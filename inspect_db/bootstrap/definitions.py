@@ -1,4 +1,8 @@
-"""The topics and groups of old storage, which have to be created again on a new broker."""
+"""Work out which topics and groups must be created on a new broker, from possibly damaged storage.
+
+The result is the content of ``expected.json``, which ``bootstrap-plan`` and ``recover`` write. A
+"doubt" is a sentence that tells the operator which settings to check in that file.
+"""
 
 from __future__ import annotations
 
@@ -31,47 +35,54 @@ def expectations_of(
     known: Mapping[str, TopicDefinition] = MappingProxyType({}),
     borrowed_groups: Iterable[SavedGroup] = (),
 ) -> Expectations:
-    """The topics and groups. The topic of the default group is first.
+    """Return the topics and groups, and append to ``doubts`` what is uncertain.
 
-    When the first topic is created, the broker registers the default group for it. ``known``
-    has the settings that a salvage has found, also in copies. All other topics get a doubt.
-    ``borrowed_groups`` are those that the salvage takes from copies.
+    The topic of the default group is first, because the broker registers that group for the first
+    topic that is created. ``known`` has the settings that a salvage has found, also in backups. All
+    other topics get a doubt. ``borrowed_groups`` are the groups that the salvage takes from
+    backups.
     """
     by_name = {
-        it.group: _group(it.group, it.topic, it.partitions or None) for it in borrowed_groups
+        it.group: _make_group(it.group, it.topic, it.partitions or None) for it in borrowed_groups
     }
-    by_name |= {item.group: item for item in (_groups(evidence) if with_groups else ())}
+    by_name |= {item.group: item for item in (_list_groups(evidence) if with_groups else ())}
     groups = tuple(by_name[name] for name in sorted(by_name))
     first = next((item.topic for item in groups if item.group == DEFAULT_GROUP), None)
-    topics = sorted(_topics(evidence, doubts, known), key=lambda item: item.topic != first)
+    topics = sorted(_list_topics(evidence, doubts, known), key=lambda item: item.topic != first)
     return Expectations(tuple(topics), groups)
 
 
-def _topics(
-    evidence: Evidence, doubts: list[str], saved: Mapping[str, TopicDefinition]
+def _list_topics(
+    evidence: Evidence, doubts: list[str], salvaged: Mapping[str, TopicDefinition]
 ) -> Iterator[ExpectedTopic]:
-    """The topics that the salvage, a damaged manifest or file names show, in this precedence."""
-    stored = {item.topic: item for item in _topics_by_name(evidence)}
-    written, has_tail = written_topics(evidence)
+    """Yield each topic from the best source: the salvage, a damaged manifest, or the file names."""
+    from_file_names = {item.topic: item for item in _list_topics_from_file_names(evidence)}
+    manifest_entries, has_tail = written_topics(evidence)
     from_damaged: list[str] = []
     by_default: list[str] = []
-    for name in dict.fromkeys([*written, *saved, *stored]):
+    for name in dict.fromkeys([*manifest_entries, *salvaged, *from_file_names]):
         if name == layout.INTERNAL_TOPIC:
             continue
-        declared = _expected(written[name]) if name in written else None
-        found = _expected(msgspec.to_builtins(saved[name])) if name in saved else declared
-        if found is None:
-            found = _from_files(stored.get(name), written.get(name, {}))
-            is_open = found is None or found.auth_policy == "open"
+        declared = (
+            _parse_manifest_entry(manifest_entries[name]) if name in manifest_entries else None
+        )
+        topic = (
+            _parse_manifest_entry(msgspec.to_builtins(salvaged[name]))
+            if name in salvaged
+            else declared
+        )
+        if topic is None:
+            topic = _guess_from_files(from_file_names.get(name), manifest_entries.get(name, {}))
+            is_open = topic is None or topic.auth_policy == "open"
             (by_default if is_open else from_damaged).append(name)
-        elif name not in saved:
+        elif name not in salvaged:
             from_damaged.append(name)
-        if found is None:
+        if topic is None:
             continue
-        count = stored[name].partitions if name in stored else 0
+        count = from_file_names[name].partitions if name in from_file_names else 0
         if declared is not None and count > declared.partitions:
             doubts.append(f"{name} has files of more partitions than the manifest declares")
-        yield msgspec.structs.replace(found, partitions=max(found.partitions, count))
+        yield msgspec.structs.replace(topic, partitions=max(topic.partitions, count))
     if from_damaged:
         fault = "has extra text after its end" if has_tail else "is damaged"
         doubts.append(
@@ -79,33 +90,37 @@ def _topics(
             "outdated, including who has access"
         )
     if by_default:
-        lack = "the manifest has no valid settings"
+        reason = "the manifest has no valid settings"
         if evidence.get(layout.MANIFEST) is None:
-            lack = "without a manifest, there are no settings"
+            reason = "without a manifest, there are no settings"
         names = ", ".join(by_default)
-        doubts.append(f"{lack} for {names}; the default settings give everyone access")
+        doubts.append(f"{reason} for {names}; the default settings give everyone access")
 
 
-def _from_files(stored: ExpectedTopic | None, entry: Mapping[str, Any]) -> ExpectedTopic | None:
+def _guess_from_files(
+    stored: ExpectedTopic | None, entry: Mapping[str, Any]
+) -> ExpectedTopic | None:
     """The topic that file names show. An invalid ``entry`` may still have a valid policy."""
     if stored is None:
         return None
-    return _expected({**stored.definition(), "name": stored.topic, "policy": entry.get("policy")})
+    return _parse_manifest_entry(
+        {**stored.definition(), "name": stored.topic, "policy": entry.get("policy")}
+    )
 
 
-def _expected(entry: Mapping[str, Any]) -> ExpectedTopic | None:
+def _parse_manifest_entry(entry: Mapping[str, Any]) -> ExpectedTopic | None:
     """The topic of a manifest's entry, or ``None`` if the entry is invalid."""
-    given = {**entry, **msgspec.to_builtins(remaining_policy(entry)), "topic": entry["name"]}
+    values = {**entry, **msgspec.to_builtins(remaining_policy(entry)), "topic": entry["name"]}
     fields = ExpectedTopic.__struct_fields__
     try:
         return msgspec.convert(
-            {name: given[name] for name in fields if given.get(name) is not None}, ExpectedTopic
+            {name: values[name] for name in fields if values.get(name) is not None}, ExpectedTopic
         )
     except msgspec.ValidationError:
         return None
 
 
-def _topics_by_name(evidence: Evidence) -> tuple[ExpectedTopic, ...]:
+def _list_topics_from_file_names(evidence: Evidence) -> tuple[ExpectedTopic, ...]:
     """Derive the topics, their partitions and event sourcing from the file names."""
     counts: dict[str, int] = {}
     with_events = set()
@@ -120,9 +135,9 @@ def _topics_by_name(evidence: Evidence) -> tuple[ExpectedTopic, ...]:
     )
 
 
-def _groups(evidence: Evidence) -> Iterator[ExpectedGroup]:
+def _list_groups(evidence: Evidence) -> Iterator[ExpectedGroup]:
     """The groups in the records of the internal topic. Deleted groups and offsets are omitted."""
-    found: dict[str, tuple[tuple[int, int], str | None, object]] = {}
+    latest: dict[str, tuple[tuple[int, int], str | None, object]] = {}
 
     def visit(batch: RecordBatch) -> None:
         for item in batch:
@@ -137,18 +152,18 @@ def _groups(evidence: Evidence) -> Iterator[ExpectedGroup]:
             if not isinstance(group, str) or not (deleted or isinstance(topic, str)):
                 continue
             order = (epoch if isinstance(epoch, int) else 0, _RANK.get(kind, 0))
-            if group not in found or order >= found[group][0]:
-                found[group] = order, topic, document.get("partition_count")
+            if group not in latest or order >= latest[group][0]:
+                latest[group] = order, topic, document.get("partition_count")
 
     for partition in survey(evidence).partitions:
         if partition.internal:
             for segment in partition.segments:
                 evidence.scan(segment.ref, visit)
-    for group, (_, topic, count) in sorted(found.items()):
+    for group, (_, topic, count) in sorted(latest.items()):
         if topic is not None:
-            yield _group(group, topic, count)
+            yield _make_group(group, topic, count)
 
 
-def _group(name: str, topic: str, partitions: object) -> ExpectedGroup:
+def _make_group(name: str, topic: str, partitions: object) -> ExpectedGroup:
     known = partitions if is_pattern(topic) and isinstance(partitions, int) else msgspec.UNSET
     return ExpectedGroup(name, topic, known)

@@ -1,4 +1,4 @@
-"""The eight steps of a clean bootstrap, as commands for a POSIX shell.
+"""Write the eight steps of a clean bootstrap for ``bootstrap-plan``, as POSIX shell commands.
 
 People paste commands one by one, or all at once, and a shell continues after an error. So the
 archive is begun only after the salvage has succeeded, and the deletion requires the archive.
@@ -25,9 +25,10 @@ Steps = tuple[tuple[str, tuple[str, ...]], ...]
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """What the commands depend on. All paths are absolute.
+    """The directory to empty, and everything else that the commands depend on.
 
-    ``expect`` is the file of expectations, or ``None`` if the commands have to write one.
+    All paths are absolute. ``expect`` is the path of ``expected.json``, or ``None`` if the commands
+    have to write that file.
     """
 
     log_dir: str
@@ -41,14 +42,14 @@ class Target:
 
 
 class Step(msgspec.Struct, frozen=True):
-    """One shell line. ``owner`` marks the step of the application's owner."""
+    """A step with one shell line. ``owner`` marks the step that restores the consumer offsets."""
 
     text: str
     command: str
     owner: bool = False
 
 
-class _Lines(NamedTuple):
+class _Commands(NamedTuple):
     """The commands. Those of ``save`` and of ``remove`` must be joined with ``&&``."""
 
     save: list[str]
@@ -58,20 +59,22 @@ class _Lines(NamedTuple):
     positions: str | None
 
 
-def _lines(target: Target) -> _Lines:
-    here = quote(target.log_dir)
+def _build_commands(target: Target) -> _Commands:
+    log_dir = quote(target.log_dir)
     paths = new_paths(target.log_dir, target.backup_dir, _ENDINGS, target.expect)
-    saved, archive, written = map(quote, paths)
-    expect = quote(target.expect) if target.expect else written
+    saved, archive, default_expect = map(quote, paths)
+    expect = quote(target.expect) if target.expect else default_expect
     later = " --delete-later-release" * target.later_release
-    check = f"inspect-db bootstrap-plan {here}{later}"
-    copies = "".join(f" --fill-from {quote(path)}" for path in target.fill_from)
+    check = f"inspect-db bootstrap-plan {log_dir}{later}"
+    backup_options = "".join(f" --fill-from {quote(path)}" for path in target.fill_from)
 
-    save = [] if target.expect else [f"{check}{copies} --expect {expect} >/dev/null"]
+    save = [] if target.expect else [f"{check}{backup_options} --expect {expect} >/dev/null"]
     if target.has_records:
         # Exit code 3 is usual for damaged storage. The archive keeps what salvage cannot read.
-        save.append(f"{{ inspect-db salvage {here}{copies} -o {saved} || [ $? -eq 3 ]; }}")
-    replace = f"cursus replace --log-dir {here} --archive {archive}{later}"
+        save.append(
+            f"{{ inspect-db salvage {log_dir}{backup_options} -o {saved} || [ $? -eq 3 ]; }}"
+        )
+    replace = f"cursus replace --log-dir {log_dir} --archive {archive}{later}"
     save.append(f"{replace} --archive-only --execute")
     remove = [f"test -d {archive}", f"{replace} --execute"]
     broker, pages = addresses(target.settings)
@@ -80,7 +83,7 @@ def _lines(target: Target) -> _Lines:
         fill = [f"cursus restore {saved}{broker} --expect {expect} --execute"]
     file = quote(os.path.join(paths[0], positions.FILE_NAME))
     apply = f"cursus offset reset{broker} --from {file} --execute"
-    return _Lines(
+    return _Commands(
         save,
         remove,
         fill,
@@ -90,8 +93,8 @@ def _lines(target: Target) -> _Lines:
 
 
 def route(target: Target) -> tuple[Step, ...]:
-    """The steps that change something, with short texts. They need no terminal."""
-    lines = _lines(target)
+    """Return only the steps that change something, for scripts. They need no terminal."""
+    lines = _build_commands(target)
     # Exit code 3 means that the restore has left something out, and has named it.
     fill = " && ".join(lines.fill) + " || [ $? -eq 3 ]" * target.has_records
     copies = " and fill their gaps" * bool(target.fill_from)
@@ -100,21 +103,21 @@ def route(target: Target) -> tuple[Step, ...]:
         Step(f"Save the records{copies}, and archive the directory.", " && ".join(lines.save)),
         Step("Empty the directory. All data in it will be gone.", " && ".join(lines.remove)),
         Step("Start the broker.", "systemctl start cursus"),
-        Step(f"Restore the topics, groups and records.{_about_access(target)}", fill),
+        Step(f"Restore the topics, groups and records.{_advise_on_access(target)}", fill),
         *filter(None, [owner_step(target)]),
     )
 
 
 def owner_step(target: Target) -> Step | None:
-    """The step that applies the positions of all groups, or ``None`` if no group has any."""
-    command = _lines(target).positions
+    """Return the step that restores the consumer offsets, or ``None`` if no group has any."""
+    command = _build_commands(target).positions
     text = "Restore the consumer offsets before you start any consumer."
-    text += warn_of_address(target.settings) + about_owner_access(target.settings)
+    text += warn_of_address(target.settings) + advise_on_client_access(target.settings)
     return None if command is None else Step(text, command, owner=True)
 
 
-def about_owner_access(settings: Mapping[str, Any]) -> str:
-    """What the owner must add to the command. The broker's settings name neither of these files."""
+def advise_on_client_access(settings: Mapping[str, Any]) -> str:
+    """Say which TLS and login options a client needs. The broker's settings lack their files."""
     text = ""
     if settings.get("use_tls"):
         text += " Add --ca if the certificate is from a private authority."
@@ -125,15 +128,15 @@ def about_owner_access(settings: Mapping[str, Any]) -> str:
 
 def steps(target: Target, *, safe: bool) -> Steps:
     """Return the text and the commands of each step."""
-    here, lines = quote(target.log_dir), _lines(target)
+    log_dir, lines = quote(target.log_dir), _build_commands(target)
     withheld = ("# this command is shown only if all checks pass",)
     return (
         ("Stop the broker and every application that can write here.", ("systemctl stop cursus",)),
         (
             f"Check that this is the right directory: {safe_text(target.log_dir)}",
-            (f"inspect-db verdict {here}",),
+            (f"inspect-db verdict {log_dir}",),
         ),
-        ("Confirm that it belongs to this broker only.", (f"ls -la {here}",)),
+        ("Confirm that it belongs to this broker only.", (f"ls -la {log_dir}",)),
         (
             "Save the records, and archive the directory. Read the report of `salvage`, because "
             "anything that it cannot save remains only in the archive. If a command fails, run "
@@ -144,9 +147,9 @@ def steps(target: Target, *, safe: bool) -> Steps:
             "Empty the directory. All data in the directory will be gone. The command "
             "deletes only if the checks still pass and the archive is identical. Only the lock "
             "file and unrelated files remain.",
-            (" && ".join(lines.remove), f"ls -A {here}") if safe else withheld,
+            (" && ".join(lines.remove), f"ls -A {log_dir}") if safe else withheld,
         ),
-        (_about_new_broker(target), ("systemctl start cursus", *lines.fill)),
+        (_describe_restore_step(target), ("systemctl start cursus", *lines.fill)),
         ("Check the new broker.", (lines.check,)),
         (
             "Restart the broker when the check asks for it. The check then verifies a test commit.",
@@ -156,7 +159,7 @@ def steps(target: Target, *, safe: bool) -> Steps:
 
 
 def addresses(settings: Mapping[str, Any]) -> tuple[str, str]:
-    """The options for the broker, and those for its health and metrics pages."""
+    """Return the options for the broker's address, and those for its health and metrics URLs."""
     host = str(settings.get("host") or "")
     host = "localhost" if host in {"", "0.0.0.0", "::"} else f"[{host}]" if ":" in host else host
     port = settings.get("broker_port", 9000)
@@ -189,7 +192,7 @@ def warn_of_address(settings: Mapping[str, Any]) -> str:
     return ""
 
 
-def _about_new_broker(target: Target) -> str:
+def _describe_restore_step(target: Target) -> str:
     text = (
         "Start the current broker, and create topics and groups. Read the expected.json file first."
     )
@@ -198,10 +201,10 @@ def _about_new_broker(target: Target) -> str:
             "Start the current broker, and restore the topics, groups and records. Read the "
             "expected.json file first. Without --execute, `cursus restore` only prints its plan."
         )
-    return text + _about_access(target)
+    return text + _advise_on_access(target)
 
 
-def _about_access(target: Target) -> str:
+def _advise_on_access(target: Target) -> str:
     text = warn_of_address(target.settings)
     if target.settings.get("use_tls"):
         text += " From here on, add --ca if the certificate is from a private authority."
@@ -213,7 +216,7 @@ def _about_access(target: Target) -> str:
 def new_paths(
     log_dir: str, folder: str, endings: Sequence[str], taken: str | None = None
 ) -> list[str]:
-    """Paths that do not exist yet, so that an earlier backup is never changed."""
+    """Return an unused path in ``folder`` for each ending, so that no earlier output is changed."""
     name = re.sub(r"[^A-Za-z0-9_.-]+", "_", os.path.basename(log_dir))[:100].lstrip(".-")
     stem = os.path.join(folder, name or "cursus")
     choices = ([f"{stem}{f'-{n}' if n > 1 else ''}-{end}" for end in endings] for n in count(1))

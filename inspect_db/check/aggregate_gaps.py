@@ -1,4 +1,4 @@
-"""Find the versions of aggregates that no readable record has.
+"""Find the missing versions of event-sourced aggregates, for the impact and the database.
 
 The startup check stops at damage, as a broker does, so it misses the gaps that damage causes. This
 module reads such partitions again, including the records after the damage. The stream index and the
@@ -41,7 +41,10 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class Examined:
-    """``versions`` has the highest readable version of each key, or 0 if all are missing."""
+    """The aggregates of one partition.
+
+    ``versions`` has the highest readable version of each key, or 0 if all are missing.
+    """
 
     topic: str
     partition: int
@@ -51,6 +54,8 @@ class Examined:
 
 @dataclass(slots=True)
 class _Run:
+    """Consecutive versions of one key, with the path and position of the first one."""
+
     first: int
     last: int
     path: str
@@ -58,19 +63,21 @@ class _Run:
 
 
 def examined(evidence: Evidence, plan: Plan) -> Iterator[Examined]:
-    """Examine each event-sourcing partition that has an error or a warning."""
+    """Yield the gaps of each event-sourcing partition that has an error or a warning."""
     for partition in plan.partitions.values():
         parts = (partition.log, partition.hwm, partition.aggregates)
         troubled = any(item.severity != "info" for part in parts for item in part.findings)
         if partition.aggregates.event_sourcing and (troubled or not partition.log.segments):
-            # Beside a broker, the index can be ahead of the scan. Other releases differ in its use.
+            # While a broker runs, the index can be ahead of the scan. Other releases differ in its
+            # use.
             indexed = not plan.in_use and plan.release.age == "current"
             yield _examine(evidence, partition, indexed=indexed)
 
 
 def _examine(evidence: Evidence, partition: Partition, *, indexed: bool) -> Examined:
-    log, runs = partition.log, _readable(evidence, partition)
-    proven = _proven(evidence, partition, list(runs)) if indexed else {}
+    """Find the gaps of one partition. ``indexed`` means that its stream index can be trusted."""
+    log, runs = partition.log, _read_version_runs(evidence, partition)
+    proven = _read_proven_versions(evidence, partition, list(runs)) if indexed else {}
     versions, gaps = {}, []
     for key in sorted({*runs, *proven}):
         highest = 0
@@ -86,7 +93,7 @@ def _examine(evidence: Evidence, partition: Partition, *, indexed: bool) -> Exam
     return Examined(log.topic, log.partition, versions, tuple(gaps))
 
 
-def _readable(evidence: Evidence, partition: Partition) -> dict[bytes, list[_Run]]:
+def _read_version_runs(evidence: Evidence, partition: Partition) -> dict[bytes, list[_Run]]:
     """The runs of consecutive versions of each key, in the order of the log."""
     runs: dict[bytes, list[_Run]] = defaultdict(list)
 
@@ -96,40 +103,43 @@ def _readable(evidence: Evidence, partition: Partition) -> dict[bytes, list[_Run
         events = aggregate_events(batch.columns())
         columns = (events.key.tolist(), events.version.tolist(), events.position.tolist())
         for code, version, position in zip(*columns, strict=True):
-            known = runs[events.keys[code]]
-            if known and known[-1].last + 1 == version:
-                known[-1].last = version
+            key_runs = runs[events.keys[code]]
+            if key_runs and key_runs[-1].last + 1 == version:
+                key_runs[-1].last = version
             else:
-                known.append(_Run(version, version, batch.segment.path, position))
+                key_runs.append(_Run(version, version, batch.segment.path, position))
 
     for scan in partition.log.segments:
         evidence.scan(scan.segment, take)
     return runs
 
 
-def _proven(evidence: Evidence, partition: Partition, keys: list[bytes]) -> dict[bytes, int]:
+def _read_proven_versions(
+    evidence: Evidence, partition: Partition, keys: list[bytes]
+) -> dict[bytes, int]:
     """The highest version of each key in the stream index and the snapshots."""
-    log, found = partition.log, dict[bytes, int]()
+    log, highest = partition.log, dict[bytes, int]()
     for row in partition.aggregates.snapshots:
         if row.current and row.key:
-            found[row.key] = row.version
-    names = {fnv1a64(key): key for key in (*keys, *found)}
+            highest[row.key] = row.version
+    names = {fnv1a64(key): key for key in (*keys, *highest)}
     path = layout.aggregate_path(log.topic, log.partition, FileKind.AGGREGATE_KEYS)
     with suppress(UnreadableError):
         if (entry := evidence.get(path)) and entry.type == "file" and entry.size <= _MOST_KEY_BYTES:
             listed, _ = aggregate_files.decode_keys(evidence.read(path, _MOST_KEY_BYTES))
             names |= {fnv1a64(item.key): item.key for item in listed if item.key}
     last: dict[int, int] = {}
-    for key_hash, version in _index(evidence, log.topic, log.partition):
+    for key_hash, version in _read_stream_index(evidence, log.topic, log.partition):
         # The index lists every version, so an entry that skips one is damaged and proves nothing.
         if key_hash in names and version == last.get(key_hash, 0) + 1:
             last[key_hash] = version
     for key_hash, version in last.items():
-        found[names[key_hash]] = max(version, found.get(names[key_hash], 0))
-    return found
+        highest[names[key_hash]] = max(version, highest.get(names[key_hash], 0))
+    return highest
 
 
-def _index(evidence: Evidence, topic: str, partition: int) -> Iterator[tuple[int, int]]:
+def _read_stream_index(evidence: Evidence, topic: str, partition: int) -> Iterator[tuple[int, int]]:
+    """Yield the key hash and the version of each entry of the stream index."""
     path = layout.aggregate_path(topic, partition, FileKind.AGGREGATE_INDEX)
     entry = evidence.get(path)
     if entry is None or entry.type != "file":
@@ -139,6 +149,6 @@ def _index(evidence: Evidence, topic: str, partition: int) -> Iterator[tuple[int
             data = file.pread(_CHUNK, start)
             whole = len(data) - len(data) % aggregate_files.INDEX_ENTRY_BYTES
             if not any(data):
-                return  # the rest of the file can be a very large hole
+                return  # the rest of the file can be a very large sparse region
             for key_hash, version, _, _ in aggregate_files.INDEX_ENTRY.iter_unpack(data[:whole]):
                 yield key_hash, version

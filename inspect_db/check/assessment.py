@@ -1,4 +1,7 @@
-"""The incident, the impact and the way out. JSON and the database have the same members."""
+"""The types that explain a verdict: incidents, impact, recovery steps and optional steps.
+
+:mod:`inspect_db.incident` computes them. The verdict's JSON and the database have the same fields.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ class Incident(msgspec.Struct, frozen=True):
 
 
 class Impact(msgspec.Struct, frozen=True, kw_only=True):
-    """One figure, as it will be after the way out. Markers are not records.
+    """One figure, as it will be after the recovery steps. Transaction markers are not counted.
 
     Without a ``topic``, the figure is about the whole directory. A figure of groups without a
     ``group`` is about every group.
@@ -57,9 +60,10 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Step(msgspec.Struct, frozen=True):
-    """One step of the way out. ``command`` is one line for a POSIX shell.
+    """One recovery step. ``command`` is one line for a POSIX shell.
 
-    ``owner`` marks the step that moves groups, and ``without`` says what happens if it is skipped.
+    The first sentence of ``text`` is the action; conditions and warnings follow. ``owner`` marks
+    the step that restores the consumer offsets, and ``without`` says what happens if it is skipped.
     For an archive, the step that leads to it has ``without``.
     """
 
@@ -70,9 +74,9 @@ class Step(msgspec.Struct, frozen=True):
 
 
 class Offer(msgspec.Struct, frozen=True):
-    """A command that may help, and that only a person can decide to run.
+    """An optional step: a command that may help, and that only a person can decide to run.
 
-    An offer is about a named copy or about this machine, so no database or case stores it.
+    It is about a backup (``copy``) or about this machine, so no database or case stores it.
     """
 
     kind: str
@@ -85,7 +89,7 @@ class Offer(msgspec.Struct, frozen=True):
 
 
 class Assessment(msgspec.Struct, frozen=True):
-    """All three are empty if nothing has happened."""
+    """The incidents, impact and recovery steps (``way_out``). All are empty if nothing happened."""
 
     incidents: tuple[Incident, ...] = ()
     impact: tuple[Impact, ...] = ()

@@ -43,7 +43,7 @@ class Judgement:
     ``as_of`` is the assumed startup time, in nanoseconds since 0001-01-01. ``holds_nothing`` is
     true if the directory has neither a manifest nor a partition. ``built_at`` is the build time of
     the database that contains the result, or ``None`` if a directory was checked. ``assessment``
-    has the incident, the impact and the way out, or is ``None`` if nobody has worked them out.
+    has the incidents, impact and recovery steps, or is ``None`` if they were not computed.
     """
 
     log_dir: str
@@ -57,9 +57,9 @@ class Judgement:
     built_at: str | None = None
     assessment: Assessment | None = None
     offers: tuple[Offer, ...] = ()
-    #: A named copy has something that the directory lacks, and no deliberate removal explains it.
+    #: A backup has something that the directory lacks, and no deliberate removal explains it.
     behind_copy: bool = False
-    #: The result of comparing every record with the named copies.
+    #: The result of comparing every record with the backups.
     scrub: Scrub = field(default_factory=Scrub, hash=False)
 
     @classmethod
@@ -108,7 +108,7 @@ def judge(
     """The result of the startup check of any evidence, or the result stored in a database.
 
     ``config`` and ``as_of`` do not apply to a database. Raises :class:`Failure`, also for a topic
-    folder unless ``topic`` is set.
+    directory unless ``topic`` is set.
     """
     with sources.opened(path) as source:
         if source.kind == "database":
@@ -193,7 +193,7 @@ def stored_judgement(rows: Rows) -> Judgement:
 
 
 def stored_assessment(rows: Rows) -> Assessment | None:
-    """The result is ``None`` for a database before schema 6, or of a part of a directory."""
+    """Read the assessment. It is ``None`` before schema 6, and for a part of a directory."""
     if not _is_assessed(rows):
         return None
 
@@ -228,7 +228,7 @@ def stored_assessment(rows: Rows) -> Assessment | None:
 
 
 def stored_headline(rows: Rows, verdict: str) -> tuple[str, str]:
-    """The words for the verdict of a database."""
+    """Return the headline and its sentence for the verdict of a database."""
     codes = ", ".join(f"'{code}'" for code in sorted(verdict_text.HEADLINE_CODES))
     findings = list(_stored_findings(rows, f"code in ({codes})"))
     impact = _is_assessed(rows) and rows.execute("select 1 from impact limit 1").fetchall()
@@ -250,11 +250,11 @@ def stored_release(rows: Rows) -> release.Release:
 
 
 def _require_stored_log_directory(rows: Rows, log_dir: str) -> None:
-    """Refuse the verdict on a wrong folder. Earlier releases built a database of any folder."""
+    """Reject a database that was not built from a log directory, as earlier releases allowed."""
     tree: dict[str, dict[str, bool]] = {}
     for path, type_ in rows.execute("select path, type from files"):
-        above, name = os.path.split(os.path.join(log_dir, from_name(path)))
-        tree.setdefault(above, {})[name] = type_ == "directory"
+        parent, name = os.path.split(os.path.join(log_dir, from_name(path)))
+        tree.setdefault(parent, {})[name] = type_ == "directory"
     mistake = detect.recognise_tree(log_dir, lambda path: tree.get(path, {})).mistake
     if mistake is not None:
         raise Failure(f"this database was built from the wrong directory. {mistake}")
@@ -268,13 +268,25 @@ def _outcomes(detail: str) -> tuple[FileOutcome, ...]:
 def _stored_findings(rows: Rows, condition: str = "true") -> Iterator[Finding]:
     """Findings in the order in which a broker would find them, with today's advice."""
     (schema,) = rows.execute("select schema_version from build").fetchone()
-    found = rows.execute(
+    cursor = rows.execute(
         "select code, path, severity, effect, step, message, action, position, length, "
         "detail, lost_bytes, lost_records, lost_first_offset, lost_last_offset "
         f"from findings where {condition} order by finding_id"
     )
-    for code, path, severity, effect, step, message, action, at, length, detail, *lost in found:
-        known = any(value is not None for value in lost)
+    for (
+        code,
+        path,
+        severity,
+        effect,
+        step,
+        message,
+        action,
+        position,
+        length,
+        detail,
+        *lost,
+    ) in cursor:
+        has_loss = any(value is not None for value in lost)
         yield Finding(
             code=code,
             path=from_name(path),
@@ -283,8 +295,8 @@ def _stored_findings(rows: Rows, condition: str = "true") -> Iterator[Finding]:
             step=step,
             message=from_name(message),
             action=advice.current(code, action, schema),
-            position=at,
+            position=position,
             length=length,
-            lost=Lost(*map(from_number_or_none, lost)) if known else None,
+            lost=Lost(*map(from_number_or_none, lost)) if has_loss else None,
             detail=json.loads(detail),
         )

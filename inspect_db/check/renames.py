@@ -1,4 +1,6 @@
-"""Find files and folders under a wrong name, and show the directory without these renames.
+"""Find files and directories that were renamed, and present the directory with the old names.
+
+The verdict, ``salvage`` and ``bootstrap-plan`` read such a view; nothing on disk is changed.
 
 A name is only a hint. A log is recognised by the topic, partition and offset in its first record,
 and then the startup check reads all of it under its old name. Nothing replaces a file with content,
@@ -44,11 +46,11 @@ from cursus.replay.suspects import in_doubt, involved, names
 
 #: The command that unpacks a file in place, by its ending.
 UNPACK: Final = {"gz": "gzip -df", "bz2": "bzip2 -df", "xz": "xz -df", "zst": "zstd -qdf --rm"}
-#: A compressed log is not followed beyond this size.
-_LARGEST: Final = 4 << 30
+#: A compressed log is ignored if it unpacks to more than this.
+_MAX_UNPACKED_BYTES: Final = 4 << 30
 _CHUNK: Final = 1 << 20
-#: The number of endings that are read. Each costs a startup check.
-_ROTATIONS: Final = 64
+#: The most suffixes of rotated logs that are read. Each costs a startup check.
+_MAX_ROTATIONS: Final = 64
 _REMOVED: Final = re.compile(r"\.(deleted|compacting)\b")
 _LOG_NAME: Final = re.compile(r"partition_[0-9]+_segment_[0-9]{20}\.log")
 _STRAY: Final = frozenset({FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG})
@@ -56,7 +58,10 @@ _STRAY: Final = frozenset({FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG})
 
 @dataclass(frozen=True, slots=True)
 class Rename:
-    """``found`` was once ``original``. Both are relative. ``packed`` is a key of ``UNPACK``."""
+    """The path ``found`` was once ``original``. Both are relative to the log directory.
+
+    If the file was also compressed, ``packed`` is a key of ``UNPACK``.
+    """
 
     found: str
     original: str
@@ -67,24 +72,28 @@ class Rename:
 def undone(
     evidence: Evidence, plan: Plan, config: StartupConfig | None = None
 ) -> Iterator[tuple[Evidence, Plan, tuple[Rename, ...]]]:
-    """The directory and its plan without the renames, and the renames.
+    """Yield a view of the directory with the renames reverted, its startup plan, and the renames.
 
     If no rename explains a finding, the result is the directory as it is. The plan can still refuse
     for other reasons.
     """
     with ExitStack() as stack:
-        found = (
+        faults = (
             select_faults(plan.findings)
             if plan.release.age == "current" and not evidence.in_use
             else []
         )
-        renames = _unique(_candidates(evidence, plan, found), evidence) if found else []
+        renames = (
+            _keep_unambiguous(_find_candidates(evidence, plan, faults), evidence) if faults else []
+        )
         unpacked = {
-            it: path for it in renames if it.packed and (path := _unpack(evidence, it, stack))
+            item: path
+            for item in renames
+            if item.packed and (path := _unpack(evidence, item, stack))
         }
         renames = [item for item in renames if not item.packed or item in unpacked]
         if renames:
-            view = _Undone(evidence, renames, unpacked)
+            view = _RevertedView(evidence, renames, unpacked)
             after = startup.plan(view, config, plan.as_of)
             if all(_is_confirmed(item, after) for item in renames):
                 yield view, after, tuple(renames)
@@ -94,50 +103,54 @@ def undone(
 
 @contextmanager
 def rotated(evidence: Evidence, plan: Plan) -> Iterator[list[tuple[str, Evidence, Plan]]]:
-    """For each ending such as ``.1``: the directory with those files in the place of their logs.
+    """For each suffix such as ``.1``, yield a view in which those files replace their logs.
 
     logrotate's ``copytruncate`` leaves the beginning of a log in such a file, and the broker
     continues in the original. So neither is the whole log, and no rename helps.
     """
-    troubled = names(involved(select_faults(plan.findings), plan))
+    faulty_topics = names(involved(select_faults(plan.findings), plan))
     endings: dict[str, list[Rename]] = {}
-    for entry in evidence.entries if troubled and not evidence.in_use else ():
+    for entry in evidence.entries if faulty_topics and not evidence.in_use else ():
         folder, _, name = entry.path.rpartition("/")
-        hint = _LOG_NAME.match(name) if entry.kind in _STRAY and folder in troubled else None
+        hint = _LOG_NAME.match(name) if entry.kind in _STRAY and folder in faulty_topics else None
         if not (hint and entry.type == "file" and entry.size) or _REMOVED.search(name):
             continue
         if evidence.get(original := f"{folder}/{hint[0]}") is not None:
-            rename = Rename(entry.path, original, _packing(name))
+            rename = Rename(entry.path, original, _compression_of(name))
             endings.setdefault(name[hint.end() :], []).append(rename)
     with ExitStack() as stack:
-        found: list[tuple[str, Evidence, Plan]] = []
-        for renames in islice(endings.values(), _ROTATIONS):
+        views: list[tuple[str, Evidence, Plan]] = []
+        for renames in islice(endings.values(), _MAX_ROTATIONS):
             unpacked = {
-                it: path for it in renames if it.packed and (path := _unpack(evidence, it, stack))
+                item: path
+                for item in renames
+                if item.packed and (path := _unpack(evidence, item, stack))
             }
             if renames := [item for item in renames if not item.packed or item in unpacked]:
-                view = _Undone(evidence, renames, unpacked)
+                view = _RevertedView(evidence, renames, unpacked)
                 name = os.path.join(evidence.log_dir, renames[0].found)
-                found.append((name, view, startup.plan(view, None, plan.as_of)))
-        yield found
+                views.append((name, view, startup.plan(view, None, plan.as_of)))
+        yield views
 
 
-def without(evidence: Evidence, gone: Collection[str], renames: Sequence[Rename]) -> Evidence:
-    """The directory after the files in ``gone`` have left it, and then the renames are undone."""
+def view_without(evidence: Evidence, gone: Collection[str], renames: Sequence[Rename]) -> Evidence:
+    """Return a view without the files in ``gone``, and with ``renames`` reverted."""
     leaving = frozenset(gone)
-    return _Undone(evidence, renames, {}, [it for it in evidence.entries if it.path not in leaving])
+    return _RevertedView(
+        evidence, renames, {}, [it for it in evidence.entries if it.path not in leaving]
+    )
 
 
 def alone(evidence: Evidence, rename: Rename) -> Evidence:
-    """One folder under another name, without the rest of the directory."""
+    """Return a view that has only one directory, under its original name."""
     entries = [entry for entry in (evidence.get(rename.found),) if entry is not None]
     for entry in entries:  # the list grows with each level
         entries += evidence.children(entry.path) if entry.type == "directory" else ()
-    return _Undone(evidence, [rename], {}, entries)
+    return _RevertedView(evidence, [rename], {}, entries)
 
 
 def _is_confirmed(rename: Rename, after: Plan) -> bool:
-    """Is the content at home under its old name? Damage in it does not speak against that."""
+    """Does the content fit its old name? Damage in the file does not speak against that."""
     foreign = {"record_identity_mismatch", "segment_first_offset_mismatch"}
     # If the name is valid, a damaged offset is as likely as a rename. So nothing may stay wrong.
     valid = layout.classify(tuple(rename.found.split("/")), directory=False)
@@ -161,54 +174,70 @@ def _is_confirmed(rename: Rename, after: Plan) -> bool:
 # -- recognising ---------------------------------------------------------------------------
 
 
-def _candidates(evidence: Evidence, plan: Plan, found: Sequence[Finding]) -> Iterator[Rename]:
-    troubled = names(involved(found, plan))
+def _find_candidates(evidence: Evidence, plan: Plan, faults: Sequence[Finding]) -> Iterator[Rename]:
+    """Yield the renames that could explain the ``faults``."""
+    faulty_names = names(involved(faults, plan))
     headless = names(
-        in_doubt((item for item in found if item.code in codes_with(Trait.HEAD_MISSING)), plan)
+        in_doubt((item for item in faults if item.code in codes_with(Trait.HEAD_MISSING)), plan)
     )
-    misnamed = {item.path for item in found if item.code == "segment_first_offset_mismatch"}
+    misnamed = {item.path for item in faults if item.code == "segment_first_offset_mismatch"}
     # A compacted segment begins late. That is only wrong if the segments after it are gone.
-    markers = (it.path for it in evidence.entries if it.kind is FileKind.COMPACTION_MARKER)
+    markers = (item.path for item in evidence.entries if item.kind is FileKind.COMPACTION_MARKER)
     misnamed -= set(map(layout.marked_log, markers))
-    yield from _folders(evidence, plan, found)
+    yield from _find_renamed_topics(evidence, plan, faults)
     for entry in evidence.entries:
         folder, _, name = entry.path.rpartition("/")
         if entry.type != "file" or _REMOVED.search(name):
             continue
         if entry.kind in _STRAY and not folder:
-            yield from _top_file(entry, troubled)
-        elif (entry.kind in _STRAY and folder in troubled) or entry.path in misnamed:
-            yield from _log(evidence, entry, headless)
+            yield from _find_renamed_metadata(entry, faulty_names)
+        elif (entry.kind in _STRAY and folder in faulty_names) or entry.path in misnamed:
+            yield from _find_renamed_log(evidence, entry, headless)
 
 
-def _folders(evidence: Evidence, plan: Plan, found: Sequence[Finding]) -> Iterator[Rename]:
-    """The folders that hold the logs of another topic."""
-    foreign = names(in_doubt((it for it in found if it.code == "record_identity_mismatch"), plan))
+def _find_renamed_topics(
+    evidence: Evidence, plan: Plan, faults: Sequence[Finding]
+) -> Iterator[Rename]:
+    """Yield a rename for each directory that holds the logs of another topic."""
+    foreign = names(
+        in_doubt((item for item in faults if item.code == "record_identity_mismatch"), plan)
+    )
     declared = plan.manifest.by_name
-    homeless = {name for name in declared if evidence.get(name) is None}
+    missing_topics = {name for name in declared if evidence.get(name) is None}
     for entry in evidence.entries:
         # Without a manifest, only the records tell which topics there are.
         nameless = not declared and entry.path in foreign
-        if entry.type == "directory" and (homeless or nameless) and entry.path not in declared:
-            litter = layout.is_litter(entry.path.partition("/")[0], directory=True)
-            topic = "" if litter else topic_in(evidence, entry.path) or ""
+        if (
+            entry.type == "directory"
+            and (missing_topics or nameless)
+            and entry.path not in declared
+        ):
+            is_ignored = layout.is_litter(entry.path.partition("/")[0], directory=True)
+            topic = "" if is_ignored else topic_in(evidence, entry.path) or ""
             differs = layout.is_topic_name(topic) and topic != os.path.basename(entry.path)
-            if topic in homeless or (nameless and differs):
+            if topic in missing_topics or (nameless and differs):
                 yield Rename(entry.path, topic)
 
 
-def _top_file(entry: Entry, troubled: set[str]) -> Iterator[Rename]:
+def _find_renamed_metadata(entry: Entry, faulty_names: set[str]) -> Iterator[Rename]:
+    """Yield a rename if ``entry`` is named like the manifest or journal, and that has a fault."""
     for original in (layout.MANIFEST, layout.JOURNAL):
-        if entry.path.startswith(original) and original in troubled and entry.size:
-            yield Rename(entry.path, original, _packing(entry.path))
+        if entry.path.startswith(original) and original in faulty_names and entry.size:
+            yield Rename(entry.path, original, _compression_of(entry.path))
 
 
-def _log(evidence: Evidence, entry: Entry, headless: Collection[str]) -> Iterator[Rename]:
+def _find_renamed_log(
+    evidence: Evidence, entry: Entry, headless: Collection[str]
+) -> Iterator[Rename]:
+    """Yield the renames of a log and its index, if its first record belongs under another name.
+
+    ``headless`` are the topics whose first segment is known to be missing.
+    """
     topic, _, name = entry.path.rpartition("/")
     position, first = first_record(evidence, entry.path) or (0, None)
     hint = _LOG_NAME.match(name) if entry.kind is not FileKind.SEGMENT_LOG else None
     if first is None and hint and _is_empty_log(evidence, entry.path, f"{topic}/{hint[0]}"):
-        yield Rename(entry.path, f"{topic}/{hint[0]}", _packing(name))
+        yield Rename(entry.path, f"{topic}/{hint[0]}", _compression_of(name))
     if first is None or os.fsdecode(first.topic) != topic:
         return
     named = layout.classify((topic, hint[0]), directory=False) if hint else None
@@ -224,7 +253,7 @@ def _log(evidence: Evidence, entry: Entry, headless: Collection[str]) -> Iterato
     )
     if log == entry.path or not _is_missed(evidence, topic, first.partition, base, headless):
         return
-    yield Rename(entry.path, log, _packing(name))
+    yield Rename(entry.path, log, _compression_of(name))
     own = entry.path.removesuffix(".log") + ".index"
     if entry.path.endswith(".log") and evidence.get(own) is not None:
         yield Rename(own, index)
@@ -236,7 +265,7 @@ def _is_empty_log(evidence: Evidence, path: str, original: str) -> bool:
     hwm = layout.topic_file(name.topic or "", layout.hwm(name.partition or 0))
     if name.kind is not FileKind.SEGMENT_LOG or evidence.get(original) is not None:
         return False
-    with suppress(OSError, FormatError), _content(evidence, path) as stream:
+    with suppress(OSError, FormatError), _open_unpacked(evidence, path) as stream:
         end = 0
         if evidence.get(hwm) is not None:
             end = checkpoints.decode_hwm(evidence.read(hwm, checkpoints.MAX_NUMBER_BYTES))
@@ -248,7 +277,7 @@ def _is_empty_log(evidence: Evidence, path: str, original: str) -> bool:
 def _is_missed(
     evidence: Evidence, topic: str, partition: int, base: int, headless: Collection[str]
 ) -> bool:
-    """Before the first segment, a file can also be a spare copy of one that has expired since."""
+    """Does the log need this segment? One before its start can be a spare copy that has expired."""
     files = [item for item in evidence.children(topic) if item.partition == partition]
     if any(item.kind is FileKind.DELETED_LOG and item.base == base for item in files):
         return False
@@ -258,26 +287,27 @@ def _is_missed(
     return topic in headless or base >= min(bases, default=0)
 
 
-def _unique(candidates: Iterable[Rename], evidence: Evidence) -> list[Rename]:
-    """Keep the renames that have no rival, and that overwrite nothing."""
-    found = list(candidates)
-    rivals = Counter(item.original for item in found)
-    found = [item for item in found if rivals[item.original] == 1]
+def _keep_unambiguous(candidates: Iterable[Rename], evidence: Evidence) -> list[Rename]:
+    """Keep the renames whose original name nothing else claims, and that overwrite nothing."""
+    renames = list(candidates)
+    claims = Counter(item.original for item in renames)
+    renames = [item for item in renames if claims[item.original] == 1]
     while True:
-        leaving = {item.found for item in found}
-        free = [item for item in found if _has_room(evidence, item, leaving)]
-        if len(free) == len(found):
+        leaving = {item.found for item in renames}
+        free = [item for item in renames if _is_target_free(evidence, item, leaving)]
+        if len(free) == len(renames):
             return free
-        found = free
+        renames = free
 
 
-def _has_room(evidence: Evidence, rename: Rename, leaving: set[str]) -> bool:
+def _is_target_free(evidence: Evidence, rename: Rename, leaving: set[str]) -> bool:
+    """Can the rename be reverted without overwriting data? Paths in ``leaving`` move away."""
     paths = {rename.original, os.path.splitext(rename.found)[0]} if rename.packed else None
-    there = map(evidence.get, paths or {rename.original} - leaving)
-    return all(item is None or (item.type == "file" and not item.size) for item in there)
+    targets = map(evidence.get, paths or {rename.original} - leaving)
+    return all(item is None or (item.type == "file" and not item.size) for item in targets)
 
 
-def _packing(name: str) -> str | None:
+def _compression_of(name: str) -> str | None:
     ending = name.rpartition(".")[2]
     return ending if ending in UNPACK else None
 
@@ -296,37 +326,40 @@ class _Stream(io.RawIOBase):
 
 
 @contextmanager
-def _content(evidence: Evidence, path: str) -> Iterator[io.BufferedIOBase]:
-    """The unpacked bytes of a file. Raises ``OSError``, also for damage."""
+def _open_unpacked(evidence: Evidence, path: str) -> Iterator[io.BufferedIOBase]:
+    """Open a file, and decompress it if necessary. Raises ``OSError``, also for damage."""
     from inspect_db.sources import archives
 
     with evidence.open(path) as source:
         stream = io.BufferedReader(_Stream(source))
         try:
-            packed = _packing(path)
+            packed = _compression_of(path)
             yield archives.OPENERS[packed](stream) if packed else stream
         except (EOFError, *archives.DAMAGE) as error:
             raise OSError(str(error)) from None
 
 
 def _unpack(evidence: Evidence, rename: Rename, stack: ExitStack) -> str | None:
-    """Unpack a file into a private folder. The result is ``None`` if that fails."""
+    """Decompress a file into a private directory. Return its path, or ``None`` if that fails."""
     from inspect_db.sources.extract import private_folder
 
-    with suppress(OSError), _content(evidence, rename.found) as stream:
+    with suppress(OSError), _open_unpacked(evidence, rename.found) as stream:
         path = os.path.join(stack.enter_context(private_folder()), "unpacked")
         with open(path, "xb") as file:
-            while file.tell() <= _LARGEST and (data := stream.read(_CHUNK)):
+            while file.tell() <= _MAX_UNPACKED_BYTES and (data := stream.read(_CHUNK)):
                 file.write(data)
-            return path if file.tell() <= _LARGEST else None
+            return path if file.tell() <= _MAX_UNPACKED_BYTES else None
     return None
 
 
 # -- the directory as it would be ------------------------------------------------------------
 
 
-class _Undone:
-    """Implements ``Evidence``. With ``entries``, it has only these."""
+class _RevertedView:
+    """An ``Evidence`` that shows files under their original names.
+
+    ``unpacked`` has the paths of decompressed files. With ``entries``, the view has only those.
+    """
 
     def __init__(
         self,

@@ -1,4 +1,8 @@
-"""The result of comparing every record with the named backups, and the words for it."""
+"""The result of a scrub, and the sentences that describe it.
+
+A scrub compares every record of a directory with the backups that the user has passed. Records have
+no checksum, so only a scrub finds changed payloads and keys that are missing from a compacted log.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from cursus.replay.changes.storage_state import PartitionKey
 
 
 class Compared(msgspec.Struct, frozen=True):
-    """The number of application records that one backup has checked, and of all others."""
+    """How many application records were compared with one backup, and how many were not."""
 
     copy: str
     compared: int
@@ -42,9 +46,9 @@ class Scrub:
         return replaced | self.restored.keys()
 
     def describe_changes(self) -> Iterator[str]:
-        """One sentence without its full stop, if the directory has damaged records."""
-        if found := [item for item in self.differences if item.replaced]:
-            item, more = found[0], len(found) - 1
+        """Yield one sentence without its full stop, if the directory has damaged records."""
+        if replaced := [item for item in self.differences if item.replaced]:
+            item, more = replaced[0], len(replaced) - 1
             text = (
                 f"The record at offset {item.offset} of {item.topic}/{item.partition} has changed "
                 f"since {item.copy} was made"
@@ -52,9 +56,9 @@ class Scrub:
             yield text + f" (and {counted(more, 'more record')} like it)" * bool(more)
 
     def describe_lost_keys(self) -> Iterator[str]:
-        """One sentence without its full stop, if a recovery restores keys."""
-        if found := [item for item in self.lost_keys if item.restored]:
-            item, more = found[0], len(self.restored) - 1
+        """Yield one sentence without its full stop, if a recovery restores keys."""
+        if restored := [item for item in self.lost_keys if item.restored]:
+            item, more = restored[0], len(self.restored) - 1
             text = (
                 f"{item.topic}/{item.partition} is missing {describe_loss(item)}, "
                 "and compaction cannot "
@@ -64,7 +68,7 @@ class Scrub:
 
 
 def describe_loss(item: LostKeys) -> str:
-    """What a log lacks, such as ``the last values of 8 keys that /backup has``."""
+    """Say what a log is missing, such as ``the last values of 8 keys that /backup has``."""
     parts = []
     if item.keys:
         parts.append(f"the last value{'s' * (item.keys > 1)} of {counted(item.keys, 'key')}")
@@ -74,12 +78,12 @@ def describe_loss(item: LostKeys) -> str:
 
 
 def describe_difference(item: Difference) -> str:
-    """Where a record differs."""
+    """Say where a record differs from a backup."""
     return f"offset {item.offset} differs from {item.copy}, at byte {item.position} of {item.path}"
 
 
 def describe_choice(item: Difference, file: str | None) -> str:
-    """Where a record differs, and which one a salvage has. ``file`` has the other one."""
+    """Say where a record differs, and which version was salvaged. ``file`` has the other one."""
     if item.replaced:
         text, other = "The backup's record was taken", "directory's"
     else:
@@ -88,7 +92,7 @@ def describe_choice(item: Difference, file: str | None) -> str:
 
 
 def describe_repairs(saved: Salvaged) -> Iterator[str]:
-    """What a salvage has taken from the backups after the comparison."""
+    """Say what a salvage has taken from the backups after the scrub."""
     replaced = (item for item in saved.differences if item.replaced)
     yield from (describe_choice(item, saved.replaced_file) for item in replaced)
     yield from (f"restored {describe_loss(item)}" for item in saved.lost_keys if item.restored)

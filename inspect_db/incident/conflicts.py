@@ -1,7 +1,8 @@
-"""The conflict copies that sync tools leave beside the files of a broker, and one step for all.
+"""Find the conflict copies that file sync tools leave, and write the step that removes them.
 
-A tool does not know which version is right, so the contents decide. A log or journal only grows: a
-copy that continues its original takes its place, and all other copies leave the directory.
+A tool such as Dropbox or Syncthing keeps two versions of a file under similar names, and does not
+know which is right. So the contents decide. A log or journal only grows: a copy that continues its
+original replaces it, and all other copies leave the directory. ``assess`` calls this module first.
 """
 
 from __future__ import annotations
@@ -35,16 +36,20 @@ _CHUNK: Final = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """A ``spare`` copy has nothing of its own, and a ``longer`` one continues its original."""
+    """A conflict copy, and how its contents relate to those of the original.
+
+    A ``spare`` copy has nothing that is needed, a ``longer`` one continues the original, and one
+    that ``differs`` has contents of its own.
+    """
 
     path: str
     original: str
     relation: Literal["spare", "longer", "differs"]
 
 
-def named_like_copies(evidence: Evidence) -> dict[str, str]:
-    """The path of each conflict copy, with that of its original. No file is read."""
-    found = {}
+def find_conflict_copies(evidence: Evidence) -> dict[str, str]:
+    """Map the path of each conflict copy to that of its original. No file is read."""
+    originals = {}
     for entry in evidence.entries:
         if entry.type != "file" or entry.kind not in _STRAY:
             continue
@@ -52,51 +57,57 @@ def named_like_copies(evidence: Evidence) -> dict[str, str]:
         marked = _MARKED.search(name)
         original = os.path.join(folder, (_MARKED if marked else _NUMBERED).sub("", name))
         # People also add numbers to names, so these count only beside their original.
-        if _name(original).kind not in _STRAY and (marked or evidence.get(original)):
-            found[entry.path] = original
-    return found
+        if _classify(original).kind not in _STRAY and (marked or evidence.get(original)):
+            originals[entry.path] = original
+    return originals
 
 
-def compared(evidence: Evidence, renamed: Collection[str]) -> list[Conflict]:
-    """Compare each copy with its original. Without one, a file in ``renamed`` takes its place."""
+def compare_copies(evidence: Evidence, renamed: Collection[str]) -> list[Conflict]:
+    """Compare each copy with its original.
+
+    A copy without an original is skipped if it is in ``renamed``: it gets its old name back.
+    """
     copies: dict[str, list[str]] = defaultdict(list)
-    for path, original in named_like_copies(evidence).items():
+    for path, original in find_conflict_copies(evidence).items():
         if evidence.get(original) is not None or path not in renamed:
             copies[original].append(path)
-    found = []
+    conflicts = []
     for original, paths in copies.items():
-        kind, best = _name(original).kind, original
-        precious = layout.file_class(kind) in {FileClass.AUTHORITATIVE, FileClass.CLIENT_DATA}
+        kind, best = _classify(original).kind, original
+        is_irreplaceable = layout.file_class(kind) in {
+            FileClass.AUTHORITATIVE,
+            FileClass.CLIENT_DATA,
+        }
         for path in paths if kind in _GROWING else ():
-            if _begins(evidence, path, best) and not _begins(evidence, best, path):
+            if _starts_with(evidence, path, best) and not _starts_with(evidence, best, path):
                 best = path
         for path in paths:
             if path == best:
-                found.append(Conflict(path, original, "longer"))
-            elif precious and not _begins(evidence, best, path):
-                found.append(Conflict(path, original, "differs"))
+                conflicts.append(Conflict(path, original, "longer"))
+            elif is_irreplaceable and not _starts_with(evidence, best, path):
+                conflicts.append(Conflict(path, original, "differs"))
             else:
-                found.append(Conflict(path, original, "spare"))
-    return found
+                conflicts.append(Conflict(path, original, "spare"))
+    return conflicts
 
 
-def leaving(conflicts: Sequence[Conflict]) -> list[str]:
-    """The files that the step moves out of the directory."""
-    return [it.original if it.relation == "longer" else it.path for it in conflicts]
+def list_files_to_move(conflicts: Sequence[Conflict]) -> list[str]:
+    """Return the paths that the step moves out of the directory."""
+    return [item.original if item.relation == "longer" else item.path for item in conflicts]
 
 
-def incident(conflicts: Sequence[Conflict]) -> Incident:
-    """What has happened."""
+def describe_conflicts(conflicts: Sequence[Conflict]) -> Incident:
+    """Return the incident that reports the conflict copies."""
     more = f" and {len(conflicts) - 1:,} more" * (len(conflicts) > 1)
     text = f"A sync tool has left conflict copies: {conflicts[0].path}{more}."
     return Incident("conflict_copies", text)
 
 
-def impact(conflicts: Sequence[Conflict]) -> Iterator[Impact]:
-    """A log that differs may have records of another history, which must never be merged."""
-    names = (_name(it.original) for it in conflicts if it.relation == "differs")
-    logs = (it for it in names if it.kind is FileKind.SEGMENT_LOG)
-    for topic, partition in dict.fromkeys((it.topic, it.partition) for it in logs):
+def compute_impact(conflicts: Sequence[Conflict]) -> Iterator[Impact]:
+    """Yield an unknown loss for each log whose copy differs. Two histories are never merged."""
+    names = (_classify(item.original) for item in conflicts if item.relation == "differs")
+    logs = (item for item in names if item.kind is FileKind.SEGMENT_LOG)
+    for topic, partition in dict.fromkeys((item.topic, item.partition) for item in logs):
         if topic != layout.INTERNAL_TOPIC:
             yield Impact(
                 topic=topic,
@@ -107,8 +118,11 @@ def impact(conflicts: Sequence[Conflict]) -> Iterator[Impact]:
             )
 
 
-def step(conflicts: Sequence[Conflict], log_dir: str, aside: str | None) -> Step:
-    """Move the copies to the new folder ``aside``. Without one, the step has no command."""
+def build_step(conflicts: Sequence[Conflict], log_dir: str, aside: str | None) -> Step:
+    """Return the step that moves the copies to the new directory ``aside``.
+
+    If ``aside`` is ``None``, the step has no command.
+    """
     longer = [item for item in conflicts if item.relation == "longer"]
     text = "Exclude the directory from the sync tool, and move the conflict copies out of it."
     if longer:
@@ -122,7 +136,7 @@ def step(conflicts: Sequence[Conflict], log_dir: str, aside: str | None) -> Step
     if aside is None:
         return Step(text)
     folders: dict[str, list[str]] = defaultdict(list)
-    for path in leaving(conflicts):
+    for path in list_files_to_move(conflicts):
         folders[quote(os.path.join(aside, os.path.dirname(path)))].append(quote(path))
     commands = [f"mkdir -p {' '.join(folders)}", f"cd {quote(log_dir)}"]
     commands += [f"mv -bt {folder} -- {' '.join(paths)}" for folder, paths in folders.items()]
@@ -130,17 +144,18 @@ def step(conflicts: Sequence[Conflict], log_dir: str, aside: str | None) -> Step
     return Step(text, f"({' && '.join(commands)})")
 
 
-def _name(path: str) -> layout.Name:
+def _classify(path: str) -> layout.Name:
     return layout.classify(tuple(path.split("/")), directory=False)
 
 
-def _begins(evidence: Evidence, path: str, start: str) -> bool:
+def _starts_with(evidence: Evidence, path: str, start: str) -> bool:
     """Does the file ``path`` begin with the whole file ``start``? False if either is unreadable."""
     try:
         with evidence.open(path) as whole, evidence.open(start) as part:
             return all(
-                part.pread(_CHUNK, at) == whole.pread(min(_CHUNK, part.size - at), at)
-                for at in range(0, part.size, _CHUNK)
+                part.pread(_CHUNK, position)
+                == whole.pread(min(_CHUNK, part.size - position), position)
+                for position in range(0, part.size, _CHUNK)
             )
     except OSError:
         return False

@@ -1,7 +1,9 @@
-"""What to correct although the files are fine: permissions, a full disk, an interrupted command.
+"""Check the machine for what would stop a broker although its files are fine.
 
-These are facts about this account and this machine. An investigator's read-only copy is normal, so
-they are offers, which change no verdict and are never stored. Nothing is written to find them.
+The checks cover permissions, free space and an interrupted ``cursus replace``; ``verdict`` calls
+them. The results depend on this account and this machine, and an investigator's read-only copy is
+normal. So they are optional steps (``Offer``), which change no verdict and are never stored. The
+checks write nothing.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from inspect_db.check.assessment import Assessment, Incident, Offer, Step
 
 KINDS: Final = frozenset({"permissions", "space", "unfinished_replace"})
 #: A broker opens these files for writing. It replaces its other files, or only reads them.
-_OPENED: Final = frozenset(
+_OPENED_FOR_WRITING: Final = frozenset(
     {
         FileKind.LOG_DIR_LOCK,
         FileKind.PARTITION_LOCK,
@@ -38,11 +40,12 @@ _OPENED: Final = frozenset(
     }
 )
 _SEGMENTS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.SEGMENT_INDEX})
-#: With less, even a broker without a reserve cannot write the checkpoints of its startup.
+#: With less, even a broker without a minimum of free space cannot write the checkpoints of its
+#: startup.
 _LEAST_BYTES: Final = 1 << 16
 _LEAST_FILES: Final = 16
-#: Up to this many files are corrected by name.
-_NAMED: Final = 3
+#: The command lists up to this many files. For more, it is recursive.
+_MAX_LISTED_FILES: Final = 3
 _FULL, _NEARLY_FULL = "The disk is full", "The disk is nearly full"
 _HEADLINES: Final = {
     _FULL: "THE DISK IS FULL: a broker cannot write, and may fail to start.",
@@ -50,10 +53,10 @@ _HEADLINES: Final = {
 }
 
 
-def offers(
+def check_host(
     evidence: Evidence, plan: Plan, settings: Mapping[str, Any], config: str | None = None
 ) -> Iterator[Offer]:
-    """What to correct before a broker starts. ``settings`` are from its file ``config``."""
+    """Yield what to fix before a broker starts. ``settings`` are from its file ``config``."""
     try:
         root = os.path.realpath(evidence.log_dir)
         disk, room = os.statvfs(root), Room.at(root)
@@ -64,14 +67,14 @@ def offers(
         yield Offer("permissions", text, None)
         return
     if shortage := _describe_shortage(disk, room, room.reserve(settings)):
-        yield _offer_room(root, *shortage, room, evidence, plan, settings)
-    yield from _permissions(root, access.broker_account(root), evidence, plan)
-    yield from _unarmed_guard(evidence, plan, config)
+        yield _offer_free_space(root, *shortage, room, evidence, plan, settings)
+    yield from _offer_permissions(root, access.broker_account(root), evidence, plan)
+    yield from _offer_unfinished_replace(evidence, plan, config)
 
 
-def announce_shortage(found: Sequence[Offer]) -> Iterator[str]:
-    """The lines before the headline, which is only about the files."""
-    for item in found:
+def announce_shortage(host_offers: Sequence[Offer]) -> Iterator[str]:
+    """Yield the lines about a full disk. They precede the headline, which ignores the disk."""
+    for item in host_offers:
         if item.kind == "space":
             yield _HEADLINES[item.text.partition(":")[0]]
             yield (
@@ -80,12 +83,16 @@ def announce_shortage(found: Sequence[Offer]) -> Iterator[str]:
             yield ""
 
 
-def explain_denial(plan: Plan, found: Assessment, here: Sequence[Offer]) -> Assessment | None:
-    """The assessment if the broker's own account may not read its files, or else ``None``.
+def explain_denial(
+    plan: Plan, assessment: Assessment, host_offers: Sequence[Offer]
+) -> Assessment | None:
+    """Return a new assessment if the broker's account cannot read its files, or else ``None``.
 
     Everything else that was concluded is then wrong, because it takes these files for missing.
     """
-    repair = next((it for it in here if it.kind == "permissions" and it.command), None)
+    repair = next(
+        (offer for offer in host_offers if offer.kind == "permissions" and offer.command), None
+    )
     if repair is None or repair.command is None:
         return None
     root = os.path.realpath(plan.log_dir)
@@ -97,10 +104,10 @@ def explain_denial(plan: Plan, found: Assessment, here: Sequence[Offer]) -> Asse
     ]
     if not names:
         return None
-    tops = listed(dict.fromkeys(name.partition("/")[0] for name in names))
+    top_level_names = listed(dict.fromkeys(name.partition("/")[0] for name in names))
     text = (
-        f"The account {account.name} cannot read all of {tops}. This can happen after root has "
-        "copied the files."
+        f"The account {account.name} cannot read all of {top_level_names}. "
+        "This can happen after root has copied the files."
     )
     as_root = " as root" * repair.command.startswith("chown")
     steps = (
@@ -110,18 +117,20 @@ def explain_denial(plan: Plan, found: Assessment, here: Sequence[Offer]) -> Asse
         ),
         Step("Run `inspect-db verdict` again, because it could not check these files."),
     )
-    return Assessment((Incident("permissions", text),), found.impact, steps)
+    return Assessment((Incident("permissions", text),), assessment.impact, steps)
 
 
 def _list_unreadable(root: str, plan: Plan) -> Iterator[tuple[str, int]]:
-    """The files and folders of a broker that this process may not read, as in :func:`_needs`."""
+    """Yield the paths that this process cannot read, each with the access it needs."""
     for item in plan.findings:
         if item.code == "file_unreadable" and item.effect == "unknown":
             yield item.path or ".", WRITE_IN if os.path.isdir(f"{root}/{item.path}") else os.R_OK
 
 
-def _unarmed_guard(evidence: Evidence, plan: Plan, config: str | None) -> Iterator[Offer]:
-    """A replacement that ended before it moved the first file, or after the last.
+def _offer_unfinished_replace(
+    evidence: Evidence, plan: Plan, config: str | None
+) -> Iterator[Offer]:
+    """Offer to rerun a ``cursus replace`` that ended before its first move, or after its last.
 
     A broker may have used the directory since, so only a person knows if it is still wanted.
     """
@@ -143,7 +152,7 @@ def _unarmed_guard(evidence: Evidence, plan: Plan, config: str | None) -> Iterat
 
 
 def _describe_shortage(disk: os.statvfs_result, room: Room, reserve: int) -> tuple[str, str] | None:
-    """A sentence, and the option of ``df`` that shows it."""
+    """Return a sentence about a full disk and the ``df`` option that shows it, or ``None``."""
     if not room.holds(_LEAST_BYTES):
         return f"{_FULL}: it has {counted(room.free, 'byte')} free.", "-h"
     if disk.f_files and disk.f_favail < _LEAST_FILES:  # some file systems count no files
@@ -153,7 +162,7 @@ def _describe_shortage(disk: os.statvfs_result, room: Room, reserve: int) -> tup
     return None
 
 
-def _offer_room(
+def _offer_free_space(
     root: str,
     fact: str,
     option: str,
@@ -162,12 +171,13 @@ def _offer_room(
     plan: Plan,
     settings: Mapping[str, Any],
 ) -> Offer:
+    """Advise on a full disk. ``fact`` and ``option`` are from :func:`_describe_shortage`."""
     from inspect_db.incident import output_folder  # a healthy directory does not need it
 
-    size, look = output_folder.size_of(evidence), f"df {option} {quote(root)}"
+    size, df_command = output_folder.size_of(evidence), f"df {option} {quote(root)}"
     if 2 * size < room.total - room.free:
         advice = "Free space first, or enlarge the disk. Do not delete any file of the broker."
-        return Offer("space", f"{fact} {advice}", look)
+        return Offer("space", f"{fact} {advice}", df_command)
     text = f"{fact} The broker's own data takes {mib(size)} of {mib(room.total)}."
     if fact.startswith(_NEARLY_FULL) and (topic := _find_largest_deleting(evidence, plan)):
         text += (
@@ -183,7 +193,7 @@ def _offer_room(
             if not os.path.lexists(target):
                 command = f"cursus backup --log-dir {quote(root)} -o {quote(target)}"
                 return Offer("space", f"{text}:", command)
-    return Offer("space", f"{text}. Make the copy with `cursus backup`.", look)
+    return Offer("space", f"{text}. Make the copy with `cursus backup`.", df_command)
 
 
 def _find_largest_deleting(evidence: Evidence, plan: Plan) -> str | None:
@@ -197,10 +207,17 @@ def _find_largest_deleting(evidence: Evidence, plan: Plan) -> str | None:
     return next((name for name, size in sizes.most_common(1) if size), None)
 
 
-def _permissions(root: str, account: Account, evidence: Evidence, plan: Plan) -> Iterator[Offer]:
-    # A broker at work has opened its files. It needs the directory itself only later.
+def _offer_permissions(
+    root: str, account: Account, evidence: Evidence, plan: Plan
+) -> Iterator[Offer]:
+    """Yield the command that gives ``account`` the access that a broker needs, if it lacks any."""
+    # A running broker has opened its files. It needs the directory itself only later.
     unreadable = dict(_list_unreadable(root, plan))
-    needs = {".": WRITE_IN} | unreadable | dict(() if plan.in_use else _needs(evidence, plan))
+    needs = (
+        {".": WRITE_IN}
+        | unreadable
+        | dict(() if plan.in_use else _list_needed_access(evidence, plan))
+    )
     paths = {name: os.path.normpath(os.path.join(root, name)) for name in needs}
     denied = [name for name, needed in needs.items() if not account.may(paths[name], needed)]
     if not denied:
@@ -216,8 +233,8 @@ def _permissions(root: str, account: Account, evidence: Evidence, plan: Plan) ->
     text = (
         f"The account {account.name} cannot write {first}{more}, so a broker would fail under it."
     )
-    # An unreadable file or folder hides what else is wrong.
-    if len(denied) <= _NAMED and unreadable.keys().isdisjoint(denied):
+    # An unreadable file or directory hides what else is wrong.
+    if len(denied) <= _MAX_LISTED_FILES and unreadable.keys().isdisjoint(denied):
         option, targets = "", " ".join(quote(paths[name]) for name in denied)
     elif forbidden_place(root):
         yield Offer("permissions", text, None)
@@ -228,12 +245,12 @@ def _permissions(root: str, account: Account, evidence: Evidence, plan: Plan) ->
     foreign = any(_owner(paths[name]) not in {None, account.uid} for name in denied)
     if foreign:
         command = f"chown{option} -h {quote(account.name)} {targets} && {command}"
-    then = f"If that is the broker's account, run{' as root' * foreign}:"
-    yield Offer("permissions", f"{text} {then}", command)
+    advice = f"If that is the broker's account, run{' as root' * foreign}:"
+    yield Offer("permissions", f"{text} {advice}", command)
 
 
-def _needs(evidence: Evidence, plan: Plan) -> Iterator[tuple[str, int]]:
-    """The files and folders of a broker, each with the access that it needs."""
+def _list_needed_access(evidence: Evidence, plan: Plan) -> Iterator[tuple[str, int]]:
+    """Yield the files and directories of a broker, each with the access that it needs."""
     logs = (item.log for item in plan.partitions.values())
     active = {(log.topic, log.partition, log.active.segment.base) for log in logs if log.active}
     topics = {topic for topic, _ in plan.partitions}
@@ -242,7 +259,7 @@ def _needs(evidence: Evidence, plan: Plan) -> Iterator[tuple[str, int]]:
             yield entry.path, WRITE_IN
         elif entry.type == "file" and _is_known(entry):
             last = entry.kind in _SEGMENTS and (entry.topic, entry.partition, entry.base) in active
-            yield entry.path, WRITE if last or entry.kind in _OPENED else os.R_OK
+            yield entry.path, WRITE if last or entry.kind in _OPENED_FOR_WRITING else os.R_OK
 
 
 def _is_known(entry: Entry) -> bool:

@@ -1,6 +1,7 @@
-"""The records that the finished commits in all frames of the journal have written.
+"""Count the records that each committed transaction in the journal has written to each partition.
 
-Compaction removes older frames, so a commit that is not here may still have happened.
+``losses`` and ``short_logs`` compare these counts with the logs. Compaction removes older frames of
+the journal, so a commit that is not here may still have happened.
 """
 
 from __future__ import annotations
@@ -19,19 +20,21 @@ from cursus.replay.plan import Plan
 Commits = dict[PartitionKey, dict[tuple[str, int], int]]
 
 
-def commits(evidence: Evidence, plan: Plan) -> Commits:
-    """Read the frames that have a right checksum."""
-    found: Commits = defaultdict(dict)
+def read_commits(evidence: Evidence, plan: Plan) -> Commits:
+    """Read the commits from all frames that have a valid checksum."""
+    counts: Commits = defaultdict(dict)
     journal = plan.journal
     frames = [item for item in (*journal.frames, *journal.salvage) if item.state == "committed"]
     if journal.later_versions or not frames:
-        return found
+        return counts
     with suppress(OSError), evidence.open(layout.JOURNAL) as source:
         for frame in frames:
             data = source.pread(frame.length - transaction_journal.OVERHEAD, frame.position + 4)
             with suppress(FormatError):
                 if state := transaction_journal.decode(data).transaction:
-                    places = Counter((it.topic, it.partition) for it in state.messages)
-                    for key, count in places.items():
-                        found[key][state.id, state.epoch] = count
-    return found
+                    records_by_partition = Counter(
+                        (message.topic, message.partition) for message in state.messages
+                    )
+                    for key, count in records_by_partition.items():
+                        counts[key][state.id, state.epoch] = count
+    return counts

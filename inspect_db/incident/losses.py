@@ -1,7 +1,9 @@
-"""What a partition has lost, counted with a salvage that writes nothing.
+"""Count what one partition has lost, by running a salvage that writes nothing.
 
-An offset without a record may have been a marker, or may have been compacted before. So the number
-of offsets is only an upper bound of the lost records, unless the files exclude both.
+``assess`` calls :func:`loss_of` for each damaged partition. A "hole" is a range of offsets without
+readable records. Such an offset may have been a transaction marker, or may have been compacted
+before. So the number of offsets is only an upper bound of the lost records, unless the files
+exclude both.
 """
 
 from __future__ import annotations
@@ -47,11 +49,13 @@ UNKNOWN: Final = Count(0, None)
 
 @dataclass(slots=True)
 class Loss:
-    """The offsets in ``holes`` have no record, and ``markers`` of them were no records.
+    """The lost records of one partition, whose known offsets end at ``end``.
 
-    Each hole has its first offset and the offset after it. ``beyond`` counts the records that may
-    have followed ``end``. A restore does not send the records at the offsets in ``held_back``,
-    which follow a missing version, and in ``undecided``. ``saved`` counts the others.
+    Each of the ``holes`` has its first offset and the offset after it. ``markers`` counts the
+    offsets in them that had no application record. ``beyond`` counts the records that may have
+    followed ``end``. A restore does not send the records at the offsets in ``held_back``, which
+    follow a missing version, or in ``undecided``, which are possibly corrupt or uncommitted.
+    ``saved`` counts the salvaged records, and ``filled`` those that come from backups.
     """
 
     key: PartitionKey
@@ -65,7 +69,7 @@ class Loss:
     filled: int = 0
     #: Those of the ``filled`` records that a restore sends.
     recovered: int = 0
-    #: Why a copy does not fill a hole.
+    #: Why a backup does not fill a hole.
     unfilled: tuple[str, ...] = ()
     #: The number of saved versions of each aggregate, and the highest one.
     versions: dict[bytes, tuple[int, int]] = field(default_factory=dict)
@@ -90,15 +94,15 @@ class Loss:
 
 
 def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale: bool) -> Loss:
-    """``stale`` means that other files show that the partition may be an older copy."""
+    """Count the loss of a partition. ``stale`` means that it may be older than the other files."""
     log, loss = directory.log(key), Loss(key)
     checked = directory.plan.partitions.get(key)
     # Without a definition, a recovery takes a topic with the files of aggregates for one of events.
-    shown = log.definition or (checked and checked.aggregates)
-    events = bool(shown and shown.event_sourcing) and not log.older
+    topic_info = log.definition or (checked and checked.aggregates)
+    events = bool(topic_info and topic_info.event_sourcing) and not log.older
     order = EventOrder()
 
-    def see(folder: str, item: Record, offset: int | None) -> None:
+    def visit_record(folder: str, item: Record, offset: int | None) -> None:
         if folder:
             if offset is not None:
                 loss.undecided.append(offset)
@@ -110,17 +114,17 @@ def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale:
             if not order.admit(item.key, item.aggregate_version):
                 loss.held_back.append(offset)
 
-    found = directory.preview(log, see)
-    loss.saved = found.records
-    loss.filled, loss.unfilled = sum(item.records for item in found.filled), found.unfilled
+    salvaged = directory.preview(log, visit_record)
+    loss.saved = salvaged.records
+    loss.filled, loss.unfilled = sum(item.records for item in salvaged.filled), salvaged.unfilled
     loss.recovered = loss.filled - sum(
         bisect_right(loss.held_back, item.last) - bisect_left(loss.held_back, item.first)
-        for item in found.filled
+        for item in salvaged.filled
     )
-    loss.end, loss.holes = log.end, [(gap.first, gap.last + 1) for gap in found.lost]
+    loss.end, loss.holes = log.end, [(gap.first, gap.last + 1) for gap in salvaged.lost]
     implied, proven = log.implied_end(), log.implied_end(groups=False).offset
     # An offset index is written before the sync. And the higher offset of a group can also be from
-    # an earlier life of the topic, so it never gives a lower bound.
+    # an earlier epoch of the topic, so it never gives a lower bound.
     unproven = 0
     if implied.offset > loss.end and not stale and implied.synced:
         unproven = implied.offset - max(loss.end, proven)
@@ -129,19 +133,19 @@ def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale:
     first = _find_first_unexpired(directory, log)
     loss.holes = [(max(start, first), stop) for start, stop in loss.holes if stop > first]
     # A doubtful record whose offset is in a hole is counted there.
-    loss.undecided = sorted(offset for offset in loss.undecided if not _in_hole(loss, offset))
-    loss.markers = _markers(log, loss, found, commits)
-    loss.beyond = _beyond(log, loss, stale=stale)
+    loss.undecided = sorted(offset for offset in loss.undecided if not _is_in_hole(loss, offset))
+    loss.markers = _count_markers(log, loss, salvaged, commits)
+    loss.beyond = _count_beyond_end(log, loss, stale=stale)
     # The records and markers of unfinished commits are not lost, because the journal has them.
     states = directory.plan.journal.transactions.values()
-    due = found.from_journal + sum(
+    pending = salvaged.from_journal + sum(
         it.state == "committing" and key in it.partitions() for it in states
     )
     certain_end = max([proven, *log.longer.values()])
-    if max(certain_end, implied.offset) > loss.end + due and not loss.markers:
+    if max(certain_end, implied.offset) > loss.end + pending and not loss.markers:
         # In a log with transactions, any of the later offsets can be a marker.
-        has_markers = found.markers or commits.get(key)
-        least = max(0, certain_end - max(loss.end, first) - due)
+        has_markers = salvaged.markers or commits.get(key)
+        least = max(0, certain_end - max(loss.end, first) - pending)
         loss.beyond = UNKNOWN if has_markers else Count(least, None)
     if stale and checked and not (loss.beyond.low or loss.holes or loss.filled):
         loss.beyond = Count(count_unwritten(checked, commits), None)
@@ -150,12 +154,12 @@ def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale:
     return loss
 
 
-def _in_hole(loss: Loss, offset: int) -> bool:
+def _is_in_hole(loss: Loss, offset: int) -> bool:
     after = bisect_right(loss.holes, offset, key=lambda hole: hole[0])
     return bool(after) and offset < loss.holes[after - 1][1]
 
 
-def _expires(log: Log) -> bool:
+def _can_expire(log: Log) -> bool:
     return not keeps_head(log.definition, internal=log.files.internal)
 
 
@@ -163,16 +167,16 @@ def _find_first_unexpired(directory: Directory, log: Log) -> int:
     """The offset below which retention has removed the records, as far as other files show it.
 
     A log that still has its first segment shows this itself. Of a lost one, an index can be left.
-    And what had expired in a copy of the same log has also expired here.
+    And what had expired in a backup of the same log has also expired here.
     """
-    if not _expires(log):
+    if not _can_expire(log):
         return 0
     first = 0 if log.files.files.logs else min(log.reasons.bases, default=0)
     ours = log.plan.partitions.get(log.key)
     own_end = ours.log.log_end if ours and ours.log.record_count else 0
     for item in directory.named:
         theirs = item.copy.plan.partitions.get(log.key)
-        # A copy that begins within the log can be from after the accident, and proves nothing.
+        # A backup that begins within the log can be from after the accident, and proves nothing.
         start = theirs.log.log_start if theirs else 0
         if start > first and start >= own_end and item.relation(log.key[0]) == "same":
             expired = (gap for gap in item.copy.log(log.key).gaps if gap.reason == "expired")
@@ -180,19 +184,19 @@ def _find_first_unexpired(directory: Directory, log: Log) -> int:
     return first
 
 
-def _markers(log: Log, loss: Loss, found: Salvaged, commits: Commits) -> Count:
-    """How many offsets of the holes had no record before the incident?"""
+def _count_markers(log: Log, loss: Loss, salvaged: Salvaged, commits: Commits) -> Count:
+    """Count the offsets in the holes that had no application record even before the incident."""
     topic, checked = log.definition, log.plan.partitions.get(loss.key)
     compacts = topic is None or "compact" in topic.policy.cleanup_policy or log.files.files.markers
-    headless = _expires(log) and not log.reasons.bases
+    headless = _can_expire(log) and not log.reasons.bases
     if compacts or headless or checked is None or log.plan.release.age != "current":
         return UNKNOWN
     committed = commits.get(loss.key, {})
-    lost = len(committed) - found.markers
+    lost = len(committed) - salvaged.markers
     accounted = sum(committed.values()) + len(committed) == loss.end
-    if committed and accounted and 0 <= lost <= loss.offsets() and found.lost == found.gaps:
+    if committed and accounted and 0 <= lost <= loss.offsets() and salvaged.lost == salvaged.gaps:
         return Count(lost, lost)  # the journal still has every transaction of this log
-    if committed or found.markers or found.undecided or checked.transactions.has_records:
+    if committed or salvaged.markers or salvaged.undecided or checked.transactions.has_records:
         return UNKNOWN
     # A broker remembers the producer of each marker in its checkpoint.
     state = checked.producers
@@ -202,8 +206,11 @@ def _markers(log: Log, loss: Loss, found: Salvaged, commits: Commits) -> Count:
     return UNKNOWN if marked else Count()
 
 
-def _beyond(log: Log, loss: Loss, *, stale: bool) -> Count:
-    """A checkpoint follows its log with a delay, so it does not prove where a lost end was."""
+def _count_beyond_end(log: Log, loss: Loss, *, stale: bool) -> Count:
+    """Count the records that may have followed the known end of the log.
+
+    A checkpoint follows its log with a delay, so it does not prove where a lost end was.
+    """
     checked = log.plan.partitions.get(loss.key)
     active = checked.log.active if checked else None
     if stale or checked is None or active is None or active.end == "unreadable":
@@ -227,9 +234,18 @@ def _beyond(log: Log, loss: Loss, *, stale: bool) -> Count:
 
 
 def count_unwritten(checked: Partition, commits: Commits) -> int:
-    """The records of the commits that follow the last commit of the same ID in the log."""
+    """Count the records of commits that the journal has, but that are too new for this log.
+
+    These are the commits that follow the log's last commit of the same transactional ID.
+    """
     if checked.log.damaged or not checked.log.is_whole:
         return 0
-    last = {os.fsdecode(name): it for name, it in checked.transactions.highest_epochs().items()}
-    found = commits.get((checked.log.topic, checked.log.partition), {})
-    return sum(count for (name, epoch), count in found.items() if epoch > last.get(name, epoch))
+    last_epochs = {
+        os.fsdecode(name): it for name, it in checked.transactions.highest_epochs().items()
+    }
+    partition_commits = commits.get((checked.log.topic, checked.log.partition), {})
+    return sum(
+        count
+        for (name, epoch), count in partition_commits.items()
+        if epoch > last_epochs.get(name, epoch)
+    )

@@ -1,4 +1,6 @@
-"""The offsets that groups will have in a recovered directory, before that directory exists.
+"""Predict the offsets that groups will have in a recovered directory, before it is built.
+
+The verdict needs these offsets to say how many records restoring them spares the groups.
 
 A restore numbers the records of a partition from 0. So the new offset is the number of restored
 records before the old one, without markers and without what retention, compaction or damage has
@@ -22,44 +24,45 @@ from inspect_db.salvage import Directory, blocks, extents
 def new_offsets(
     salvage: Directory, readers: Sequence[GroupPosition], losses: Mapping[PartitionKey, Loss]
 ) -> Iterator[int]:
-    """One number for each committed offset. ``losses`` has the partitions that are not intact."""
+    """Yield the new value of each committed offset. ``losses`` has the damaged partitions."""
     committed: dict[PartitionKey, list[int]] = defaultdict(list)
     for reader in readers:
         for key, offset in reader.offsets.items():
             committed[key].append(offset)
     for key in filter(committed.__contains__, salvage.wanted):
-        found = salvage.plan.partitions.get(key)
-        if found and key not in losses and _is_plain(salvage, found):
-            yield from (_in_plain_log(found, offset) for offset in committed[key])
+        partition = salvage.plan.partitions.get(key)
+        if partition and key not in losses and _is_simple_log(salvage, partition):
+            yield from (_map_in_simple_log(partition, offset) for offset in committed[key])
         else:
-            yield from _in_salvage(salvage, key, committed[key], losses.get(key))
+            yield from _map_by_salvage(salvage, key, committed[key], losses.get(key))
 
 
-def _is_plain(salvage: Directory, found: Partition) -> bool:
+def _is_simple_log(salvage: Directory, partition: Partition) -> bool:
     """Is each offset a record to restore or a commit marker? Then the log is not read again."""
-    log, index = found.log, found.transactions
+    log, index = partition.log, partition.transactions
     decided = all(
         key in index.markers and index.markers[key].kind == "commit" for key in index.open
     )
     return (
-        found.live
+        partition.live
         and salvage.plan.release.age == "current"
         and log.record_count == log.log_end - log.log_start
-        and sum(found.markers.values()) == index.count_markers()
+        and sum(partition.markers.values()) == index.count_markers()
         and decided
-        # Deleted segments and copies can add records before the start of the log.
+        # Deleted segments and backups can add records before the start of the log.
         and not (log.deleted or (log.log_start and salvage.copies))
     )
 
 
-def _in_plain_log(found: Partition, offset: int) -> int:
-    markers = found.transactions.count_markers(offset)
-    return max(0, min(offset, found.log.log_end) - found.log.log_start) - markers
+def _map_in_simple_log(partition: Partition, offset: int) -> int:
+    markers = partition.transactions.count_markers(offset)
+    return max(0, min(offset, partition.log.log_end) - partition.log.log_start) - markers
 
 
-def _in_salvage(
+def _map_by_salvage(
     salvage: Directory, key: PartitionKey, offsets: Sequence[int], loss: Loss | None
 ) -> Iterator[int]:
+    """Yield the new offsets in a partition by counting the records that a salvage would save."""
     log = salvage.log(key)
     records = extents.with_data(log.good)
     markers = blocks.marker_offsets(log, records)
@@ -67,11 +70,11 @@ def _in_salvage(
         loss = loss_of(salvage, key, {}, stale=False)
     unsent = np.unique(np.array([*loss.undecided, *loss.held_back] if loss else [], np.uint64))
     # If an offset has two records, the one that is left out is the second.
-    second = np.concatenate([log.doubtful, records[extents.overlapping(records)]])
-    unsent = unsent[extents.holds(records, unsent) & ~np.isin(unsent, second["offset"])]
+    duplicates = np.concatenate([log.doubtful, records[extents.overlapping(records)]])
+    unsent = unsent[extents.holds(records, unsent) & ~np.isin(unsent, duplicates["offset"])]
     unsent = np.union1d(unsent, markers)
     spans = extents.spans(records)
-    # A restore takes a record whose offset is unknown for unread, and all records after it too.
+    # A restore treats a record whose offset is unknown as unread, and all records after it too.
     unknown = records["offset"][records["estimated"]][:1].tolist()
     for offset in offsets:
         end = min([offset, *unknown])

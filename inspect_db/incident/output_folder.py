@@ -1,7 +1,7 @@
-"""Choose the folder in which the way out puts new files, or say what such a folder needs.
+"""Choose the directory in which the recovery steps put new files.
 
-Only two places are tried: the working directory, and the folder above the log directory. Any other
-mount could be somebody else's.
+Only two candidates are tried: the working directory, and the parent of the log directory. Any other
+mount could be somebody else's. If neither will do, :class:`NoPlace` says what is needed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from cursus.layout import FileKind
 from cursus.replay.interfaces import Evidence
 from inspect_db.bootstrap import cutover
 
-#: Reports, folders and the ends of blocks need some room, however small the files are.
+#: Reports, directories and partly filled blocks need some space, however small the files are.
 LEAST: Final = 1 << 20
 
 
@@ -28,7 +28,7 @@ LEAST: Final = 1 << 20
 class Need:
     """The bytes that a step writes, and those that it moves out of the log directory.
 
-    ``reserve`` means that a broker writes there, which keeps its reserve free.
+    ``reserve`` means that a broker writes there, which also needs its minimum free space.
     """
 
     written: int = 0
@@ -37,22 +37,25 @@ class Need:
 
 
 class NoPlace(Exception):
-    """Neither place will do. The argument says in sentences what is needed."""
+    """No candidate is suitable. The message tells the user what kind of directory is needed."""
 
 
 def size_of(evidence: Evidence, topic: str | None = None) -> int:
-    """The bytes of a directory, or of one topic. An offset index is almost only a hole."""
+    """Return the size of a directory or of one topic, without the sparse offset indexes."""
     files = (it for it in evidence.entries if it.type == "file" and topic in {None, it.topic})
     return sum(it.size for it in files if it.kind is not FileKind.SEGMENT_INDEX)
 
 
 def of_recovery(evidence: Evidence) -> Need:
-    """A replacement then copies the old files to the archive, or the new ones on the same disk."""
+    """Estimate the space for a recovery, and for the copy that ``cursus replace`` then makes.
+
+    That command copies the old files to the archive, or else the new ones to the log directory.
+    """
     return Need(cutover.recovery_size(evidence.entries) + size_of(evidence), reserve=True)
 
 
 def usual(log_dir: str) -> Iterator[str]:
-    """The places, the better one first."""
+    """Yield the candidate directories, the better one first."""
     with suppress(OSError):  # the working directory may have been deleted
         yield os.getcwd()
     yield os.path.dirname(os.path.realpath(log_dir))
@@ -66,7 +69,11 @@ def choose(
     *,
     above_first: bool = False,
 ) -> str:
-    """The first place that will do. Nothing is written in ``copies``. Raises :class:`NoPlace`."""
+    """Return the first suitable candidate. Raises :class:`NoPlace`.
+
+    Nothing is written inside the backups in ``copies``. ``above_first`` prefers the parent of the
+    log directory.
+    """
     folders, reasons = list(dict.fromkeys(usual(log_dir))), []
     wanted = need.written + need.moved + need.reserve * Room(0, 0).reserve(settings)
     for folder in reversed(folders) if above_first else folders:
@@ -90,7 +97,7 @@ def choose(
 
 
 def unfit(folder: str, log_dir: str, copies: Sequence[str] = ()) -> str | None:
-    """Why no file may be put in ``folder``, whatever its size. The words follow its name."""
+    """Say why ``folder`` cannot take files, whatever their size. The text follows its name."""
     if is_inside(folder, log_dir):
         return "is in the log directory"
     if any(is_inside(folder, path) for path in copies):
@@ -102,11 +109,18 @@ def unfit(folder: str, log_dir: str, copies: Sequence[str] = ()) -> str | None:
 
 
 def can_rename(log_dir: str, folder: str) -> bool:
-    """A rename cannot leave a mount, although two mounts can have one device."""
+    """Are both paths on one mount? A rename cannot leave it, even for the same device."""
 
     def volume(path: str) -> tuple[Path, int]:
         real = Path(path).resolve()
-        top = next((it for it in (real, *real.parents) if mounts.is_mount_point(str(it))), real)
+        top = next(
+            (
+                path_above
+                for path_above in (real, *real.parents)
+                if mounts.is_mount_point(str(path_above))
+            ),
+            real,
+        )
         return top, real.stat().st_dev
 
     return volume(log_dir) == volume(folder)

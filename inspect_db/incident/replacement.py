@@ -1,7 +1,8 @@
-"""Put a whole copy into service, because it has all records of the directory, and more.
+"""Advise replacing the directory with a backup that has all of its records, and more.
 
-An empty directory has nothing to give up, so there this is the way out. Anywhere else it is an
-offer, because only the operator knows which of two directories belongs into service.
+For an empty directory, which has nothing to lose, ``assess`` makes this the recovery steps.
+Otherwise ``offers`` makes it an optional step, because only the operator knows which of the two
+directories is the right one.
 """
 
 from __future__ import annotations
@@ -30,36 +31,36 @@ from inspect_db.salvage.from_copies import newest_first
 from inspect_db.salvage.leftovers import Leftover
 from inspect_db.sources.file_types import file_type
 
-AGAIN: Final = "Then run `inspect-db verdict` again to get the command."
+RERUN_FOR_COMMAND: Final = "Then run `inspect-db verdict` again to get the command."
 
 
-def can_replace(comparison: Comparison, at: CommandContext) -> bool:
-    """Would ``cursus replace`` take the copy, and would a broker serve no record less?"""
+def can_replace(comparison: Comparison, context: CommandContext) -> bool:
+    """Would ``cursus replace`` accept the backup, and would a broker still serve every record?"""
     copy = comparison.copy
     source, plan = copy.source, copy.plan
-    if source is None or source.kind != "directory" or at.archived or comparison.is_past:
+    if source is None or source.kind != "directory" or context.archived or comparison.is_past:
         return False
-    # The path of a copy in a nested archive leads through a file.
+    # The path of a backup in a nested archive leads through a file.
     unpackable = source.location.path.endswith(_inside_archive(copy))
     faulty = select_faults(plan.findings) or changed_backup(plan.findings) or is_incremental(plan)
-    # A broker finishes an interrupted truncation, which deletes the records that the copy shows.
+    # A broker finishes an interrupted truncation, which deletes the records that the backup shows.
     opened = all(item.live or not item.log.record_count for item in plan.partitions.values())
     usable = unpackable and opened and not (faulty or plan.in_use)
     return usable and comparison.has_all_of_the_directory()
 
 
-def fill_empty(directory: Directory, at: CommandContext) -> tuple[Copy, Assessment] | None:
-    """The way out of an empty directory, if the newest copy can go into service as it is."""
+def fill_empty(directory: Directory, context: CommandContext) -> tuple[Copy, Assessment] | None:
+    """Return the newest backup and the assessment that installs it, if the directory is empty."""
     if not (directory.plan.holds_nothing and directory.named) or directory.plan.in_use:
         return None
     comparison = newest_first(directory.named)[0]
     copy = comparison.copy
-    found = [item for item in directory.leftovers(filled=False) if item.copy is copy]
-    if not (found and can_replace(comparison, at)) or _has_stale_checksums(copy):
+    leftovers = [item for item in directory.leftovers(filled=False) if item.copy is copy]
+    if not (leftovers and can_replace(comparison, context)) or _has_stale_checksums(copy):
         return None
-    risk = _risk(directory.plan, comparison, at)
+    risk = _describe_risk(directory.plan, comparison, context)
     try:
-        unpack, replace = _commands(directory, copy, at, execute=True)
+        unpack, replace = _build_commands(directory, copy, context, execute=True)
     except output_folder.NoPlace:
         return None  # the offer says what is needed
     warning = f" Afterwards {risk}, unless you raise it first." if risk else ""
@@ -71,58 +72,71 @@ def fill_empty(directory: Directory, at: CommandContext) -> tuple[Copy, Assessme
         cutover.START_APPLICATIONS,
     ]
     text = (
-        f"Data is missing. The directory is empty, but {copy.label} has {_count(found)}. "
+        f"Data is missing. The directory is empty, but {copy.label} has "
+        f"{_describe_records(leftovers)}. "
         "Whatever was written after that backup is gone. "
         "If a volume is just not mounted, mount it instead of following the recovery steps."
     )
     rows: list[Impact] = []
-    for item in found:
+    for item in leftovers:
         count = item.records or 0
-        rows += impact.row("recoverable", Count(count, count), topic=item.topic)
-    # Nothing shows what was written or committed after the copy was made.
-    rows += impact.row("possibly_missing", UNKNOWN)
-    rows += impact.row("read_again", Count(0, sum(item.records or 0 for item in found)))
-    rows += impact.row("never_read", UNKNOWN)
+        rows += impact.make_row("recoverable", Count(count, count), topic=item.topic)
+    # Nothing shows what was written or committed after the backup was made.
+    rows += impact.make_row("possibly_missing", UNKNOWN)
+    rows += impact.make_row("read_again", Count(0, sum(item.records or 0 for item in leftovers)))
+    rows += impact.make_row("never_read", UNKNOWN)
     return copy, Assessment((Incident("missing", text),), tuple(rows), tuple(steps))
 
 
-def offer(
-    directory: Directory, comparison: Comparison, found: Sequence[Leftover], at: CommandContext
+def offer_replacement(
+    directory: Directory,
+    comparison: Comparison,
+    leftovers: Sequence[Leftover],
+    context: CommandContext,
 ) -> Offer:
-    """``found`` is what only the copy has."""
+    """Return the optional step that installs a backup. ``leftovers`` is what only it has."""
     copy, command = comparison.copy, None
-    then = (
+    advice = (
         "The drawback: you give up this directory's offsets and settings for those of the backup. "
         "Run this command before a broker starts here:"
     )
-    if risk := _risk(directory.plan, comparison, at):
-        then = (
+    if risk := _describe_risk(directory.plan, comparison, context):
+        advice = (
             f"But {risk}. Read the plan that this command prints, and add --execute if "
             "you accept it:"
         )
     try:
-        command = " && ".join(filter(None, _commands(directory, copy, at, execute=not risk)))
+        command = " && ".join(
+            filter(None, _build_commands(directory, copy, context, execute=not risk))
+        )
     except output_folder.NoPlace as error:
-        then = f"{error} {AGAIN}"
+        advice = f"{error} {RERUN_FOR_COMMAND}"
     if _has_stale_checksums(copy):
         unpack = "unpack it, and " * bool(copy.source and copy.source.archive)
         stale = f"{unpack}delete {layout.CHECKSUM_LIST} there if a broker has run on it"
-        command, then = None, f"But it differs from its checksum list, so {stale}. {AGAIN}"
+        command, advice = (
+            None,
+            f"But it differs from its checksum list, so {stale}. {RERUN_FOR_COMMAND}",
+        )
     if directory.plan.in_use:
-        command, then = None, f"The broker can add records at any time, so stop it. {AGAIN}"
+        command, advice = (
+            None,
+            f"The broker can add records at any time, so stop it. {RERUN_FOR_COMMAND}",
+        )
     return Offer(
         "newer_copy",
         "Replace the directory with a newer backup. "
-        f"{copy.label} has all records of this directory, and more: {_count(found)}. {then}",
+        f"{copy.label} has all records of this directory, and more: "
+        f"{_describe_records(leftovers)}. {advice}",
         command,
         copy=copy.name,
-        records=sum(item.records or 0 for item in found),
+        records=sum(item.records or 0 for item in leftovers),
     )
 
 
-def _count(found: Sequence[Leftover]) -> str:
-    records = counted(sum(item.records or 0 for item in found), "record")
-    return f"{records} of {listed(sorted({item.topic for item in found}))}"
+def _describe_records(leftovers: Sequence[Leftover]) -> str:
+    records = counted(sum(item.records or 0 for item in leftovers), "record")
+    return f"{records} of {listed(sorted({item.topic for item in leftovers}))}"
 
 
 def _has_stale_checksums(copy: Copy) -> bool:
@@ -130,42 +144,49 @@ def _has_stale_checksums(copy: Copy) -> bool:
 
 
 def _inside_archive(copy: Copy) -> str:
-    """The rest of the copy's name after its archive, with the slash."""
+    """Return the backup's path inside its archive, with the leading slash."""
     archive = copy.source.archive if copy.source else None
     return copy.name.removeprefix(archive) if archive else ""
 
 
-def _commands(
-    directory: Directory, copy: Copy, at: CommandContext, *, execute: bool
+def _build_commands(
+    directory: Directory, copy: Copy, context: CommandContext, *, execute: bool
 ) -> tuple[str | None, str]:
-    """The command that unpacks an archive, and the replacement. Raises :class:`places.NoPlace`."""
+    """Return the command that unpacks the backup (if needed), and the one that installs it.
+
+    Raises :class:`output_folder.NoPlace`.
+    """
     packed = copy.source.archive if copy.source else None
     written = output_folder.size_of(copy.evidence) if packed else 0
     need = output_folder.Need(written, output_folder.size_of(directory.evidence))
     unpack, source = None, copy.name
     if packed:
-        folder = at.new_path("unpacked", need)
+        folder = context.new_path("unpacked", need)
         tool, into = ("unzip -qo", "-d") if file_type(packed) == "zip" else ("tar -xf", "-C")
         unpack = f"mkdir -p {quote(folder)} && {tool} {quote(packed)} {into} {quote(folder)}"
         source = os.path.normpath(folder + _inside_archive(copy))
-    archive = at.new_path("archive", need)
-    return unpack, cutover.replace_command(at.log_dir, source, archive, at.config, execute=execute)
+    archive = context.new_path("archive", need)
+    return unpack, cutover.replace_command(
+        context.log_dir, source, archive, context.config, execute=execute
+    )
 
 
-def _risk(plan: Plan, comparison: Comparison, at: CommandContext) -> str | None:
-    """Why a broker may serve less, deleted records, or more clients."""
+def _describe_risk(plan: Plan, comparison: Comparison, context: CommandContext) -> str | None:
+    """Say why a broker on the backup may serve fewer records, deleted records, or more clients."""
     copy = comparison.copy
     ours, theirs = plan.manifest.by_name, copy.plan.manifest.by_name
-    newer = [it for it in ours if it in theirs and comparison.relation(it) == "newer"]
+    newer = [topic for topic in ours if topic in theirs and comparison.relation(topic) == "newer"]
     if newer and not comparison.has_gone_on:
         return f"it is unknown whether somebody has since deleted and created {listed(newer)} again"
-    if changed := [it for it in ours if it in theirs and ours[it].policy != theirs[it].policy]:
+    if changed := [
+        topic for topic in ours if topic in theirs and ours[topic].policy != theirs[topic].policy
+    ]:
         return f"it has other settings for {listed(changed)}"
     expiring = {
         key[0]
         for key, item in copy.plan.partitions.items()
         if item.log.record_count
-        and expiry(copy, key, theirs.get(key[0]), at.settings, start=None, size=0).kept
+        and expiry(copy, key, theirs.get(key[0]), context.settings, start=None, size=0).kept
         > item.log.log_start
     }
     return f"retention may delete records of {listed(sorted(expiring))}" if expiring else None

@@ -1,7 +1,7 @@
-"""Offers about retention: topics with overdue records, and groups that retention has passed.
+"""Warn about retention: records that a broker will soon delete, and unread records that are gone.
 
-The birth time of a file is a fact about this machine, like a full disk. So these are offers, which
-change no verdict and are never stored.
+``verdict`` prints these warnings as optional steps (``Offer``). They depend on this machine, for
+example on the creation time of a file, so they change no verdict and are never stored.
 """
 
 from __future__ import annotations
@@ -31,8 +31,13 @@ ADVICE: Final = (
 _KEYS: Final = ("log_segment_roll_ms", "log_retention_hours", "log_retention_bytes")
 
 
-def offers(evidence: Evidence, plan: Plan, settings: Mapping[str, Any]) -> Iterator[Offer]:
-    """One offer for each topic. ``settings`` are from the broker's configuration file."""
+def warn_of_overdue_segments(
+    evidence: Evidence, plan: Plan, settings: Mapping[str, Any]
+) -> Iterator[Offer]:
+    """Yield a warning for each topic whose active segment is long overdue for rolling.
+
+    ``settings`` are from the broker's configuration file.
+    """
     if plan.after is None:
         return  # no broker starts here, and a recovery writes new segments
     now_ns = plan.as_of - timestamps.from_unix_ns(0)

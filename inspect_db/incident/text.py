@@ -1,4 +1,8 @@
-"""The incident, the impact and the way out in words, for the terminal and the overview."""
+"""Format an assessment as text, for ``inspect-db verdict`` and the browser's overview page.
+
+An assessment has the incidents (what happened), the impact (one figure per row, such as the lost
+records of a partition) and the recovery steps. An ``Offer`` is an optional step.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +26,10 @@ NOT_STORED: Final = (
     "This database does not include the causes, the impact or the recovery steps. To get them, "
     "run `inspect-db verdict` of this release on the whole log directory."
 )
-#: The number of rows that are shown without ``--all``.
+#: The numbers of rows and of optional steps that are shown without ``--all``.
 ROWS: Final = 8
 OFFERS: Final = 4
-_EVERY: Final = {
+_DEFAULT_SUBJECTS: Final = {
     "read_again": "other groups, if any",
     "never_read": "any group",
     "missing_versions": "any aggregate",
@@ -37,7 +41,7 @@ _TOTALS: Final = {
     "possibly_missing": "may be lost",
     "recoverable": "recoverable",
 }
-_FIRST: Final = {
+_HOST_FIXES: Final = {
     "space": "free some disk space",
     "permissions": "correct the permissions",
     "unfinished_replace": "finish the interrupted `cursus replace`",
@@ -53,21 +57,21 @@ _DAMAGE_WITHOUT_IMPACT: Final = (
 )
 #: The other file can also belong to an earlier log, so the records may never have existed.
 _PER_OTHER_FILES: Final = "missing according to other files"
-_NAME: Final = 60
+_NAME_WIDTH: Final = 60
 
 
 def subject(item: Impact) -> str:
-    """What a figure is about. The result is not escaped."""
+    """Return the partition, group or aggregate that a figure is about, without escaping it."""
     where = item.topic if item.partition is None else f"{item.topic}/{item.partition}"
     if item.aggregate is not None:
         return f"aggregate {item.aggregate} in {where}"
     if item.group is not None:
         return f"group {item.group} on {where}"
-    return where or _EVERY.get(item.measure, "any partition")
+    return where or _DEFAULT_SUBJECTS.get(item.measure, "any partition")
 
 
 def what(item: Impact) -> str:
-    """What a figure counts."""
+    """Return the label that says what a figure counts."""
     if (item.measure, item.precision) == ("possibly_missing", "at_least"):
         return f"records {_PER_OTHER_FILES}"
     if item.measure == "destroyed" and item.precision in {"at_most", "unknown"}:
@@ -75,15 +79,15 @@ def what(item: Impact) -> str:
     return MEASURES[item.measure]
 
 
-def totals(rows: Sequence[Impact]) -> str:
-    """One sentence with the records of all partitions. It is empty if no figure is about them."""
+def format_totals(rows: Sequence[Impact]) -> str:
+    """Return a sentence that sums the figures of all partitions, or ``""`` if there are none."""
     parts: list[str] = []
     for measure, words in _TOTALS.items():
-        if not (found := [item for item in rows if item.measure == measure]):
+        if not (figures := [item for item in rows if item.measure == measure]):
             continue
-        bounded = all(item.precision in {"exact", "at_most"} for item in found)
-        high = sum(item.records or 0 for item in found)
-        low = sum(item.records or 0 for item in found if item.precision in {"exact", "at_least"})
+        bounded = all(item.precision in {"exact", "at_most"} for item in figures)
+        high = sum(item.records or 0 for item in figures)
+        low = sum(item.records or 0 for item in figures if item.precision in {"exact", "at_least"})
         if measure == "destroyed" and not low:
             words = "lost"
         elif measure == "possibly_missing" and low and not bounded:
@@ -104,63 +108,70 @@ def totals(rows: Sequence[Impact]) -> str:
     return f"In total: {'; '.join(parts)}." if parts else ""
 
 
-def is_harmless(found: Assessment) -> bool:
-    """Has something happened that is known to cost nothing?"""
-    kinds = {item.kind for item in found.incidents}
+def is_harmless(assessment: Assessment) -> bool:
+    """Is there an incident whose impact was computed, and found to be empty?"""
+    kinds = {item.kind for item in assessment.incidents}
     uncounted = {"unknown", "other_release", "unfinished_replace", "permissions"}
-    return bool(kinds) and not found.impact and not kinds & uncounted
+    return bool(kinds) and not assessment.impact and not kinds & uncounted
 
 
 def figure(item: Impact) -> str:
-    """A number with its precision, such as ``at most 1,020``."""
+    """Format a number with its precision, such as ``at most 1,020``."""
     if item.records is None:
         return "unknown"
     bound = "" if item.precision == "exact" else f"{item.precision.replace('_', ' ')} "
     return f"{bound}{item.records:,}"
 
 
-def lines(
-    found: Assessment,
+def format_assessment(
+    assessment: Assessment,
     *,
     everything: bool,
-    first: Sequence[Offer] = (),
-    overdue: Iterable[str] = (),
+    host_fixes: Sequence[Offer] = (),
+    before_steps: Iterable[str] = (),
     damaged: bool = False,
 ) -> Iterator[str]:
-    """The sections, each after an empty line. The way out needs the corrections in ``first``.
+    """Yield the sections of an assessment, each after an empty line.
 
-    The lines in ``overdue`` must be read before the way out starts a broker. ``damaged`` means
-    that the headline reports missing data.
+    ``host_fixes`` are problems of the machine that must be fixed before the recovery steps.
+    ``before_steps`` are further lines that the reader must see before a step starts a broker.
+    ``damaged`` means that the headline reports missing data.
     """
     # The notice about another release is the first line of the verdict.
-    if told := [item for item in found.incidents if item.kind != "other_release"]:
+    if incidents := [item for item in assessment.incidents if item.kind != "other_release"]:
         yield from ("", "What happened")
-        for item in told:
+        for item in incidents:
             # Beside a worse incident, the signs of a crash only distract.
-            brief = item.kind == "crash" and len(told) > 1 and not everything
+            brief = item.kind == "crash" and len(incidents) > 1 and not everything
             yield f"  {safe_text(item.text.partition('. ')[0] + '.' if brief else item.text)}"
-    result_heading = "Expected result of the steps below" if found.way_out else "Expected result"
-    if found.impact:
+    result_heading = (
+        "Expected result of the steps below" if assessment.way_out else "Expected result"
+    )
+    if assessment.impact:
         yield from ("", result_heading)
-        if sum(item.measure in _TOTALS for item in found.impact) > 1:
-            yield f"  {totals(found.impact)}"
-        yield from _table(found.impact if everything else foremost(found.impact, ROWS))
-        if not everything and len(found.impact) > ROWS:
-            yield f"  … and {len(found.impact) - ROWS:,} more (--all shows them)"
+        if sum(item.measure in _TOTALS for item in assessment.impact) > 1:
+            yield f"  {format_totals(assessment.impact)}"
+        yield from _format_table(
+            assessment.impact if everything else foremost(assessment.impact, ROWS)
+        )
+        if not everything and len(assessment.impact) > ROWS:
+            yield f"  … and {len(assessment.impact) - ROWS:,} more (--all shows them)"
         yield f"  {_COUNTED}"
-    elif is_harmless(found):
+    elif is_harmless(assessment):
         yield from ("", result_heading, f"  {NO_IMPACT}")
         if damaged:
             yield f"  {_DAMAGE_WITHOUT_IMPACT}"
-    recovers = any(str(step.command).startswith("inspect-db recover ") for step in found.way_out)
-    if recovers and (found.impact or is_harmless(found)):
+    recovers = any(
+        str(step.command).startswith("inspect-db recover ") for step in assessment.way_out
+    )
+    if recovers and (assessment.impact or is_harmless(assessment)):
         yield f"  {_RENUMBERED}"
-    if first:
-        yield from ("", "Before you start a broker here", *_offered(first))
-    yield from overdue
-    if found.way_out:
+    if host_fixes:
+        yield from ("", "Before you start a broker here", *_format_each_offer(host_fixes))
+    yield from before_steps
+    if assessment.way_out:
         yield from ("", "Recovery steps")
-    for number, step in enumerate(found.way_out, 1):
+    for number, step in enumerate(assessment.way_out, 1):
         text = f"{step.text} {step.without}" if step.without else step.text
         yield from _format_step(f"{number}.", text, step.command)
 
@@ -175,80 +186,82 @@ def _format_step(label: str, text: str, command: str | None) -> Iterator[str]:
         yield Command(f"{indent}    {command}")
 
 
-def of_offers(offers: Sequence[Offer], *, everything: bool) -> Iterator[str]:
-    """The section with the commands that no script may run unasked, after an empty line."""
+def format_offers(offers: Sequence[Offer], *, everything: bool) -> Iterator[str]:
+    """Yield the section with the optional steps, after an empty line."""
     if offers:
         yield from ("", _OPTIONAL)
-    yield from _first_offers(offers, len(offers) if everything else OFFERS)
+    yield from _format_first_offers(offers, len(offers) if everything else OFFERS)
 
 
-def of_overdue(offers: Sequence[Offer], advice: str, *, everything: bool) -> Iterator[str]:
-    """The section with the topics that have a long overdue segment, after an empty line."""
+def format_overdue(offers: Sequence[Offer], advice: str, *, everything: bool) -> Iterator[str]:
+    """Yield the section about segments that retention will soon delete, after an empty line."""
     if offers:
         yield from ("", _OVERDUE)
-        yield from _first_offers(offers, len(offers) if everything else ROWS)
+        yield from _format_first_offers(offers, len(offers) if everything else ROWS)
         yield f"  {advice}"
 
 
-def _first_offers(offers: Sequence[Offer], count: int) -> Iterator[str]:
-    yield from _offered(offers[:count])
+def _format_first_offers(offers: Sequence[Offer], count: int) -> Iterator[str]:
+    yield from _format_each_offer(offers[:count])
     if len(offers) > count:
         yield f"  … and {len(offers) - count:,} more (--all shows them)"
 
 
-def _offered(offers: Sequence[Offer]) -> Iterator[str]:
+def _format_each_offer(offers: Sequence[Offer]) -> Iterator[str]:
     for item in offers:
         yield from _format_step("-", item.text, item.command)
 
 
-def reminder(offers: Sequence[Offer]) -> str:
-    """One line about the offers, for the end of a page whose beginning has left the screen."""
+def format_reminder(offers: Sequence[Offer]) -> str:
+    """Return one line that points to the optional steps, for the end of a long report."""
     kinds = {item.kind for item in offers}
-    due = [words for kind, words in _FIRST.items() if kind in kinds]
-    said = [f"Before you start a broker here, {' and '.join(due)}."] * bool(due)
+    fixes = [words for kind, words in _HOST_FIXES.items() if kind in kinds]
+    sentences = [f"Before you start a broker here, {' and '.join(fixes)}."] * bool(fixes)
     if "overdue_segment" in kinds:
-        said.append(f'A broker will delete old records: see "{_OVERDUE}".')
+        sentences.append(f'A broker will delete old records: see "{_OVERDUE}".')
     if "unproven_positions" in kinds:
-        said.append(
+        sentences.append(
             f'Consumers can reprocess fewer records: see "{_OPTIONAL}" before you start them.'
         )
     elif any(item.copy for item in offers):
-        said.append(f'A backup differs from the directory: see "{_OPTIONAL}".')
-    return " ".join(said)
+        sentences.append(f'A backup differs from the directory: see "{_OPTIONAL}".')
+    return " ".join(sentences)
 
 
-def answer(found: Assessment) -> str:
-    """The cost in one line, for the end of a page whose beginning has left the screen."""
-    number = _step_for_offsets(found)
-    if is_harmless(found) and not number:
+def answer(assessment: Assessment) -> str:
+    """Return the impact in one line, for the end of a long report."""
+    number = _find_offsets_step(assessment)
+    if is_harmless(assessment) and not number:
         return NO_IMPACT
-    said = [totals(found.impact)]
-    if is_harmless(found):
-        said = ["No lost records detected."]
-    again = any(item.measure == "read_again" for item in found.impact)
-    if again:
+    sentences = [format_totals(assessment.impact)]
+    if is_harmless(assessment):
+        sentences = ["No lost records detected."]
+    has_redeliveries = any(item.measure == "read_again" for item in assessment.impact)
+    if has_redeliveries:
         more = f", more if you do not restore offsets (step {number})" if number else ""
-        said.append(f"Consumers may reprocess records{more}.")
+        sentences.append(f"Consumers may reprocess records{more}.")
     elif number:
-        said.append(f"Restore offsets (step {number}), or consumers will reprocess records.")
-    return " ".join(filter(None, said))
+        sentences.append(f"Restore offsets (step {number}), or consumers will reprocess records.")
+    return " ".join(filter(None, sentences))
 
 
-def _step_for_offsets(found: Assessment) -> int | None:
-    """The number of the step on which the figures of the groups depend."""
-    return next((number for number, step in enumerate(found.way_out, 1) if step.without), None)
+def _find_offsets_step(assessment: Assessment) -> int | None:
+    """Return the number of the step that restores the consumer offsets, if there is one."""
+    return next((number for number, step in enumerate(assessment.way_out, 1) if step.without), None)
 
 
 def foremost(rows: Sequence[Impact], count: int) -> list[Impact]:
-    """The largest figures of each measure in turn, so that no measure is hidden."""
-    ranks, seen = {}, dict.fromkeys(MEASURES, 0)
-    for at in sorted(range(len(rows)), key=lambda at: -(rows[at].records or 0)):
-        ranks[at] = seen[rows[at].measure] = seen[rows[at].measure] + 1
-    return [rows[at] for at in sorted(sorted(ranks, key=ranks.__getitem__)[:count])]
+    """Pick ``count`` rows, taking the largest of each measure in turn so that none is hidden."""
+    ranks, count_by_measure = {}, dict.fromkeys(MEASURES, 0)
+    for index in sorted(range(len(rows)), key=lambda index: -(rows[index].records or 0)):
+        ranks[index] = count_by_measure[rows[index].measure] = (
+            count_by_measure[rows[index].measure] + 1
+        )
+    return [rows[index] for index in sorted(sorted(ranks, key=ranks.__getitem__)[:count])]
 
 
-def _table(rows: Sequence[Impact]) -> Iterator[str]:
-    cells = [(safe_text(subject(it), 2 * _NAME), what(it), figure(it)) for it in rows]
-    left, middle, right = (max(display_width(row[at]) for row in cells) for at in range(3))
+def _format_table(rows: Sequence[Impact]) -> Iterator[str]:
+    cells = [(safe_text(subject(item), 2 * _NAME_WIDTH), what(item), figure(item)) for item in rows]
+    left, middle, right = (max(display_width(row[column]) for row in cells) for column in range(3))
     for name, measure, number in cells:
-        yield f"  {padded(name, min(left, _NAME))}  {measure:<{middle}}  {number:>{right}}"
+        yield f"  {padded(name, min(left, _NAME_WIDTH))}  {measure:<{middle}}  {number:>{right}}"

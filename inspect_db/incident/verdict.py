@@ -1,4 +1,7 @@
-"""The verdict with its incident, as JSON for programs and as text for people.
+"""Compute the full verdict of ``inspect-db verdict``, and format it as JSON or as text.
+
+The full verdict is the result of the startup check with its assessment: the incidents, the impact
+and the recovery steps (``way_out``). ``offers`` are optional steps.
 
 The JSON format is stable::
 
@@ -66,7 +69,7 @@ _REFERRAL: Final = re.compile(
 )
 #: The number of differences and of losses of keys that are shown without ``--all``.
 _DIFFERENCES: Final = 3
-_UNCHOSEN: Final = (
+_UNRESOLVED_DIFFERENCE_ADVICE: Final = (
     "Only the application can tell which record is right. `inspect-db salvage` with the same "
     "--fill-from saves both, and puts the backup's record in differing/."
 )
@@ -82,9 +85,9 @@ def assessed(
     fill_from: Sequence[str] = (),
     config_file: str | None = None,
 ) -> Judgement:
-    """Like :func:`inspect_db.check.judgement.judge`, with the assessment. Raises :class:`Failure`.
+    """Run the startup check and assess its result. Raises :class:`Failure`.
 
-    ``settings`` are from the broker's ``config_file``. ``fill_from`` names backups.
+    ``settings`` are from the broker's ``config_file``. ``fill_from`` lists backups.
     """
     if source.kind in {"database", "reports"}:
         if fill_from:
@@ -93,30 +96,36 @@ def assessed(
     with examined(source.log_directory(), config, as_of) as (evidence, plan):
         if is_incremental(plan):
             return Judgement.of(plan)  # files are missing from the archive, not from the broker
-        found, offers, behind, scrub = _explained(
+        result, offers, behind_backup, scrub = _assess_safely(
             evidence, plan, config, settings or {}, fill_from, config_file
         )
-        if not (found.impact or offers):  # which would say more about the same records
+        if not (result.impact or offers):  # which would say more about the same records
             offers = tuple(
                 retention.offer_backup(
                     plan, has_config=bool(config_file), has_backups=bool(fill_from)
                 )
             )
         if not evidence.location.is_copy:
-            here = list(host_checks.offers(evidence, plan, settings or {}, config_file))
-            if denial := host_checks.explain_denial(plan, found, here):
-                found, offers, behind = denial, (), False
-            offers = (*here, *offers, *retention.offers(evidence, plan, settings or {}))
+            host_offers = list(host_checks.check_host(evidence, plan, settings or {}, config_file))
+            if denial := host_checks.explain_denial(plan, result, host_offers):
+                result, offers, behind_backup = denial, (), False
+            offers = (
+                *host_offers,
+                *offers,
+                *retention.warn_of_overdue_segments(evidence, plan, settings or {}),
+            )
         judged = Judgement.of(plan)
-        return replace(judged, assessment=found, offers=offers, behind_copy=behind, scrub=scrub)
+        return replace(
+            judged, assessment=result, offers=offers, behind_copy=behind_backup, scrub=scrub
+        )
 
 
 def assessment(evidence: LogDirectory, plan: Plan, config: StartupConfig | None) -> Assessment:
-    """The incident, the impact and the way out. If nothing has happened, no log is read."""
-    return _explained(evidence, plan, config, {}, (), None)[0]
+    """Return the incidents, impact and recovery steps. If nothing has happened, no log is read."""
+    return _assess_safely(evidence, plan, config, {}, (), None)[0]
 
 
-def _explained(
+def _assess_safely(
     evidence: LogDirectory,
     plan: Plan,
     config: StartupConfig | None,
@@ -124,31 +133,32 @@ def _explained(
     fill_from: Sequence[str],
     config_file: str | None,
 ) -> tuple[Assessment, tuple[Offer, ...], bool, Scrub]:
+    """Return the fields of :func:`assess.assess`. A bug there becomes an incident, not an error."""
     try:
         if not (
-            fill_from or causes.incidents_of(plan, ()) or conflicts.named_like_copies(evidence)
+            fill_from or causes.incidents_of(plan, ()) or conflicts.find_conflict_copies(evidence)
         ):
             return Assessment(), (), False, Scrub()
         from inspect_db.incident.assess import assess
         from inspect_db.incident.way_out import CommandContext
 
-        at = CommandContext(
+        context = CommandContext(
             plan.log_dir, settings, fill_from, evidence.location.is_copy, config_file
         )
         with stage("computing the impact"):
-            result = assess(evidence, plan, config, at)
+            result = assess(evidence, plan, config, context)
         return result.assessment, result.offers, result.behind_copy, result.scrub or Scrub()
     except Failure:
         raise
     except Exception as error:  # a bug in the explanation must not cost the verdict
         # The tests turn this warning into an error.
         warnings.warn(f"{UNEXPLAINED}: {error!r:.200}", RuntimeWarning, stacklevel=1)
-        said = (
+        message = (
             "Because of a bug, the causes, the impact and the recovery steps are missing: "
             f"{error!r:.200}"
         )
         unknown = Impact(measure="possibly_missing", records=None, precision="unknown")
-        incident = Incident("unknown", f"{said}. Please report it.")
+        incident = Incident("unknown", f"{message}. Please report it.")
         return Assessment((incident,), (unknown,)), (), False, Scrub()
 
 
@@ -250,10 +260,12 @@ def verdict_json(judged: Judgement | Plan) -> dict[str, Any]:
     }
 
 
-def assessment_json(found: Assessment | None) -> dict[str, Any]:
-    """The members ``incidents``, ``impact`` and ``way_out``. They are null if they are unknown."""
+def assessment_json(assessment: Assessment | None) -> dict[str, Any]:
+    """The fields ``incidents``, ``impact`` and ``way_out``. They are null if they are unknown."""
     return {
-        name: None if found is None else list(map(msgspec.structs.asdict, getattr(found, name)))
+        name: None
+        if assessment is None
+        else list(map(msgspec.structs.asdict, getattr(assessment, name)))
         for name in Assessment.__struct_fields__
     }
 
@@ -262,89 +274,91 @@ def assessment_json(found: Assessment | None) -> dict[str, Any]:
 
 
 def page(judged: Judgement, *, everything: bool = False) -> Iterator[str]:
-    """The verdict as lines of text. If they do not fit a small terminal, they end with the answer.
+    """Yield the verdict as lines of text. A long report ends with a one-line summary.
 
     If the verdict comes from a database, the first line says when the database was built.
     """
-    lines, found = list(_lines(judged, everything=everything)), judged.assessment
+    lines, result = list(_format_report(judged, everything=everything)), judged.assessment
     yield from lines
     if not fits_one_screen(lines):
         yield ""
-        answer = verdict_text.answer(judged, may_lack=judged.data_may_be_missing)
-        cost = text.answer(found) if found else ""
-        yield f"{answer.partition(':')[0]}. {cost}" if cost else answer
-        if reminder := text.reminder(judged.offers):
+        headline = verdict_text.format_headline(judged, may_lack=judged.data_may_be_missing)
+        impact = text.answer(result) if result else ""
+        yield f"{headline.partition(':')[0]}. {impact}" if impact else headline
+        if reminder := text.format_reminder(judged.offers):
             yield reminder
 
 
-def _lines(judged: Judgement, *, everything: bool) -> Iterator[str]:
+def _format_report(judged: Judgement, *, everything: bool) -> Iterator[str]:
     if judged.built_at is not None:
         log_dir = safe_text(judged.log_dir)
         yield f"From a database that was built at {judged.built_at} from {log_dir}."
         yield "The directory may be different now."
         yield ""
-    found = judged.assessment
+    result = judged.assessment
     yield from host_checks.announce_shortage(judged.offers)
-    yield from verdict_text.opening(judged, may_lack=judged.data_may_be_missing)
-    if found is None:
-        yield from verdict_text.details(judged, everything=everything)
+    yield from verdict_text.format_opening(judged, may_lack=judged.data_may_be_missing)
+    if result is None:
+        yield from verdict_text.format_details(judged, everything=everything)
         if judged.built_at is not None and judged.verdict != "starts_clean":
             yield from ("", text.NOT_STORED)
         return
-    numbered = {step.command for step in found.way_out if step.command}
-    first = [
-        it for it in judged.offers if it.kind in host_checks.KINDS and it.command not in numbered
+    numbered = {step.command for step in result.way_out if step.command}
+    host_fixes = [
+        item
+        for item in judged.offers
+        if item.kind in host_checks.KINDS and item.command not in numbered
     ]
-    late = [item for item in judged.offers if item.kind == retention.KIND]
-    section = text.of_overdue(late, retention.ADVICE, everything=everything)
+    overdue = [item for item in judged.offers if item.kind == retention.KIND]
+    section = text.format_overdue(overdue, retention.ADVICE, everything=everything)
     compared = list(_describe_scrub(judged.scrub, everything=everything))
     # The differences must be read before the steps that decide them.
     if judged.scrub.has_findings:
         section = chain(compared, section)
-    yield from text.lines(
-        found,
+    yield from text.format_assessment(
+        result,
         everything=everything,
-        first=first,
-        overdue=section,
+        host_fixes=host_fixes,
+        before_steps=section,
         damaged=judged.verdict == "starts_with_damage",
     )
-    if not judged.scrub.has_findings and (everything or not found.incidents):
+    if not judged.scrub.has_findings and (everything or not result.incidents):
         yield from compared
-    others = [
+    optional_steps = [
         item for item in judged.offers if item.kind not in {*host_checks.KINDS, retention.KIND}
     ]
-    yield from text.of_offers(others, everything=everything)
-    if everything or any(item.kind == "unknown" for item in found.incidents):
-        for line in verdict_text.details(judged, everything=everything):
-            yield _REFERRAL.sub(r"\1 recovery steps above", line) if found.way_out else line
+    yield from text.format_offers(optional_steps, everything=everything)
+    if everything or any(item.kind == "unknown" for item in result.incidents):
+        for line in verdict_text.format_details(judged, everything=everything):
+            yield _REFERRAL.sub(r"\1 recovery steps above", line) if result.way_out else line
     else:
-        told = " ".join(item.text for item in found.incidents)
+        incident_texts = " ".join(item.text for item in result.incidents)
         for line in verdict_text.briefly(judged):
             code, _, where = line.partition(" in ")
-            yield code if where and ", " not in code and f" {where}:" in told else line
+            yield code if where and ", " not in code and f" {where}:" in incident_texts else line
 
 
 def _describe_scrub(scrub: Scrub, *, everything: bool) -> Iterator[str]:
-    """The section about the comparison with the named backups, after an empty line."""
+    """Yield the section about the comparison with the backups, after an empty line."""
     if scrub.comparisons:
         yield from ("", f"Comparison with the backup{'s' * (len(scrub.comparisons) > 1)}")
     differences = [
-        f"{it.topic}/{it.partition}: {describe_difference(it)}. "
+        f"{item.topic}/{item.partition}: {describe_difference(item)}. "
         + (
             "A recovery takes the backup's record."
-            if it.replaced
-            else f"A recovery keeps the directory's record, because {it.reason}."
+            if item.replaced
+            else f"A recovery keeps the directory's record, because {item.reason}."
         )
-        for it in sorted(scrub.differences, key=lambda item: item.replaced)
+        for item in sorted(scrub.differences, key=lambda item: item.replaced)
     ]
     losses = [
-        f"{it.topic}/{it.partition} is missing {describe_loss(it)}. "
+        f"{item.topic}/{item.partition} is missing {describe_loss(item)}. "
         + (
             "A recovery restores them."
-            if it.restored
-            else f"A recovery does not restore them, because {it.reason}."
+            if item.restored
+            else f"A recovery does not restore them, because {item.reason}."
         )
-        for it in scrub.lost_keys
+        for item in scrub.lost_keys
     ]
     for lines in (differences, losses):
         shown = lines if everything else lines[:_DIFFERENCES]
@@ -352,7 +366,7 @@ def _describe_scrub(scrub: Scrub, *, everything: bool) -> Iterator[str]:
         if len(lines) > len(shown):
             yield f"  … and {len(lines) - len(shown):,} more (--all shows them)"
     if not all(item.replaced for item in scrub.differences):
-        yield f"  {_UNCHOSEN}"
+        yield f"  {_UNRESOLVED_DIFFERENCE_ADVICE}"
     for item in scrub.comparisons:
         equal = ", and none differs" * bool(item.compared and not scrub.differences)
         yield (

@@ -1,4 +1,9 @@
-"""The steps of each route. Commands are for a POSIX shell with GNU tools."""
+"""Write the recovery steps: the text and the shell command of each one.
+
+``assess`` decides which procedure a directory needs, and calls these functions for its steps. There
+are two main procedures: keep the directory (perhaps after small repairs), or recover its records
+into a new directory and install that. Commands are for a POSIX shell with GNU tools.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,10 @@ from inspect_db.salvage.orphans import Orphan
 
 @dataclass(frozen=True, slots=True)
 class CommandContext:
-    """What the commands depend on. ``settings`` are from the configuration file ``config``."""
+    """The paths and settings that appear in the printed commands.
+
+    ``settings`` are from the configuration file ``config``. ``fill_from`` lists the user's backups.
+    """
 
     log_dir: str
     settings: Mapping[str, Any] = field(default_factory=dict)
@@ -46,31 +54,31 @@ class CommandContext:
     config: str | None = None
 
     def path(self, relative: str) -> str:
-        """A quoted path in the log directory."""
+        """Return a path in the log directory, quoted for the shell."""
         return quote(os.path.join(self.log_dir, relative))
 
-    def place(self, need: Need, *, above_first: bool = False) -> str:
-        """The folder for new files. Raises :class:`places.NoPlace`."""
+    def choose_directory(self, need: Need, *, above_first: bool = False) -> str:
+        """Choose the directory for new files. Raises :class:`output_folder.NoPlace`."""
         return output_folder.choose(
             self.log_dir, need, self.settings, self.fill_from, above_first=above_first
         )
 
     def new_path(self, ending: str, need: Need) -> str:
-        """An unused path in :meth:`place`."""
-        return new_paths(os.path.realpath(self.log_dir), self.place(need), [ending])[0]
+        """Return an unused path that ends with ``ending``, in the directory for new files."""
+        return new_paths(os.path.realpath(self.log_dir), self.choose_directory(need), [ending])[0]
 
-    def beside(self, evidence: Evidence) -> cutover.Beside:
-        """The paths of the recovery that the way out makes. Raises :class:`places.NoPlace`."""
+    def choose_recovery_paths(self, evidence: Evidence) -> cutover.Beside:
+        """Choose unused paths for a recovery. Raises :class:`output_folder.NoPlace`."""
         return cutover.Beside.unused(
             self.new_path("recovered", output_folder.of_recovery(evidence))
         )
 
 
-REPEAT: Final = Step("Run `inspect-db verdict` again.")
-_DATED: Final = re.compile(r"positions-([0-9-]+|undated)\.json")
+RERUN_VERDICT: Final = Step("Run `inspect-db verdict` again.")
+_DATED_POSITIONS_FILE: Final = re.compile(r"positions-([0-9-]+|undated)\.json")
 _FROM_START: Final = "If you skip this step, consumers read their topics from the beginning."
-#: For a guard whose record cannot be read. Nothing else names the new directory.
-_UNSEEN_POSITIONS: Final = Step(
+#: For an in-progress marker that cannot be read. Nothing else has the path of the new directory.
+_RESTORE_OFFSETS_IF_RECOVERED: Final = Step(
     f"{cutover.RESTORE_OFFSETS} This is necessary only if `inspect-db recover` built the new "
     "directory, because it then has no committed offsets. The command is in NEW_DIR-report.txt.",
     owner=True,
@@ -78,16 +86,20 @@ _UNSEEN_POSITIONS: Final = Step(
 )
 
 
-def look_for_copies(at: CommandContext) -> Step:
-    """The first step if records are lost and the user has named no copy."""
+def suggest_backup(context: CommandContext) -> Step:
+    """Return the hint for a user who may have lost records and has passed no backup."""
     return Step(
         "Look for a backup, which may contain the missing data. If you have one, run "
         "`inspect-db verdict` again with `--fill-from BACKUP` before you continue."
     )
 
 
-def with_hints(hints: Sequence[Step], steps: Sequence[Step]) -> tuple[Step, ...]:
-    """In a recovery, the hints join the first step, so that ``recover`` has the same numbers."""
+def add_hints(hints: Sequence[Step], steps: Sequence[Step]) -> tuple[Step, ...]:
+    """Put hints about backups in front of the steps.
+
+    In a recovery, the hints are added to the text of the first step instead, so that the steps have
+    the same numbers as those that ``recover`` prints.
+    """
     if cutover.NEW_BACKUP not in steps:
         return (*hints, *steps)
     if not hints:
@@ -100,22 +112,23 @@ def with_hints(hints: Sequence[Step], steps: Sequence[Step]) -> tuple[Step, ...]
 
 
 def add_after_stop(step: Step, steps: Sequence[Step]) -> list[Step]:
-    """Begin a route with ``step``, which needs a stopped broker.
+    """Put ``step``, which needs a stopped broker, in front of ``steps``.
 
-    In a recovery, it joins the first step, so that ``recover`` has the same numbers. That route is
-    only for a directory that no broker is using, so the command that stops one can be mere text.
+    In a recovery, it is merged into the first step, so that the steps have the same numbers as
+    those that ``recover`` prints. A recovery is advised only for a directory that no broker is
+    using, so the command that stops the broker can be part of the text.
     """
-    stop = next((it for it in steps if it.command == STOP.command), STOP)
-    rest = [it for it in steps if it != stop]
+    stop = next((item for item in steps if item.command == STOP.command), STOP)
+    rest = [item for item in steps if item != stop]
     if cutover.NEW_BACKUP not in rest:
-        return with_starts([stop, step, *rest])
+        return add_start_steps([stop, step, *rest])
     stop_text = stop.text.removesuffix(":")
     text = f"{stop_text} with `{stop.command}`. {step.text}"
     return [structs.replace(step, text=text), *rest]
 
 
-def elsewhere(*, restored: bool) -> Step:
-    """The route for an archive, whose commands depend on the paths of the broker's machine."""
+def step_for_archive(*, restored: bool) -> Step:
+    """Return the only step for an archive, which lacks the paths that commands would need."""
     if restored:
         return Step(
             "Build a recovered directory from this archive with "
@@ -129,8 +142,8 @@ def elsewhere(*, restored: bool) -> Step:
     )
 
 
-def own_advice(item: Finding) -> Step:
-    """The step for a finding that no route covers."""
+def step_for_finding(item: Finding) -> Step:
+    """Return the step for a finding that needs a manual fix."""
     where = item.path or "the log directory"
     if "not_regular" in item.code or item.code.endswith("not_directory"):
         return Step(
@@ -140,57 +153,65 @@ def own_advice(item: Finding) -> Step:
     return Step(f"Solve the problem with {where}. {item.action}")
 
 
-def remove_empty(at: CommandContext, paths: Sequence[str]) -> Step:
-    """Remove the logs of partitions that a broker had created, but not yet declared."""
+def remove_empty(context: CommandContext, paths: Sequence[str]) -> Step:
+    """Return the step that removes the empty logs of partitions that were never declared."""
     return Step(
         "Remove the empty logs of the partitions that the broker had not finished adding.",
-        f"find {' '.join(map(at.path, paths))} -maxdepth 0 -type f -empty -delete",
+        f"find {' '.join(map(context.path, paths))} -maxdepth 0 -type f -empty -delete",
     )
 
 
-def undo(at: CommandContext, renames: Sequence[Rename]) -> Step:
-    """Give files their names back. If two have swapped names, all are moved aside first."""
-    aside = ".renaming" * bool({it.found for it in renames} & {it.original for it in renames})
-    first, then = [], []
+def revert_renames(context: CommandContext, renames: Sequence[Rename]) -> Step:
+    """Return the step that reverts renames. Files with swapped names are moved aside first."""
+    temp_suffix = ".renaming" * bool(
+        {item.found for item in renames} & {item.original for item in renames}
+    )
+    preparations, moves = [], []
     for item in renames:
-        found = item.found
+        path = item.found
         if item.packed:
-            first.append(f"{UNPACK[item.packed]} {at.path(found)}")
-            found = os.path.splitext(found)[0]
-        if aside:
-            first.append(f"mv -T {at.path(found)} {at.path(found + aside)}")
-        if found + aside != item.original:
-            then.append(f"mv -T {at.path(found + aside)} {at.path(item.original)}")
-    return Step("Undo the rename. The startup check then passes.", " && ".join(first + then))
+            preparations.append(f"{UNPACK[item.packed]} {context.path(path)}")
+            path = os.path.splitext(path)[0]
+        if temp_suffix:
+            preparations.append(f"mv -T {context.path(path)} {context.path(path + temp_suffix)}")
+        if path + temp_suffix != item.original:
+            moves.append(f"mv -T {context.path(path + temp_suffix)} {context.path(item.original)}")
+    return Step(
+        "Undo the rename. The startup check then passes.", " && ".join(preparations + moves)
+    )
 
 
-def archive(at: CommandContext, topic: str, records: int, size: int) -> Iterator[Step]:
-    """Move an orphan of ``size`` bytes out of the log directory, and save its records first."""
-    saved, _, move = _archiving(at, topic, records, size)
+def archive_orphan(context: CommandContext, topic: str, records: int, size: int) -> Iterator[Step]:
+    """Yield the steps that save the records of an orphan and move its ``size`` bytes away."""
+    saved, _, move = _plan_archiving(context, topic, records, size)
     if records:
         yield Step(
             f'Save the {counted(records, "record")} of "{topic}". If nobody has deleted this '
             "topic, run `cursus restore` on the saved directory after you start the broker. "
             "That brings the topic back.",
-            f"inspect-db salvage {quote(at.log_dir)} --topic {quote(topic)} -o {saved} "
+            f"inspect-db salvage {quote(context.log_dir)} --topic {quote(topic)} -o {saved} "
             "|| [ $? -eq 3 ]",
         )
     yield Step(f'Move "{topic}" out of the log directory.', move)
 
 
-def delete_groups(at: CommandContext, topic: str, groups: Iterable[GroupState]) -> Iterator[Step]:
-    """Free the name of an archived orphan. ``groups`` are all groups that a broker loads.
+def delete_groups(
+    context: CommandContext, topic: str, groups: Iterable[GroupState]
+) -> Iterator[Step]:
+    """Yield the step that deletes the groups of an archived orphan, so that its name can be reused.
 
     The command has no ``--yes``, so it deletes nothing if it reaches a broker that has the topic.
     """
-    readers = [it for it in groups if topic_matches(it.topic, topic)]
-    if not (names := sorted(it.name for it in readers if topic in {it.topic, *it.offsets})):
+    readers = [group for group in groups if topic_matches(group.topic, topic)]
+    if not (
+        names := sorted(group.name for group in readers if topic in {group.topic, *group.offsets})
+    ):
         return
-    command = f"cursus topic delete{addresses(at.settings)[0]} -- {quote(topic)}"
+    command = f"cursus topic delete{addresses(context.settings)[0]} -- {quote(topic)}"
     reason = (
         f"The broker cannot create or restore the topic while it has the groups {listed(names)}."
     )
-    if patterns := sorted(it.name for it in readers if it.topic != topic):
+    if patterns := sorted(group.name for group in readers if group.topic != topic):
         yield Step(
             f'Decide whether you need the topic "{topic}" again. {reason} If you need it, run '
             f"`{command}` to delete them. That can also delete the offsets of {listed(patterns)} "
@@ -201,18 +222,22 @@ def delete_groups(at: CommandContext, topic: str, groups: Iterable[GroupState]) 
         yield Step(
             f'Delete the groups of "{topic}". {reason} If you restore the topic, `cursus restore` '
             "registers them again, and prints the command that restores their offsets."
-            + cutover.about_connecting(at.settings),
+            + cutover.advise_on_connection(context.settings),
             command,
         )
 
 
-def archive_copy(at: CommandContext, folder: Orphan, size: int) -> Iterator[Step]:
-    """Like :func:`archive`. A salvage trusts the name in the records only outside the directory."""
-    saved, moved, move = _archiving(at, folder.folder, folder.only_here, size)
-    then = "It is only a copy, so you may then delete it."
+def archive_copy(context: CommandContext, folder: Orphan, size: int) -> Iterator[Step]:
+    """Yield the steps that move a stray copy of a topic away, and then save its records.
+
+    The order is the reverse of :func:`archive_orphan`, because ``salvage`` trusts the topic name in
+    the records only outside a log directory.
+    """
+    saved, moved, move = _plan_archiving(context, folder.folder, folder.only_here, size)
+    advice = "It is only a copy, so you may then delete it."
     if folder.answer != "only a copy":
-        then = "Do not delete it."
-    yield Step(f'Move "{folder.folder}" out of the log directory. {then}', move)
+        advice = "Do not delete it."
+    yield Step(f'Move "{folder.folder}" out of the log directory. {advice}', move)
     if folder.only_here:
         yield Step(
             f'Save its records. The topic "{folder.topic}" is missing '
@@ -223,23 +248,27 @@ def archive_copy(at: CommandContext, folder: Orphan, size: int) -> Iterator[Step
         )
 
 
-def _archiving(at: CommandContext, topic: str, records: int, size: int) -> tuple[str, str, str]:
-    """The quoted paths of the salvage and of the moved folder, and the command that moves it."""
-    real = os.path.realpath(at.log_dir)
+def _plan_archiving(
+    context: CommandContext, topic: str, records: int, size: int
+) -> tuple[str, str, str]:
+    """Return the quoted paths of the saved records and the moved topic, and the move command."""
+    real = os.path.realpath(context.log_dir)
     need = Need(cutover.saved_size(size) if records else 0, size)
-    folder = at.place(need, above_first=output_folder.can_rename(real, os.path.dirname(real)))
-    copied = not output_folder.can_rename(at.log_dir, folder)
+    folder = context.choose_directory(
+        need, above_first=output_folder.can_rename(real, os.path.dirname(real))
+    )
+    copied = not output_folder.can_rename(context.log_dir, folder)
     saved, target = new_paths(real, folder, (f"{topic[:100]}-saved", "orphans"))
     # Outside a terminal, its JSON has a problem for each record. Errors go to stderr.
     move = (
-        f"cursus-storage orphan archive --log-dir {quote(at.log_dir)} "
+        f"cursus-storage orphan archive --log-dir {quote(context.log_dir)} "
         f"--archive-dir {quote(target)} --topic={quote(topic)}{' --copy' * copied} >/dev/null"
     )
     return quote(saved), quote(os.path.join(target, topic)), move
 
 
-def about_groups_ahead(groups: Sequence[str]) -> Step:
-    """No command lowers a committed offset, so the application's owner has to choose."""
+def step_for_groups_ahead(groups: Sequence[str]) -> Step:
+    """Return the step for groups whose offset is beyond the log end. No command can lower it."""
     return Step(
         f"Give the consumers of {listed(groups)} a new group. Otherwise they skip new records, "
         "because their committed offsets are beyond the end of a log. You can also use "
@@ -249,19 +278,21 @@ def about_groups_ahead(groups: Sequence[str]) -> Step:
 
 
 def move_groups(
-    at: CommandContext,
+    context: CommandContext,
     moves: Mapping[str, Mapping[PartitionKey, int]],
-    new: Sequence[str],
-    outrun: Sequence[str],
-    again: int,
+    unregistered: Sequence[str],
+    short_topics: Sequence[str],
+    spared_records: int,
 ) -> Step:
-    """Commit the offsets in ``moves``. The groups in ``new`` are registered first.
+    """Return the step that commits the offsets in ``moves``.
 
-    ``outrun`` names the topics with a log that ends before the proven offset of a group.
+    The groups in ``unregistered`` are registered first. ``short_topics`` have a log that ends
+    before the verified offset of a group. ``spared_records`` is the most records that groups would
+    reprocess without this step.
     """
-    client, commands = addresses(at.settings)[0], []
+    client, commands = addresses(context.settings)[0], []
     for group, offsets in moves.items():
-        if group in new:
+        if group in unregistered:
             topic = quote(next(iter(offsets))[0])
             commands.append(f"cursus group register{client} -- {quote(group)} {topic}")
         commands += [
@@ -273,144 +304,156 @@ def move_groups(
         f"{cutover.RESTORE_OFFSETS} {cutover.ASK_CONSUMER_TEAM} The command moves {listed(moves)} "
         "forward to the offsets that the files or a backup confirm."
     )
-    if outrun:
+    if short_topics:
         remedy = "leave out the topic's resets, and accept that consumers reprocess records"
-        text += f" {positions.warn_of_new_records(outrun, remedy)}."
+        text += f" {positions.warn_of_new_records(short_topics, remedy)}."
     return Step(
-        text + cutover.about_connecting(at.settings),
+        text + cutover.advise_on_connection(context.settings),
         " && ".join(commands),
         owner=True,
-        without=cutover.state_cost(again),
+        without=cutover.describe_skipping(spared_records),
     )
 
 
-def with_starts(given: Iterable[Step]) -> list[Step]:
-    """Complete a route that keeps the directory: whatever it has stopped must start again."""
-    steps = list(given)
-    if REPEAT in steps:
+def add_start_steps(initial_steps: Iterable[Step]) -> list[Step]:
+    """Add the steps that start the broker and the applications, if earlier steps stop them."""
+    steps = list(initial_steps)
+    if RERUN_VERDICT in steps:
         return steps
     if STOP in steps and not any(step.command == START.command for step in steps):
-        later = (at for at, step in enumerate(steps) if step.owner or step == START_APPLICATIONS)
-        steps.insert(next(later, len(steps)), START)
+        after_start = (
+            index for index, step in enumerate(steps) if step.owner or step == START_APPLICATIONS
+        )
+        steps.insert(next(after_start, len(steps)), START)
     waiting = STOP in steps or any(step.owner for step in steps)
     return steps + [START_APPLICATIONS] * (waiting and START_APPLICATIONS not in steps)
 
 
-def obstacle(danger: str) -> Iterator[Step]:
-    """The route if ``cursus replace`` would refuse the directory."""
+def steps_for_obstacle(danger: str) -> Iterator[Step]:
+    """Yield the steps for a directory that ``cursus replace`` would reject."""
     yield Step(f"Make the directory safe to replace. It cannot be replaced yet: {danger}.")
-    yield REPEAT
+    yield RERUN_VERDICT
 
 
-def without_place(error: output_folder.NoPlace) -> tuple[Step, ...]:
-    """The route if its new files can be put nowhere."""
-    return Step(str(error)), REPEAT
+def steps_without_space(error: output_folder.NoPlace) -> tuple[Step, ...]:
+    """Return the steps for the case that no directory can take the new files."""
+    return Step(str(error)), RERUN_VERDICT
 
 
 def recover(
-    at: CommandContext,
-    beside: cutover.Beside,
-    unknown: Sequence[str],
-    borrowed: Iterable[str],
+    context: CommandContext,
+    paths: cutover.Beside,
+    unknown_topics: Sequence[str],
+    backup_warnings: Iterable[str],
     uncompacted: Sequence[access_risks.Risk],
     offsets: cutover.Offsets,
     *,
     older_release: bool,
 ) -> Iterator[Step]:
-    """Build a new directory, and put it into service. The settings of ``unknown`` are lost.
+    """Yield the steps that build a recovered directory and install it.
 
-    ``borrowed`` are the warnings about settings from copies, and ``uncompacted`` the topics that
-    lose their ``compact`` policy.
+    ``unknown_topics`` have lost their settings. ``backup_warnings`` are about settings that come
+    from backups, and ``uncompacted`` lists the topics that lose their ``compact`` policy.
     """
     text = "Build a recovered directory."
     text += "".join(f" {warning}." for warning in access_risks.warnings(uncompacted))
-    if unknown:
+    if unknown_topics:
         text += (
-            f" The settings of {listed(unknown)} are unknown. The default settings give "
+            f" The settings of {listed(unknown_topics)} are unknown. The default settings give "
             "everyone access, and let retention delete old records, even if a topic was compacted."
         )
-    if unknown or uncompacted:
+    if unknown_topics or uncompacted:
         text += (
-            f" To protect a topic, correct {beside.expected} after this step, run the command that "
+            f" To protect a topic, correct {paths.expected} after this step, run the command that "
             "`recover` prints, and continue with its steps."
         )
-    text += "".join(f" Check the result: {warning}." for warning in borrowed)
-    copies = [os.path.abspath(path) for path in at.fill_from]
+    text += "".join(f" Check the result: {warning}." for warning in backup_warnings)
+    copies = [os.path.abspath(path) for path in context.fill_from]
     command = cutover.recover_command(
-        at.log_dir, beside.new_dir, fill_from=copies, config=at.config
+        context.log_dir, paths.new_dir, fill_from=copies, config=context.config
     )
     yield from cutover.list_steps(
-        at.log_dir,
-        beside,
-        at.settings,
+        context.log_dir,
+        paths,
+        context.settings,
         offsets,
         build=Step(text, command),
         older_release=older_release,
-        config=at.config,
+        config=context.config,
     )
 
 
-def start_empty(at: CommandContext, size: int) -> Iterator[Step]:
-    """The route if the directory, of ``size`` bytes, has no topic that a recovery could save."""
-    target = quote(at.new_path("archive", Need(moved=size)))
+def start_empty(context: CommandContext, size: int) -> Iterator[Step]:
+    """Yield the steps that empty a directory of ``size`` bytes that has no topic to save."""
+    target = quote(context.new_path("archive", Need(moved=size)))
     yield STOP
     yield Step(
         "Archive the directory, and empty it. It contains no application topics.",
-        f"cursus replace --log-dir {quote(at.log_dir)} --archive {target} --execute",
+        f"cursus replace --log-dir {quote(context.log_dir)} --archive {target} --execute",
     )
     yield from (START, START_APPLICATIONS)
 
 
-def finish_replace(at: CommandContext, guard: Finding) -> Iterator[Step]:
-    """The rest of the route that an interrupted ``cursus replace`` belongs to."""
+def finish_replace(context: CommandContext, guard: Finding) -> Iterator[Step]:
+    """Yield the steps that finish an interrupted ``cursus replace``, and those that follow it.
+
+    ``guard`` is the finding about the in-progress marker that the command has left.
+    """
     command, source = guard.detail.get("command"), guard.detail.get("source")
-    if at.archived or command is None:
+    if context.archived or command is None:
         yield Step("Rerun the interrupted `cursus replace` with the same arguments.")
-        if not at.archived and guard.detail.get("role") == "log_dir":
-            yield from (START, _UNSEEN_POSITIONS, START_APPLICATIONS)
+        if not context.archived and guard.detail.get("role") == "log_dir":
+            yield from (START, _RESTORE_OFFSETS_IF_RECOVERED, START_APPLICATIONS)
         return
     archive = str(guard.detail["archive"])
-    record = ReplaceRecord("log_dir", at.log_dir, archive, None if source is None else str(source))
-    finish = Step("Finish the replacement.", record.command(at.log_dir, at.config))
-    beside = cutover.Beside(str(source))
-    if source is None or _is_file(beside.report) is False:
+    record = ReplaceRecord(
+        "log_dir", context.log_dir, archive, None if source is None else str(source)
+    )
+    finish = Step("Finish the replacement.", record.command(context.log_dir, context.config))
+    paths = cutover.Beside(str(source))
+    if source is None or _is_file(paths.report) is False:
         yield from (STOP, finish, START, START_APPLICATIONS)
     else:
         yield from (
             STOP,
             Step("Continue with step 3, because the recovered directory is already built."),
             finish,
-            *cutover.after_replace(_owners_steps(at, beside)),
+            *cutover.list_steps_after_replace(_list_offset_steps(context, paths)),
         )
 
 
-def _owners_steps(at: CommandContext, beside: cutover.Beside) -> Iterator[Step]:
-    """The steps for the files of positions that a finished recovery has left."""
-    dated = []
-    outrun: Sequence[str] = ()
+def _list_offset_steps(context: CommandContext, paths: cutover.Beside) -> Iterator[Step]:
+    """Yield a step for each file of consumer offsets that a finished recovery has written."""
+    dated_files = []
+    short_topics: Sequence[str] = ()
     with suppress(OSError, ValueError):
-        report = read_limited(os.path.join(beside.salvage, salvage_report.FILE_NAME))
-        outrun = salvage_report.decode(report).outrun_topics
+        report = read_limited(os.path.join(paths.salvage, salvage_report.FILE_NAME))
+        short_topics = salvage_report.decode(report).outrun_topics
     with suppress(OSError):
-        names = filter(_DATED.fullmatch, names_in(beside.salvage))
-        dated = [os.path.join(beside.salvage, name) for name in names]
-    both = os.path.join(beside.salvage, positions.ALL_NAME)
-    for file in [both] if _is_file(both) else [beside.positions, *dated]:
-        if (seen := _is_file(file)) is False or (file == beside.positions and _moves_nobody(file)):
+        names = filter(_DATED_POSITIONS_FILE.fullmatch, names_in(paths.salvage))
+        dated_files = [os.path.join(paths.salvage, name) for name in names]
+    combined_file = os.path.join(paths.salvage, positions.ALL_NAME)
+    for file in [combined_file] if _is_file(combined_file) else [paths.positions, *dated_files]:
+        if (exists := _is_file(file)) is False or (
+            file == paths.positions and _has_only_zero_offsets(file)
+        ):
             continue
-        origin = "Some offsets come from earlier commits." * (file != beside.positions)
-        step, more = cutover.owners_step(file, at.settings, _FROM_START, origin, outrun), ""
-        if not (seen and os.access(file, os.R_OK)):
-            more = " This account cannot read the file, so use the one that ran the recovery."
-        if seen is None:
-            more += (
-                f" If the file does not exist, or {beside.screen} lists another file, "
+        origin = "Some offsets come from earlier commits." * (file != paths.positions)
+        step, notes = (
+            cutover.build_offsets_step(file, context.settings, _FROM_START, origin, short_topics),
+            "",
+        )
+        if not (exists and os.access(file, os.R_OK)):
+            notes = " This account cannot read the file, so use the one that ran the recovery."
+        if exists is None:
+            notes += (
+                f" If the file does not exist, or {paths.screen} lists another file, "
                 "follow that report."
             )
-        yield structs.replace(step, text=step.text + more)
+        yield structs.replace(step, text=step.text + notes)
 
 
-def _moves_nobody(file: str) -> bool:
+def _has_only_zero_offsets(file: str) -> bool:
     try:
         return not any(item.offset for item in positions.decode(read_limited(file)).positions)
     except (OSError, ValueError):
@@ -418,7 +461,7 @@ def _moves_nobody(file: str) -> bool:
 
 
 def _is_file(path: str) -> bool | None:
-    """``None`` means that this account cannot find out."""
+    """Check whether ``path`` is a regular file. ``None`` means that this account cannot tell."""
     try:
         return stat.S_ISREG(os.stat(path).st_mode)
     except (FileNotFoundError, NotADirectoryError, ValueError):

@@ -25,8 +25,8 @@ def plan(*findings, in_use=False, first_cause=None):
 
 
 def test_the_marks_of_a_crash_are_no_incident_while_a_broker_runs():
-    assert causes.sorted_by_code(plan(PENDING))["crash"] == [PENDING]
-    assert causes.sorted_by_code(plan(PENDING, in_use=True))["crash"] == []
+    assert causes.classify_by_code(plan(PENDING))["crash"] == [PENDING]
+    assert causes.classify_by_code(plan(PENDING, in_use=True))["crash"] == []
 
 
 def test_an_older_manifest_explains_missing_and_undeclared_topics():
@@ -85,6 +85,6 @@ def test_findings_in_another_log_do_not_count_as_more_damage_in_the_named_one():
         ([copy, copy], "(and 2 findings about copy/0)."),
         ([DAMAGE, copy, other], "(and 1 more finding like it, and 2 findings elsewhere)."),
     ]:
-        (incident,) = causes.incidents(current, {"damaged_bytes": [DAMAGE, *more]})
+        (incident,) = causes.describe_incidents(current, {"damaged_bytes": [DAMAGE, *more]})
         assert incident.text.startswith(f"Bytes are damaged. {LOG}: ")
         assert incident.text.endswith(end)

@@ -26,12 +26,14 @@ def row(measure, precision, records, partition=0):
 )
 def test_a_total_is_as_precise_as_its_figures(figures, total):
     rows = [row("destroyed", *figure) for figure in figures]
-    assert text.totals(rows) == f"In total: {total}."
+    assert text.format_totals(rows) == f"In total: {total}."
 
 
 def test_a_shortened_table_hides_no_destroyed_record():
     rows = tuple(row("destroyed", "exact", 3, partition) for partition in range(20))
-    lines = list(text.lines(Assessment((Incident("missing", "Gone."),), rows), everything=False))
+    lines = list(
+        text.format_assessment(Assessment((Incident("missing", "Gone."),), rows), everything=False)
+    )
     assert lines[lines.index("Expected result") + 1].endswith("60 records known to be lost.")
     assert lines[-2] == "  … and 12 more (--all shows them)"
 
@@ -53,7 +55,7 @@ def test_a_total_without_a_bound_does_not_begin_with_one():
         Impact(topic="t", measure="destroyed", records=23, precision="at_most"),
         Impact(topic="t", measure="possibly_missing", records=None, precision="unknown"),
     ]
-    assert text.totals(rows) == (
+    assert text.format_totals(rows) == (
         "In total: an unknown number of records may be lost; in addition, at most 23 records lost."
     )
 
@@ -62,13 +64,14 @@ def test_the_total_agrees_with_a_lower_bound_from_other_files():
     figure = row("possibly_missing", "at_least", 88)
     assert text.what(figure) == "records missing according to other files"
     assert (
-        text.totals([figure]) == "In total: at least 88 records missing according to other files."
+        text.format_totals([figure])
+        == "In total: at least 88 records missing according to other files."
     )
 
 
 def test_a_step_has_its_action_first_then_a_line_for_each_warning_and_then_its_command():
     step = Step('Move "a. b". Run `x . y. z` first.', "true", without="Otherwise it stays.")
-    assert list(text.lines(Assessment(way_out=(step,)), everything=False))[1:] == [
+    assert list(text.format_assessment(Assessment(way_out=(step,)), everything=False))[1:] == [
         "Recovery steps",
         '  1. Move "a. b".',
         "     Run `x . y. z` first.",

@@ -1,8 +1,13 @@
-"""How the commands treat a finding: the words of a line ``traits`` in ``findings.txt``.
+"""Define and parse the traits of findings, which tell the commands how to treat each code.
 
-A word is a :class:`Trait`, ``incident=KIND`` for what the finding shows by itself, or
-``action=KIND`` for what a starting broker does about it. Rules that need the details of a finding
-stay with their command.
+A *finding* is a problem or a fact that the startup check reports about a log directory. Its entry
+in ``findings.txt`` can have a line ``traits``, which ``cursus.catalogue`` passes to
+:func:`parse_traits`. Each word on that line is a :class:`Trait`, ``incident=KIND`` for the probable
+cause of the finding, or ``action=KIND`` for what a broker does about it at startup. Rules that need
+the details of a finding stay with their command.
+
+The *salvage* below is ``inspect-db salvage``, which extracts the readable records from a damaged
+directory.
 """
 
 from __future__ import annotations
@@ -33,9 +38,9 @@ class Trait(StrEnum):
     #: A broker starts, because a crash or a deliberate change can cause it. A loss can cause it
     #: too, so no command may say "clean", "ready" or "complete".
     LOSS_SIGN = auto()
-    #: The same, unless a broker is running, whose writes look alike.
+    #: The same, unless a broker is running, whose unfinished writes look the same.
     LOSS_SIGN_IF_STOPPED = auto()
-    #: The log may be intact, but ends before another file says.
+    #: The log may be intact, but another file refers to an offset beyond its end.
     LOG_TOO_SHORT = auto()
     #: It is damage in a file of snapshots, and says nothing about the log of its partition.
     SNAPSHOTS_ONLY = auto()
@@ -43,7 +48,7 @@ class Trait(StrEnum):
     CHECKSUM_FAILURE = auto()
     #: It is expected in storage of an older release.
     OLDER_FORMAT = auto()
-    #: It follows from a missing manifest, which is no fault before there were manifests.
+    #: It follows from a missing manifest, which is normal for releases that wrote none.
     NEEDS_MANIFEST = auto()
     #: A file ends inside a write. That is a crash, unless another file shows that it was longer.
     TORN_WRITE = auto()
@@ -51,9 +56,9 @@ class Trait(StrEnum):
     AHEAD_OF_LOG = auto()
     #: A broker starts, but consumers stop, fail, or get an offset twice.
     BREAKS_CONSUMERS = auto()
-    #: No route helps until somebody has corrected it.
+    #: No recovery procedure works until somebody has corrected it by hand.
     FIX_BY_HAND = auto()
-    #: All records can be counted before that correction.
+    #: With ``FIX_BY_HAND``: all records can be counted even before the correction.
     HIDES_NO_RECORDS = auto()
     #: The manifest is older than a topic, so it may also declare topics that were deleted since.
     STALE_MANIFEST = auto()
@@ -68,10 +73,10 @@ class Trait(StrEnum):
     #: A broker refuses to start, but all data was read.
     ALL_DATA_READ = auto()
 
-    #: The salvage accounts for it in another way, so a copy can make the salvage complete. It
-    #: counts a gap, compares the end of the log, or marks records or groups as doubtful.
+    #: The salvage accounts for it in another way, so a backup can make the salvage complete. It
+    #: counts a gap, compares the end of the log, or marks records or groups as unverified.
     SALVAGE_COUNTS = auto()
-    #: It follows from a gap, so the salvage reports it until copies have filled the gap.
+    #: It follows from a gap, so the salvage reports it until backups have filled the gap.
     SALVAGE_UNTIL_FILLED = auto()
     #: The salvage reports it as a problem. A finding without one of these three is reported too.
     SALVAGE_REPORTS = auto()
@@ -80,7 +85,7 @@ class Trait(StrEnum):
     TRANSIENT = auto()
     #: It appears when time passes, although no file has changed.
     BY_CLOCK = auto()
-    #: It describes the reader's access or an ignored file, so it is no difference between copies.
+    #: It describes the reader's access or an ignored file, so comparisons of directories skip it.
     NOT_COMPARED = auto()
     #: The digest of a database omits it. Users have written digests down, so a released code must
     #: neither gain nor lose this trait.
@@ -100,7 +105,10 @@ class Treatment:
 
 
 def parse_traits(code: str, effect: str, words: Sequence[str]) -> Treatment:
-    """Raises ``ValueError`` for an unknown word, or if a command would have to guess."""
+    """Parse the ``traits`` line of the finding ``code``.
+
+    Raises ``ValueError`` for an unknown word, or if a trait is missing that a command needs.
+    """
     values: dict[str, str] = {}
     known = {"incident": get_args(IncidentKind), "action": (*ACTION_KINDS, "none")}
     for word in words:

@@ -1,8 +1,14 @@
-"""A scan delivers its records in two types of batches.
+"""The two kinds of batches in which a segment scan hands its records to the caller.
 
-``Batch`` contains decoded records. ``ColumnBatch`` contains columns, and creates record objects
-only when a caller iterates over it. Both give a ``RowBatch`` with the same meaning for the replay,
-but only columns are searched for settled transactions.
+:class:`Batch` holds decoded records. :class:`ColumnBatch` holds one array for each field, and
+creates record objects only when a caller iterates over it. The scanners in ``cursus.evidence``
+create them, and the startup check calls ``to_rows`` to keep only a summary of transactions,
+producers, events and group commits. Both kinds give equivalent summaries, but only ``ColumnBatch``
+packs committed transactions into the compact form of ``completed_transactions``.
+
+Both kinds have the same flags. ``reachable`` is False for records that follow damage in the file,
+which no broker reads. ``older`` marks records of an older upstream release, which wrote them out of
+order. ``estimated`` means that the offsets are only lower bounds.
 """
 
 from __future__ import annotations
@@ -53,34 +59,35 @@ class Batch:
         return replay_rows.columns_of(self._records)
 
     def to_rows(self, *, aggregates: bool = True) -> RowBatch:
-        """Return a batch with only the data that the replay needs."""
-        consumers = self._consumers() if self.segment.internal else None
+        """Summarise the batch for the startup check. ``aggregates`` includes the events."""
+        consumers = self._summarise_consumer_records() if self.segment.internal else None
         if self.segment.deleted:
             return RowBatch(self.segment, self.reachable, len(self), consumers)
         if not self.reachable:
             markers = sum(bool(item.record.transaction_marker) for item in self._records)
             return RowBatch(self.segment, False, len(self), consumers, unreachable_markers=markers)
-        items = self._records
+        records = self._records
         if self.older:
-            items = sorted(items, key=lambda item: item.record.offset)
+            records = sorted(records, key=lambda item: item.record.offset)
         return RowBatch(
             self.segment,
             self.reachable,
             len(self),
             consumers,
-            tuple(replay_rows.transaction_rows_of(items)),
-            replay_rows.producer_runs_of(items),
-            replay_rows.aggregate_events_of(items) if aggregates else NO_EVENTS,
+            tuple(replay_rows.transaction_rows_of(records)),
+            replay_rows.producer_runs_of(records),
+            replay_rows.aggregate_events_of(records) if aggregates else NO_EVENTS,
         )
 
-    def _consumers(self) -> snapshot_runs.ConsumerBatch:
-        items = self._records
+    def _summarise_consumer_records(self) -> snapshot_runs.ConsumerBatch:
+        """Summarise the records of a segment of ``__consumer_offsets``."""
+        records = self._records
         return snapshot_runs.reduce(
-            [item.position for item in items],
-            [item.length for item in items],
-            [item.record.offset for item in items],
-            [item.record.key for item in items],
-            [item.record.payload for item in items],
+            [item.position for item in records],
+            [item.length for item in records],
+            [item.record.offset for item in records],
+            [item.record.key for item in records],
+            [item.record.payload for item in records],
         )
 
 
@@ -115,7 +122,7 @@ class ColumnBatch:
         return self._columns
 
     def to_rows(self, *, aggregates: bool = True) -> RowBatch:
-        """Return a batch with only the data that the replay needs."""
+        """Summarise the batch for the startup check. ``aggregates`` includes the events."""
         consumers = snapshot_runs.of_columns(self._columns) if self.segment.internal else None
         if self.segment.deleted:
             return RowBatch(self.segment, self.reachable, len(self), consumers)
@@ -123,14 +130,14 @@ class ColumnBatch:
             markers = int(self._columns.transaction_marker.present.sum())
             return RowBatch(self.segment, False, len(self), consumers, unreachable_markers=markers)
         columns = self._columns.by_offset() if self.older else self._columns
-        others, finished = completed_transactions.split(columns)
+        remaining, completed = completed_transactions.split(columns)
         return RowBatch(
             self.segment,
             self.reachable,
             len(self),
             consumers,
-            tuple(replay_rows.transaction_rows(others)),
+            tuple(replay_rows.transaction_rows(remaining)),
             replay_rows.producer_runs(columns),
             replay_rows.aggregate_events(columns) if aggregates else NO_EVENTS,
-            settled=finished,
+            settled=completed,
         )

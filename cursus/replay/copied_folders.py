@@ -1,4 +1,9 @@
-"""Report a copied topic directory once, and not once for each of its records."""
+"""Report a copied topic directory once, and not once for each of its records.
+
+Each record stores the name of its topic. So after ``cp -r orders orders.bak``, every record in the
+new directory has a ``record_identity_mismatch`` finding. ``startup`` calls :func:`merge_findings`
+to combine them.
+"""
 
 from __future__ import annotations
 
@@ -16,46 +21,55 @@ MISMATCH: Final = "record_identity_mismatch"
 def merge_findings(findings: Sequence[Finding], scans: Iterable[SegmentScan]) -> list[Finding]:
     """Replace the findings about the copied segments in ``scans`` with one for each directory.
 
-    A segment is copied if all its records are at home in another topic. Any other mismatch can be
+    A segment is copied if all its records belong to one other topic. Any other mismatch can be
     damage, and so keeps its finding and its position.
     """
     copied = {scan.segment.path: (scan, name) for scan in scans if (name := _find_origin(scan))}
     if not copied:
         return list(findings)
-    by_folder: dict[tuple[str, str], list[SegmentScan]] = {}
+    by_directory: dict[tuple[str, str], list[SegmentScan]] = {}
     for scan, name in copied.values():
-        by_folder.setdefault((scan.segment.topic, name), []).append(scan)
+        by_directory.setdefault((scan.segment.topic, name), []).append(scan)
     kept: list[Finding] = []
     for item in findings:
         if item.code != MISMATCH or item.path not in copied:
             kept.append(item)
             continue
         scan, name = copied[item.path]
-        segments = by_folder.get((scan.segment.topic, name), [])
+        segments = by_directory.get((scan.segment.topic, name), [])
         # A finding about a deleted segment is only a note, and cannot stand for live ones.
-        if segments and (not scan.segment.deleted or all(it.segment.deleted for it in segments)):
-            kept.append(_describe_folder(item, name, by_folder.pop((scan.segment.topic, name))))
+        if segments and (
+            not scan.segment.deleted or all(other.segment.deleted for other in segments)
+        ):
+            kept.append(
+                _describe_directory(item, name, by_directory.pop((scan.segment.topic, name)))
+            )
     return kept
 
 
 def count_records(detail: Mapping[str, object]) -> int:
-    """The number of records for which a finding with this detail stands."""
+    """Return the number of records that a finding with this ``detail`` covers."""
     return cast("int", detail.get("records", detail.get("repeated", 1)))
 
 
 def _find_origin(scan: SegmentScan) -> str | None:
     """The topic from which a whole segment was copied, or ``None``."""
     details = [item.detail for item in scan.findings if item.code == MISMATCH]
-    homes = {(it["found_topic"], it["found_partition"]) for it in details if "found_topic" in it}
-    if len(homes) != 1 or sum(map(count_records, details)) != scan.record_count:
+    origins = {
+        (detail["found_topic"], detail["found_partition"])
+        for detail in details
+        if "found_topic" in detail
+    }
+    if len(origins) != 1 or sum(map(count_records, details)) != scan.record_count:
         return None
-    ((topic, partition),) = homes
+    ((topic, partition),) = origins
     return str(topic) if partition == scan.segment.partition else None
 
 
-def _describe_folder(first: Finding, origin: str, scans: Sequence[SegmentScan]) -> Finding:
-    folder = scans[0].segment.topic
+def _describe_directory(first: Finding, origin: str, scans: Sequence[SegmentScan]) -> Finding:
+    """Turn the ``first`` finding about a copied directory into one about all of ``scans``."""
+    directory = scans[0].segment.topic
     text = f'the directory has {counted(len(scans), "segment")} with records of topic "{origin}"'
     records = sum(scan.record_count for scan in scans)
-    detail = {"topic": folder, "found_topic": origin, "records": records}
-    return replace(first, path=folder, position=None, length=None, message=text, detail=detail)
+    detail = {"topic": directory, "found_topic": origin, "records": records}
+    return replace(first, path=directory, position=None, length=None, message=text, detail=detail)

@@ -1,8 +1,9 @@
 """Compare files with each other, to find losses that are not visible in a single file.
 
-The journal is compared with the logs and the groups. If a log does not start at offset 0, this
-module checks whether the cleanup policy of the topic can explain this. If there is already a
-finding about the lost data, this module adds details to that finding and does not report a new one.
+``startup`` calls these checks after it has read all files. The transaction journal is compared with
+the logs and the groups. If a log does not start at offset 0, this module checks whether the cleanup
+policy of the topic can explain this. If there is already a finding about the lost data, this module
+adds details to that finding and does not report a new one.
 
 Source: docs/spec/README.md, decisions 41, 61 and 65.
 """
@@ -60,12 +61,12 @@ def highest_epochs(
 
     With ``committed``, only transactions with a commit marker are included.
     """
-    found: dict[str, int] = {}
+    highest: dict[str, int] = {}
     for index in indexes:
         for name, epoch in index.highest_epochs(committed=committed).items():
             text = name.decode("utf-8", "surrogateescape")
-            found[text] = max(epoch, found.get(text, epoch))
-    return found
+            highest[text] = max(epoch, highest.get(text, epoch))
+    return highest
 
 
 def journal_behind_logs(
@@ -75,11 +76,11 @@ def journal_behind_logs(
 
     Source: docs/spec/README.md, decision 41.
     """
-    known = list(indexes)
-    highest, committed = highest_epochs(known), highest_epochs(known, committed=True)
+    all_indexes = list(indexes)
+    highest, committed = highest_epochs(all_indexes), highest_epochs(all_indexes, committed=True)
     # Expiry also empties a journal, but never while a transaction lacks a marker.
     emptied = not journal.transactions and any(
-        key not in index.markers for index in known for key in index.open
+        key not in index.markers for index in all_indexes for key in index.open
     )
     if not journal.present or emptied:
         if committed:
@@ -123,19 +124,19 @@ class CommittedInLogs:
         self.missing: dict[PartitionKey, list[str]] = {}
 
     def findings(
-        self, journal: JournalReplay, told: Mapping[PartitionKey, Finding]
+        self, journal: JournalReplay, reported_gaps: Mapping[PartitionKey, Finding]
     ) -> Iterator[Finding]:
         """Return the findings.
 
-        ``told`` contains the partitions whose gaps have already been reported.
+        ``reported_gaps`` contains the partitions whose gaps have already been reported.
         """
         for name in sorted(journal.transactions, key=layout.name_order):
             state = journal.transactions[name]
             if state.state != "committed" or state.expired:
                 continue
             lost = []
-            for key, text in self._records(state):
-                if key in told:
+            for key, text in self._find_missing_records(state):
+                if key in reported_gaps:
                     self.missing.setdefault(key, []).append(name)
                 else:
                     lost.append(text)
@@ -146,12 +147,13 @@ class CommittedInLogs:
                     f"{'; '.join(lost[:5])}",
                     **journal.of(name),
                 )
-            behind = self._offset(state)
+            behind = self._find_missing_offset(state)
             if behind:
                 text = f'transaction "{shorten(name)}" is committed, but {behind}'
                 yield finding("committed_offset_behind_journal", message=text, **journal.of(name))
 
-    def _records(self, state: Transaction) -> Iterator[tuple[PartitionKey, str]]:
+    def _find_missing_records(self, state: Transaction) -> Iterator[tuple[PartitionKey, str]]:
+        """Describe each partition in which records or the marker of a transaction are missing."""
         for key, staged in staged_records(state).items():
             index = self._whole.get(key)
             if index is None:
@@ -165,7 +167,7 @@ class CommittedInLogs:
             elif not index.is_committed((staged[0].transactional_id, state.epoch)):
                 yield key, f"{where} lacks its commit marker"
 
-    def _offset(self, state: Transaction) -> str:
+    def _find_missing_offset(self, state: Transaction) -> str:
         """Describe the first committed offset that is missing from its group.
 
         Groups that were deleted and created again are not checked.
@@ -174,22 +176,23 @@ class CommittedInLogs:
             group = self._consumers.groups.get(name)
             if group is None or group.epoch != 1 or self._epochs.get(name) != 1:
                 continue
-            now = group.offsets.get(topic, {})
+            committed = group.offsets.get(topic, {})
             for partition, offset in sorted(offsets.items()):
-                if now.get(partition, 0) < offset:
+                if committed.get(partition, 0) < offset:
                     return (
                         f'the committed offset of group "{shorten(name)}" for {topic}/{partition} '
                         "is "
-                        f"{now.get(partition, 0)}, not {offset}"
+                        f"{committed.get(partition, 0)}, not {offset}"
                     )
         return ""
 
 
-def lost_commits(journal: JournalReplay, consumers: ConsumerResult) -> Iterator[Finding]:
+def report_lost_commits(journal: JournalReplay, consumers: ConsumerResult) -> Iterator[Finding]:
     """Report each group that lacks a commit of any frame of the journal.
 
     This also sees absent groups, and IDs that have begun another transaction since. The finding
-    is a sign of loss. It is only a note, so that verdicts and stored regression cases stay valid.
+    means possible data loss. Its severity is only ``info``, so that verdicts and stored regression
+    cases stay valid.
     """
     epochs = consumers.highest_epochs if journal.commits else {}
     for name in sorted(journal.commits, key=layout.name_order):
@@ -219,7 +222,9 @@ def lost_commits(journal: JournalReplay, consumers: ConsumerResult) -> Iterator[
 _TOLERANCE: Final = 60 * timestamps.SECOND
 
 
-def times_in_future(evidence: Evidence, journal: JournalReplay, as_of: int) -> Iterator[Finding]:
+def report_future_times(
+    evidence: Evidence, journal: JournalReplay, as_of: int
+) -> Iterator[Finding]:
     """Report transactions and segments with times in the future. They will expire too late.
 
     The expiration of a transaction depends on its time in the journal. The expiration of a segment
@@ -227,21 +232,25 @@ def times_in_future(evidence: Evidence, journal: JournalReplay, as_of: int) -> I
     """
     limit = as_of + _TOLERANCE
     times = (state.updated_at for state in journal.transactions.values())
-    states = [moment for moment in times if timestamps.is_writable(moment)]
-    files = [
+    transaction_times = [timestamp for timestamp in times if timestamps.is_writable(timestamp)]
+    segment_times = [
         timestamps.from_unix_ns(entry.mtime_ns)
         for entry in evidence.entries
         # A correct mtime can be after ``as_of``, but it is never later than the ctime.
         if entry.kind is FileKind.SEGMENT_LOG and entry.mtime_ns > entry.ctime_ns + _TOLERANCE
     ]
     ahead = {
-        noun: [moment for moment in found if moment > limit]
-        for noun, found in (("transaction", states), ("segment", files))
+        noun: [timestamp for timestamp in times_of_kind if timestamp > limit]
+        for noun, times_of_kind in (("transaction", transaction_times), ("segment", segment_times))
     }
-    latest = max((moment for found in ahead.values() for moment in found), default=0)
+    latest = max(
+        (timestamp for times_of_kind in ahead.values() for timestamp in times_of_kind), default=0
+    )
     if not as_of or not latest:
         return
-    counts = [counted(len(found), noun) for noun, found in ahead.items() if found]
+    counts = [
+        counted(len(times_of_kind), noun) for noun, times_of_kind in ahead.items() if times_of_kind
+    ]
     until = timestamps.canonical(latest) if timestamps.is_writable(latest) else "the year 10000"
     text = f"{' and '.join(counts)} cannot expire yet: times are in the future, up to {until}"
     yield finding("time_in_future", "", message=text)

@@ -1,4 +1,8 @@
-"""Limit the number of findings and the length of messages."""
+"""Helpers for the checks that report findings: a limit on their number, and shared wording.
+
+A damaged file can have a problem in each of millions of records, so the checks count their findings
+with a :class:`Limit`.
+"""
 
 from __future__ import annotations
 
@@ -8,34 +12,34 @@ from typing import Final
 
 from cursus.console.name_lists import listed as listed
 
-#: Maximum number of findings with the same code and place. One additional finding contains the
+#: Maximum number of findings with the same code and path. One additional finding contains the
 #: number of findings that were not reported.
 MAX_FINDINGS: Final = 1000
 
 
 class Limit:
-    """Counts findings by code and place.
+    """Counts findings by code and path.
 
-    For each code and place, at most :data:`MAX_FINDINGS` findings are reported.
+    For each code and path, at most :data:`MAX_FINDINGS` findings are reported.
     """
 
     def __init__(self) -> None:
         self._counts: Counter[tuple[str, str]] = Counter()
 
-    def admits(self, code: str, place: str = "", count: int = 1) -> bool:
+    def admits(self, code: str, path: str = "", count: int = 1) -> bool:
         """Count ``count`` more findings. Returns True if all of them can be reported."""
-        self._counts[code, place] += count
-        return self._counts[code, place] <= MAX_FINDINGS
+        self._counts[code, path] += count
+        return self._counts[code, path] <= MAX_FINDINGS
 
-    def room(self, code: str, place: str = "") -> int:
+    def room(self, code: str, path: str = "") -> int:
         """Return the number of findings that can still be reported."""
-        return max(MAX_FINDINGS - self._counts[code, place], 0)
+        return max(MAX_FINDINGS - self._counts[code, path], 0)
 
     def hidden(self) -> Iterator[tuple[str, str, int]]:
-        """Count the findings that were not reported, for each code and place."""
-        for (code, place), count in self._counts.items():
+        """Count the findings that were not reported, for each code and path."""
+        for (code, path), count in self._counts.items():
             if count > MAX_FINDINGS:
-                yield code, place, count - MAX_FINDINGS
+                yield code, path, count - MAX_FINDINGS
 
 
 _OTHER_TYPES: Final = {"symlink": "symbolic link", "fifo": "named pipe"}

@@ -1,5 +1,9 @@
 """Compare the offset index of a segment with its log.
 
+``scan`` calls :func:`load_index` before it reads the segment, and :meth:`IndexCheck.close`
+afterwards. An index is a sparse file of 16-byte entries, each with an offset and a byte position.
+Its *prefix* is the list of valid entries at its start.
+
 A wrong index never prevents startup, because the broker checks each entry before using it. At
 startup, the broker repairs the index of the active segment.
 
@@ -23,7 +27,7 @@ from cursus.replay.interfaces import ByteSource, Entry, Evidence, IndexMatch, Un
 MAX_INDEX_BYTES: Final = 64 << 20
 MAX_INDEX_FINDINGS: Final = 100
 #: Size of the blocks in which an index is read. Most indexes have few entries.
-_PIECE: Final = 4096
+_BLOCK_BYTES: Final = 4096
 _ZEROS: Final = bytes(1 << 20)
 
 
@@ -39,6 +43,7 @@ class IndexCheck:
         self.found: list[Finding] = []
 
     def add(self, code: str, position: int, message: str, length: int = 16) -> None:
+        """Add a finding about the bytes at ``position`` in the index."""
         self.found.append(
             finding(
                 code,
@@ -60,49 +65,49 @@ class IndexCheck:
         """
         if self.prefix is not None:
             passed = match.passed if match is not None else 0
-            usable = self._beyond(self.prefix.positions, passed, log_bytes)
+            usable = self._check_beyond_log(self.prefix.positions, passed, log_bytes)
             if match is not None:
-                self._mismatches(self.prefix, match)
+                self._report_mismatches(self.prefix, match)
                 usable -= match.mismatch_count
             self.found.sort(key=lambda item: item.position or 0)
-            self._count(max(usable, 0))
+            self._add_usable_count(max(usable, 0))
         return self.found
 
-    def _count(self, usable: int) -> None:
+    def _add_usable_count(self, usable: int) -> None:
         """Add the number of usable entries to the first finding."""
-        for at, item in enumerate(self.found):
-            text = "" if at else f". {usable:,} of {self.entries:,} entries can be used"
+        for number, item in enumerate(self.found):
+            text = "" if number else f". {usable:,} of {self.entries:,} entries can be used"
             detail = {**item.detail, "entries": self.entries, "usable": usable}
-            self.found[at] = replace(item, message=item.message + text, detail=detail)
+            self.found[number] = replace(item, message=item.message + text, detail=detail)
 
-    def _beyond(self, positions: Sequence[int], passed: int, log_bytes: int) -> int:
+    def _check_beyond_log(self, positions: Sequence[int], passed: int, log_bytes: int) -> int:
         """Report the first entry that points beyond the log.
 
         Returns the number of earlier entries.
         """
-        at = bisect_left(positions, log_bytes, passed)
-        if at < len(positions):
+        number = bisect_left(positions, log_bytes, passed)
+        if number < len(positions):
             self.add(
                 "index_entry_beyond_log",
-                16 * at,
-                f"an entry points to byte {positions[at]}, but the log has only {log_bytes:,} "
+                16 * number,
+                f"an entry points to byte {positions[number]}, but the log has only {log_bytes:,} "
                 "bytes",
             )
-        return at
+        return number
 
-    def _mismatches(self, prefix: offset_index.Prefix, match: IndexMatch) -> None:
-        for at in match.mismatches[:MAX_INDEX_FINDINGS]:
+    def _report_mismatches(self, prefix: offset_index.Prefix, match: IndexMatch) -> None:
+        for number in match.mismatches[:MAX_INDEX_FINDINGS]:
             self.add(
                 "index_entry_mismatch",
-                16 * at,
-                f"an entry says that the record with offset {prefix.offsets[at]} begins at byte "
-                f"{prefix.positions[at]}, but it does not",
+                16 * number,
+                f"an entry says that the record with offset {prefix.offsets[number]} begins at "
+                f"byte {prefix.positions[number]}, but it does not",
             )
         hidden = match.mismatch_count - MAX_INDEX_FINDINGS
         if hidden > 0:
-            at = match.mismatches[MAX_INDEX_FINDINGS]
+            number = match.mismatches[MAX_INDEX_FINDINGS]
             self.add(
-                "index_entry_mismatch", 16 * at, f"the index has {hidden:,} more wrong entries"
+                "index_entry_mismatch", 16 * number, f"the index has {hidden:,} more wrong entries"
             )
 
 
@@ -141,7 +146,7 @@ def load_index(
     try:
         with evidence.open(entry.path) as source:
             size = source.size
-            prefix = _faultless_entries(source)
+            prefix = _read_if_intact(source)
         if prefix is None or (prefix.positions and prefix.positions[-1] >= log_bytes):
             # This slower read finds the position of a problem, and reports disk errors. It also
             # omits the entries that a running broker has added since the log was listed.
@@ -169,21 +174,21 @@ def load_index(
     return check
 
 
-def _faultless_entries(source: ByteSource) -> offset_index.Prefix | None:
-    """Read the entries of an index without reading its holes. Returns ``None`` for any problem.
+def _read_if_intact(source: ByteSource) -> offset_index.Prefix | None:
+    """Read the entries of an index, skipping its sparse regions. Returns ``None`` for any problem.
 
     The entries end in the first block that ends with zeros.
     """
     size = min(source.size, MAX_INDEX_BYTES)
-    parts, at = [], 0
+    parts, position = [], 0
     try:
-        while at < size:
-            part = source.pread(min(_PIECE, size - at), at)
+        while position < size:
+            part = source.pread(min(_BLOCK_BYTES, size - position), position)
             parts.append(part)
-            at += len(part)
+            position += len(part)
             if not part[-offset_index.ENTRY_BYTES :].strip(b"\0"):
                 break  # this is the end of the list or of the file
-        if not _only_zeros(source, at, size):
+        if not _has_only_zeros(source, position, size):
             return None
     except OSError:
         return None
@@ -191,14 +196,14 @@ def _faultless_entries(source: ByteSource) -> offset_index.Prefix | None:
     return prefix if prefix.not_increasing is None and prefix.stray is None else None
 
 
-def _only_zeros(source: ByteSource, at: int, size: int) -> bool:
-    """Are all bytes from ``at`` to ``size`` zero?"""
-    while at < size:
-        at = source.data_from(at)
-        part = source.pread(min(len(_ZEROS), max(size - at, 0)), at)
+def _has_only_zeros(source: ByteSource, position: int, size: int) -> bool:
+    """Are all bytes from ``position`` to ``size`` zero?"""
+    while position < size:
+        position = source.data_from(position)
+        part = source.pread(min(len(_ZEROS), max(size - position, 0)), position)
         if not part:
             break
         if part != _ZEROS[: len(part)]:
             return False
-        at += len(part)
+        position += len(part)
     return True

@@ -1,8 +1,10 @@
-"""The interfaces through which the replay reads a log directory.
+"""The protocols and data classes through which the startup check reads a log directory.
 
-The replay never opens files itself. The caller passes an object that implements these protocols.
-``cursus.evidence`` implements them for a real directory, and tests can use their own
-implementation.
+The startup check, also called the *replay*, never opens files itself. The caller passes an
+:class:`Evidence` object, which lists files, reads them and scans segments. ``cursus.evidence``
+implements it for a real directory, and tests can use their own implementation.
+
+*Older* and *later* refer to releases of upstream Cursus, whose formats the inspector can also read.
 """
 
 from __future__ import annotations
@@ -71,7 +73,7 @@ class ByteSource(Protocol):
         """Read into a buffer. Returns the number of bytes."""
 
     def data_from(self, position: int) -> int:
-        """Return the first position at or after ``position`` that is not in a hole in the file."""
+        """Return the first position at or after ``position`` outside a sparse region."""
 
 
 class UnreadableError(OSError):
@@ -92,7 +94,8 @@ class Evidence(Protocol):
     def log_dir(self) -> str: ...
 
     @property
-    def in_use(self) -> bool | None: ...
+    def in_use(self) -> bool | None:
+        """Is a broker using the directory? ``None`` if this is unknown."""
 
     @property
     def entries(self) -> Sequence[Entry]:
@@ -194,7 +197,7 @@ class RecordBatch(Protocol):
 
     @property
     def estimated(self) -> bool:
-        """Are the offsets only lower bounds? This is so in layout A after a loss."""
+        """Are the offsets only lower bounds? This happens after a loss in a log without offsets."""
 
     def __len__(self) -> int: ...
 
@@ -229,7 +232,8 @@ class RowBatch:
     aggregates: AggregateEvents = NO_EVENTS
     #: The number of transaction markers in a batch that is not ``reachable``.
     unreachable_markers: int = 0
-    #: No ID and epoch is both here and in ``transactions``.
+    #: Committed transactions in a compact form. No ID and epoch is both here and in
+    #: ``transactions``.
     settled: Settled = NONE_SETTLED
     older: ClassVar[bool] = False
     estimated: ClassVar[bool] = False
@@ -269,7 +273,7 @@ Visit = Callable[[RecordBatch], None]
 class UnreachableRun:
     """Consecutive complete frames that follow a damaged part of a segment.
 
-    They were found by searching for ``CDM2``.
+    They were found by searching for ``CDM2``, the magic bytes of a record.
 
     ``first_offset`` is the offset of the first record. ``last_offset`` is the highest offset.
     """
@@ -318,7 +322,7 @@ class SegmentScan:
     ``layouts`` lists the older record layouts in the file. Older brokers wrote records out of
     order. So in such a file, ``first_offset`` and ``last_offset`` are the lowest and the highest
     offset, and ``ranges`` has the first and last offset of each run of offsets, in ascending order.
-    Ranges overlap if an offset is repeated. Only the check of the partition judges them.
+    Ranges overlap if an offset is repeated. Only the check of the partition reports this.
     ``older_records`` is the part of ``record_count`` that has these layouts.
     """
 

@@ -1,4 +1,8 @@
-"""The generations of storage before ``CDM2``, and how a directory shows which of them wrote it.
+"""Recognise a log directory that an older release of upstream Cursus wrote.
+
+A *generation* is one of the storage formats that came before the current record format, ``CDM2``.
+This broker cannot start on them. ``startup`` identifies them, so that the inspector can say when
+the directory was written and what its files never stored.
 
 Source: docs/spec/older-generations.md.
 """
@@ -33,7 +37,11 @@ _EVENTS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Generation:
-    """``built`` completes the words "An older release of Cursus wrote this directory:"."""
+    """An older storage format.
+
+    ``built`` completes the words "An older release of Cursus wrote this directory:".
+    ``never_stored`` lists the facts that cannot be recovered from its files.
+    """
 
     built: str
     never_stored: tuple[str, ...] = ()
@@ -58,7 +66,7 @@ GENERATIONS: Final = {
 _ORDER: Final = tuple(GENERATIONS)
 
 
-def recognise(
+def detect_generations(
     evidence: Evidence,
     manifest: ManifestReplay,
     logs: Collection[CheckedLog],
@@ -73,23 +81,28 @@ def recognise(
     """
     if manifest.definitions or any(log.has_versioned_records for log in logs):
         return ()
-    found = {
+    generations = {
         item.name if item.name in GENERATIONS else f"{item.name} {min(item.groups, 3)}"
         for log in logs
         for item in log.layouts
     }
-    found |= {str(item.detail["older_name"]) for item in findings if "older_name" in item.detail}
-    if manifest.version in {1, 2} and (found or not _has_epochs(evidence)):
-        found.add(f"manifest {manifest.version}")
-    if found and versioned_groups:
-        found.add("consumer metadata 1")
-    if found & {"A", "B"}:
-        found.discard("numbered")
-    return tuple(sorted(found, key=_ORDER.index))
+    generations |= {
+        str(item.detail["older_name"]) for item in findings if "older_name" in item.detail
+    }
+    if manifest.version in {1, 2} and (generations or not _has_epochs(evidence)):
+        generations.add(f"manifest {manifest.version}")
+    if generations and versioned_groups:
+        generations.add("consumer metadata 1")
+    if generations & {"A", "B"}:
+        generations.discard("numbered")
+    return tuple(sorted(generations, key=_ORDER.index))
 
 
 def _has_epochs(evidence: Evidence) -> bool:
-    """One changed bit turns the version 3 into 1 or 2, but does not remove this member."""
+    """Does the manifest have the field ``lifecycle_epoch``, which version 3 introduced?
+
+    One changed bit turns the version 3 into 1 or 2, but does not remove this field.
+    """
     try:
         return b'"lifecycle_epoch"' in evidence.read(layout.MANIFEST, topic_manifest.MAX_BYTES)
     except UnreadableError:
@@ -100,7 +113,9 @@ class _Migration(msgspec.Struct):
     records: list[msgspec.Raw]
 
 
-def migrated_groups(evidence: Evidence, manifest: ManifestReplay) -> tuple[ConsumerRecord, ...]:
+def read_migrated_groups(
+    evidence: Evidence, manifest: ManifestReplay
+) -> tuple[ConsumerRecord, ...]:
     """The registrations and tombstones that builds of August 2026 read from their migration file.
 
     Their logs do not repeat these records. No current broker reads the file, so it counts only
@@ -108,46 +123,50 @@ def migrated_groups(evidence: Evidence, manifest: ManifestReplay) -> tuple[Consu
     """
     if manifest.version not in {1, 2}:
         return ()
-    named = (it for it in evidence.children("") if it.kind is layout.FileKind.MIGRATION_AUTHORITY)
-    entry = next(named, None)
+    candidates = (
+        child
+        for child in evidence.children("")
+        if child.kind is layout.FileKind.MIGRATION_AUTHORITY
+    )
+    entry = next(candidates, None)
     if entry is None or entry.type != "file":
         return ()
     try:
         data = evidence.read(entry.path, topic_manifest.MAX_BYTES)
-        listed = msgspec.json.decode(data, type=_Migration).records
-        records = [consumer_metadata.decode(bytes(item)) for item in listed]
+        raw_records = msgspec.json.decode(data, type=_Migration).records
+        records = [consumer_metadata.decode(bytes(item)) for item in raw_records]
     except (UnreadableError, FormatError, msgspec.MsgspecError, RecursionError):
         return ()
     return tuple(item for item in records if item.type != SNAPSHOT)
 
 
-def losses(
+def report_lost_logs(
     generations: Collection[str],
     manifest: ManifestReplay,
     logs: Mapping[tuple[str, int], CheckedLog],
     committed: Mapping[tuple[str, str, int], int],
 ) -> Iterator[Finding]:
-    """Report the logs that an older manifest or unversioned commits prove to be lost or cut."""
+    """Report logs that are lost or truncated, as an older manifest or unversioned commits prove."""
     topics = {topic for topic, _ in logs}
-    gone = dict.fromkeys(manifest.names_as_evidence, "the manifest declares it")
+    missing_topics = dict.fromkeys(manifest.names_as_evidence, "the manifest declares it")
     # Where a deletion removed the files, a commit may be from an earlier topic of the same name.
     kept_all = all(_DELETIONS in GENERATIONS[name].never_stored for name in generations)
     for (group, topic, partition), offset in sorted(committed.items()) if kept_all else ():
-        log, has = logs.get((topic, partition)), f"group {quoted(group)} has committed"
+        log, subject = logs.get((topic, partition)), f"group {quoted(group)} has committed"
         if topic not in topics and offset:
-            gone.setdefault(topic, f"{has} offsets for it")
+            missing_topics.setdefault(topic, f"{subject} offsets for it")
         elif offset and (log is None or (log.is_whole and offset > log.log_end)):
-            text = f"{has} offset {offset} in partition {partition}, which has no such record"
-            yield _loss(topic, text, partition=partition)
-    for topic, proof in sorted(gone.items()):
+            text = f"{subject} offset {offset} in partition {partition}, which has no such record"
+            yield _report_loss(topic, text, partition=partition)
+    for topic, proof in sorted(missing_topics.items()):
         if topic not in topics and layout.is_topic_name(topic):
-            yield _loss(topic, f"topic {quoted(topic)} has no logs, but {proof}")
+            yield _report_loss(topic, f"topic {quoted(topic)} has no logs, but {proof}")
 
 
-def _loss(topic: str, text: str, partition: int | None = None) -> Finding:
-    where = {"topic": topic} | ({} if partition is None else {"partition": partition})
-    found = finding("partition_log_missing", topic, message=text, effect="data_missing", step=2)
-    return replace(found, detail=where)
+def _report_loss(topic: str, text: str, partition: int | None = None) -> Finding:
+    detail = {"topic": topic} | ({} if partition is None else {"partition": partition})
+    item = finding("partition_log_missing", topic, message=text, effect="data_missing", step=2)
+    return replace(item, detail=detail)
 
 
 def has_manifest(generations: Collection[str]) -> bool:
@@ -157,5 +176,5 @@ def has_manifest(generations: Collection[str]) -> bool:
 
 def never_stored(generations: Collection[str]) -> tuple[str, ...]:
     """What the files of these generations cannot tell. Each item is a noun phrase."""
-    lacks = [text for name in generations for text in GENERATIONS[name].never_stored]
-    return tuple(dict.fromkeys(lacks if has_manifest(generations) else [_SETTINGS, *lacks]))
+    missing = [text for name in generations for text in GENERATIONS[name].never_stored]
+    return tuple(dict.fromkeys(missing if has_manifest(generations) else [_SETTINGS, *missing]))

@@ -1,9 +1,11 @@
-"""The changes that a broker makes at startup.
+"""Describe the file changes that a broker makes at startup, such as truncating a torn tail.
 
-The plan contains a list of :class:`Opening` objects. The verdict lists the :class:`Action` of each
-opening, and the broker makes the changes in each opening in order. The action is calculated from
-the changes, so it always agrees with them. Each change contains the size and identity that the file
-had when it was checked.
+The planner creates these values and writes nothing. An :class:`Opening` is a group of changes with
+one reason. The broker applies the changes in order, and the verdict prints the :class:`Action` that
+summarises them. The action is calculated from the changes, so it always agrees with them.
+
+The field ``judged`` of a change is the :class:`Stamp` that its file had during the startup check.
+The broker uses it to detect that the file has changed since.
 
 Source: docs/spec/segments.md, section 9; docs/spec/README.md, decisions 23 and 63.
 """
@@ -166,29 +168,29 @@ def opening(
     step: Step, kind: str, path: str, position: int | None, message: str, changes: Iterable[Change]
 ) -> Opening:
     """Create an opening, and calculate its action from ``changes``."""
-    made = tuple(changes)
-    files = tuple(outcome for change in made for outcome in _outcomes(change))
-    return Opening(Action(step, kind, path, position, message, files), made)
+    all_changes = tuple(changes)
+    files = tuple(outcome for change in all_changes for outcome in _outcomes(change))
+    return Opening(Action(step, kind, path, position, message, files), all_changes)
 
 
 def _outcomes(change: Change) -> Iterator[FileOutcome]:
     match change:
         case Write(path, _, keeps, data, size):
-            yield _outcome(path, keeps, data, size)
+            yield _make_outcome(path, keeps, data, size)
         case Replace(path, _, data, temporary, leftover):
-            yield _outcome(path, 0, data, len(data))
+            yield _make_outcome(path, 0, data, len(data))
             if leftover is not None:
-                yield _outcome(temporary, 0, b"", None)
+                yield _make_outcome(temporary, 0, b"", None)
         case ReplaceJournal(path, size=size, sha256=sha256):
             yield FileOutcome(path, 0, size, sha256, size)
         case Rename(path, source, _, data):
-            yield _outcome(path, 0, data, len(data))
-            yield _outcome(source, 0, b"", None)
+            yield _make_outcome(path, 0, data, len(data))
+            yield _make_outcome(source, 0, b"", None)
         case Remove(path, _):
-            yield _outcome(path, 0, b"", None)
+            yield _make_outcome(path, 0, b"", None)
         case _:
             return
 
 
-def _outcome(path: str, keeps: int, data: bytes, size: int | None) -> FileOutcome:
+def _make_outcome(path: str, keeps: int, data: bytes, size: int | None) -> FileOutcome:
     return FileOutcome(path, keeps, len(data), hashlib.sha256(data).hexdigest(), size)

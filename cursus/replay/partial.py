@@ -1,7 +1,9 @@
-"""The startup check of evidence that is only a part of a log directory.
+"""Restrict the result of the startup check when the input is only a part of a log directory.
 
-The startup check would report everything else as lost, and advise a restore. But those files may
-be intact on the broker. So only the findings about the given part remain, and there is no verdict.
+The inspector calls this module for a single topic directory or an incremental tar archive. The
+startup check would report all other files as lost, and advise a restore, although they may be
+intact on the broker. So only the findings about the supplied files remain, and the verdict is
+``undetermined``.
 """
 
 from __future__ import annotations
@@ -19,27 +21,30 @@ from cursus.replay.verdicts import StepOutcome
 ONE_TOPIC: Final = "only_one_topic"
 REPORTS: Final = "only_reports"
 INCREMENTAL: Final = "incremental_archive"
-#: These findings are about a topic folder, but only say that the manifest lacks something.
+#: These findings are about a topic directory, but only say that the manifest lacks something.
 _NEED_MANIFEST: Final = {"topic_storage_without_definition", "group_topic_missing"}
 
 
 def not_reached(findings: Sequence[Finding]) -> tuple[StepOutcome, ...]:
-    """The five steps with their findings. None of them has an outcome."""
+    """Group findings by startup step, and give every step the outcome ``not_reached``."""
     steps: tuple[Step, ...] = (1, 2, 3, 4, 5)
     return tuple(
         StepOutcome(
-            step, STEP_NAMES[step], "not_reached", tuple(it for it in findings if it.step == step)
+            step,
+            STEP_NAMES[step],
+            "not_reached",
+            tuple(item for item in findings if item.step == step),
         )
         for step in steps
     )
 
 
-def of_one_topic(found: Plan, topic: str) -> Plan:
-    """Keep what the folder of ``topic`` proves without the manifest and the journal."""
+def of_one_topic(plan: Plan, topic: str) -> Plan:
+    """Keep the findings about ``topic`` that hold without the manifest and the journal."""
     text = f"only the folder of topic {topic} was read, without the manifest and the journal"
     kept = [
         item
-        for item in found.findings
+        for item in plan.findings
         if item.code == "storage_in_use"
         or (
             item.path.partition("/")[0] == topic
@@ -47,45 +52,46 @@ def of_one_topic(found: Plan, topic: str) -> Plan:
             and item.code not in _NEED_MANIFEST
         )
     ]
-    return _undetermined(found, [finding(ONE_TOPIC, topic, message=text, topic=topic), *kept])
+    return _make_undetermined(plan, [finding(ONE_TOPIC, topic, message=text, topic=topic), *kept])
 
 
-def is_incremental(found: Plan) -> bool:
+def is_incremental(plan: Plan) -> bool:
     """Are files missing because an archive leaves them out? Then their absence is no loss."""
-    return any(item.code == INCREMENTAL for item in found.findings[:2])
+    return any(item.code == INCREMENTAL for item in plan.findings[:2])
 
 
-def of_incremental(found: Plan, omitted: Sequence[str]) -> Plan:
-    """Keep what single segments prove, because any other finding can come from an omitted file.
+def of_incremental(plan: Plan, omitted: Sequence[str]) -> Plan:
+    """Keep only the findings within single segments, for an incremental archive.
 
-    The usual advice ends with an empty log directory, so each finding gets that of the archive.
+    Any other finding can be caused by one of the ``omitted`` files. The usual advice ends with an
+    empty log directory, so each finding gets the advice for incremental archives instead.
     """
     example = next(filter(layout.is_log_name, omitted), omitted[0])
     text = (
         f"this incremental archive lists {counted(len(omitted), 'file')} that it does not contain, "
         f"such as {example}"
     )
-    folders = sorted({path.partition("/")[0] for path in omitted})
-    first = finding(INCREMENTAL, "", message=text, omitted=len(omitted), within=folders)
-    logs = [partition.log for partition in found.partitions.values()]
-    in_frames = {
+    directories = sorted({path.partition("/")[0] for path in omitted})
+    first = finding(INCREMENTAL, "", message=text, omitted=len(omitted), within=directories)
+    logs = [partition.log for partition in plan.partitions.values()]
+    in_segments = {
         (item.path, item.code) for log in logs for scan in log.segments for item in scan.findings
     }
     kept = [
         replace(item, action=first.action)
-        for item in found.findings
-        if (item.path, item.code) in in_frames
+        for item in plan.findings
+        if (item.path, item.code) in in_segments
     ]
-    one_topic = [item for item in found.findings if item.code == ONE_TOPIC]
-    return _undetermined(found, [*one_topic, first, *kept])
+    one_topic = [item for item in plan.findings if item.code == ONE_TOPIC]
+    return _make_undetermined(plan, [*one_topic, first, *kept])
 
 
-def _undetermined(found: Plan, kept: Sequence[Finding]) -> Plan:
+def _make_undetermined(plan: Plan, kept: Sequence[Finding]) -> Plan:
     steps = not_reached(kept)
     findings = [item for step in steps for item in step.findings]
     findings += (item for item in kept if item.step is None)
     return replace(
-        found,
+        plan,
         verdict="undetermined",
         steps=steps,
         findings=tuple(findings),

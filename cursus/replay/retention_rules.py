@@ -1,4 +1,4 @@
-"""When a segment is closed, and when retention removes it.
+"""Decide when the active segment is rolled (closed), and when retention removes a segment.
 
 A segment has two ages. It is closed by the time since it began, and removed by the time since its
 last write. So closing it never lets retention remove a record that is younger than the limit.
@@ -33,7 +33,10 @@ HISTORY_ADVICE: Final = (
 
 
 class Segment(NamedTuple):
-    """A log file of ``size`` bytes. ``born_ns`` is ``None`` if the file system does not say."""
+    """A log file of ``size`` bytes, with its modification time and its creation time.
+
+    ``born_ns`` is ``None`` if the file system does not record creation times.
+    """
 
     size: int
     written_ns: int
@@ -43,13 +46,14 @@ class Segment(NamedTuple):
     def began_ns(self) -> int:
         """The earliest time at which the segment is known to have existed.
 
-        A copy is born after its last write. So if the true time is unknown, the result is later.
+        A copied file is created after its last write. So if the true time is unknown, the result is
+        later.
         """
         return self.written_ns if self.born_ns is None else min(self.born_ns, self.written_ns)
 
 
 def roll_check_ms(settings: LogSettings) -> int:
-    """How often a broker asks :func:`has_to_close`. 0 means never."""
+    """Return the interval at which a broker calls :func:`has_to_close`. 0 means never."""
     return max(min(settings.log_segment_roll_ms, _ROLL_CHECK_MS), 0)
 
 
@@ -66,7 +70,7 @@ def has_retention(settings: LogSettings, topic: str) -> bool:
 def count_expired(
     settings: LogSettings, topic: str, segments: Sequence[Segment], now_ns: int
 ) -> int:
-    """How many of the oldest segments of a log must go? The last segment is active, and stays."""
+    """Count the oldest segments that retention removes. The last one is active, and stays."""
     return len(find_exceeded_limits(settings, topic, segments, now_ns))
 
 
@@ -89,7 +93,7 @@ def find_exceeded_limits(
     return exceeded
 
 
-# -- segments that earlier releases have left open -------------------------------------------
+# -- overdue segments -------------------------------------------------------------------------
 
 
 class ActiveLog(NamedTuple):
@@ -105,6 +109,8 @@ def describe_overdue(
 ) -> Iterator[tuple[str, str]]:
     """Return each topic that will lose records when a long overdue segment is closed.
 
+    Earlier releases left such segments open, so their records can expire soon after an upgrade.
+
     The text says what a broker that starts at ``now_ns`` does, and when. It is not escaped. The
     most urgent topics come first, because a reader may see only a few. The internal topic counts
     only if there are earlier commits to lose; ``revisions`` has the latest of each group, by topic.
@@ -115,12 +121,12 @@ def describe_overdue(
         if _is_long_overdue(log, now_ns) and (has_history or log.topic != layout.INTERNAL_TOPIC):
             topics.setdefault(log.topic, []).append(log)
     notes = []
-    for topic, found in topics.items():
-        segments = [log.segment for log in found]
-        if removals := list(_predict_removals(topic, found[0].settings, segments, now_ns)):
+    for topic, overdue in topics.items():
+        segments = [log.segment for log in overdue]
+        if removals := list(_predict_removals(topic, overdue[0].settings, segments, now_ns)):
             age = _describe_age(now_ns - min(item.began_ns for item in segments))
-            fate = " ".join(text for _, text in removals)
-            text = f'Topic "{topic}" has a segment that began {age} ago. {fate}'
+            consequences = " ".join(text for _, text in removals)
+            text = f'Topic "{topic}" has a segment that began {age} ago. {consequences}'
             notes.append((min(due_ns for due_ns, _ in removals), topic, text))
     return ((topic, text) for _, topic, text in sorted(notes))
 
@@ -138,7 +144,11 @@ def _is_long_overdue(log: ActiveLog, now_ns: int) -> bool:
 def _predict_removals(
     topic: str, settings: LogSettings, segments: Sequence[Segment], now_ns: int
 ) -> Iterator[tuple[float, str]]:
-    """Yield when and how records go. Those within their limit of age were not kept by mistake."""
+    """Yield the time and a description of each way in which these segments will lose records.
+
+    A segment that is still within the retention time was not kept by mistake, so its expiry is not
+    announced.
+    """
     if topic == layout.INTERNAL_TOPIC:
         yield now_ns, "From its first check, compaction may remove the earlier commits of groups."
         return
@@ -160,5 +170,6 @@ def _predict_removals(
 
 
 def _describe_age(age_ns: int) -> str:
-    unit, size = next((it for it in _UNITS if age_ns >= 2 * it[1]), ("second", 1000 * _MS))
+    fitting = ((unit, size) for unit, size in _UNITS if age_ns >= 2 * size)
+    unit, size = next(fitting, ("second", 1000 * _MS))
     return counted(age_ns // size, unit)

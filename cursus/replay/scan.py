@@ -1,7 +1,8 @@
-"""Scan each segment once, together with its index.
+"""Scan each segment once, together with its offset index, for the startup check.
 
-The result is a report and rows for each segment. Other parts of the startup check do not read
-segments. So :func:`scan` can be replaced by a pool of processes or by a cache.
+Each segment gives a report of its problems, and *rows* that summarise its transactions, producers
+and group commits. Other parts of the startup check do not read segments. So :func:`scan` can be
+replaced by a pool of processes or by a cache.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18.
 """
@@ -57,21 +58,21 @@ def scan(evidence: Evidence, segments: Iterable[SegmentFiles]) -> Iterator[Scann
         entries = (evidence.get(item.ref.path) for item in files)
         evidence.prefetch(entry for entry in entries if entry is not None)
         for item in files:
-            yield _scanned(evidence, item)
+            yield _scan_to_rows(evidence, item)
 
 
-def _scanned(evidence: Evidence, files: SegmentFiles) -> Scanned:
+def _scan_to_rows(evidence: Evidence, files: SegmentFiles) -> Scanned:
     rows: list[RowBatch] = []
 
     def keep(batch: RecordBatch) -> None:
-        left = batch.to_rows(aggregates=files.aggregates)
-        if not left.is_empty:
-            rows.append(_for_startup(left))
+        summary = batch.to_rows(aggregates=files.aggregates)
+        if not summary.is_empty:
+            rows.append(_drop_unneeded_runs(summary))
 
     return Scanned(scan_segment(evidence, files, keep), rows)
 
 
-def _for_startup(batch: RowBatch) -> RowBatch:
+def _drop_unneeded_runs(batch: RowBatch) -> RowBatch:
     """Drop the producer runs that only a database shows. Each transaction has two of them."""
     runs = batch.producers
     if len(runs) <= 2 * len(runs.producers):
@@ -107,14 +108,16 @@ def scan_segment(
         return SegmentReport(scan, (missing,))
     # Entries for positions after a damaged part of the log cannot be compared. Do not report that
     # they point beyond the log.
-    whole = scan.end in {"clean", "torn"}
-    found = index.close(scan.index, scan.end_position if whole else ref.size)
-    compared = _compared(scan.index, prefix) if ref.active and not found else None
+    is_readable_to_end = scan.end in {"clean", "torn"}
+    findings = index.close(scan.index, scan.end_position if is_readable_to_end else ref.size)
+    compared = _summarise_match(scan.index, prefix) if ref.active and not findings else None
     # The findings already contain the result of the comparison.
-    return SegmentReport(replace(scan, index=None), tuple(found), compared)
+    return SegmentReport(replace(scan, index=None), tuple(findings), compared)
 
 
-def _compared(match: IndexMatch | None, prefix: offset_index.Prefix | None) -> Compared | None:
+def _summarise_match(
+    match: IndexMatch | None, prefix: offset_index.Prefix | None
+) -> Compared | None:
     """Return the number and digest of the entries of a valid index."""
     if match is None or prefix is None:
         return None

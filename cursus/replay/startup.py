@@ -57,15 +57,15 @@ from cursus.replay.checks.consumer_state import ConsumerResult
 from cursus.replay.checks.later_groups import LaterReplay
 from cursus.replay.checks.producers import ProducerIndex, ProducerState
 from cursus.replay.checks.segments import CheckedLog, judge_partition
-from cursus.replay.checks.transaction_index_builder import Settling, named_epochs
+from cursus.replay.checks.transaction_index_builder import TransactionIndexBuilder, named_epochs
 from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.replay.checks.transactions import JournalReplay, replay_journal
 from cursus.replay.cross_checks import (
     CommittedInLogs,
     head_missing,
     journal_behind_logs,
-    lost_commits,
-    times_in_future,
+    report_future_times,
+    report_lost_commits,
 )
 from cursus.replay.finding_limits import listed, not_a_file
 from cursus.replay.interfaces import Evidence, RecordBatch
@@ -78,13 +78,13 @@ from cursus.replay.survey.manifest import ManifestReplay
 from cursus.replay.survey.partition_files import SurveyedPartition
 from cursus.replay.survey.survey import Survey, survey
 from cursus.replay.survey.topics import downgrade
-from cursus.replay.verdicts import outcomes, stops, verdict_of
+from cursus.replay.verdicts import compute_step_outcomes, stops, verdict_of
 
 
 def plan(evidence: Evidence, config: StartupConfig | None = None, as_of: int = 0) -> Plan:
     """Check all five steps. Damage in the directory never raises an exception."""
-    found = survey(evidence)
-    return judge(evidence, found, scan(evidence, found.segments), config, as_of)
+    listing = survey(evidence)
+    return judge(evidence, listing, scan(evidence, listing.segments), config, as_of)
 
 
 def judge(
@@ -105,7 +105,7 @@ def judge(
 
 
 @dataclass(slots=True)
-class _Part:
+class _PartitionData:
     """The data that is collected from the segments of one partition."""
 
     files: SurveyedPartition
@@ -119,6 +119,8 @@ class _Part:
 
 
 class _Judge:
+    """One run of the startup check. ``findings`` collects the findings of each step."""
+
     def __init__(
         self,
         evidence: Evidence,
@@ -132,31 +134,32 @@ class _Judge:
         self.scans = scans
         self.config = config
         self.as_of = as_of
-        self.found: dict[int, list[Finding]] = {step: [] for step in STEP_NAMES}
+        self.findings: dict[int, list[Finding]] = {step: [] for step in STEP_NAMES}
         self.without_step: list[Finding] = []
-        self.parts: dict[PartitionKey, _Part] = {}
-        self.settling: dict[PartitionKey, Settling] = {}
+        self.parts: dict[PartitionKey, _PartitionData] = {}
+        self.index_builders: dict[PartitionKey, TransactionIndexBuilder] = {}
 
     def run(self, outline: bool) -> Plan:
+        """Run the five steps in order, and return the plan."""
         manifest, topics = self.survey.manifest, self.survey.topics
-        self._walk_findings()
+        self._add_listing_findings()
         self._add(manifest.findings, 1)
         if text := self.config.exceeded_limit(manifest.partitions or {}):
             self._add([finding("topic_capacity_exceeded", layout.MANIFEST, message=text)], 1)
         self._add(topics.findings, 2)
-        consumers = LaterReplay(self._internal_partitions())
+        consumers = LaterReplay(self._count_internal_partitions())
         for files in self.survey.partitions:
-            self._take(files, consumers)
-        groups = self._consumers(manifest, consumers)
-        self._at_stake()
+            self._check_partition(files, consumers)
+        groups = self._finish_consumers(manifest, consumers)
+        self._add_truncation_losses()
         journal = replay_journal(self.evidence, outline=outline)
-        self._settle(journal)
-        planner = self._planner(groups, journal)
-        self._internal_topic(planner)
-        self._journal(planner, journal, groups)
-        partitions = {key: self._checkpoints(part) for key, part in self.parts.items()}
-        self._default_capacity()
-        return self._conclude(groups, journal, partitions, planner)
+        self._finish_transaction_indexes(journal)
+        planner = self._create_planner(groups, journal)
+        self._plan_internal_topic(planner)
+        self._check_journal(planner, journal, groups)
+        partitions = {key: self._check_checkpoints(part) for key, part in self.parts.items()}
+        self._check_default_limits()
+        return self._build_plan(groups, journal, partitions, planner)
 
     # -- findings ------------------------------------------------------------------
 
@@ -165,9 +168,10 @@ class _Judge:
         for item in findings:
             if item.step is None:
                 item = replace(item, step=step)
-            self.found[item.step or step].append(item)
+            self.findings[item.step or step].append(item)
 
-    def _walk_findings(self) -> None:
+    def _add_listing_findings(self) -> None:
+        """Add the findings from listing the directory, each to the step that would hit it."""
         lock = self.evidence.get(layout.LOG_DIR_LOCK)
         if lock is not None and lock.type != "file":
             # The broker locks this file first. It must be a regular file.
@@ -196,17 +200,17 @@ class _Judge:
 
     # -- steps 2 and 3: the logs -----------------------------------------------------
 
-    def _take(self, files: SurveyedPartition, consumers: LaterReplay) -> None:
+    def _check_partition(self, files: SurveyedPartition, consumers: LaterReplay) -> None:
         """Add the scans of one partition."""
         topic, partition = files.topic, files.partition
         start = files.segments[0].ref.base if files.segments else 0
         transactions = TransactionIndex(topic, partition)
-        settling = self.settling[topic, partition] = Settling(transactions)
+        builder = self.index_builders[topic, partition] = TransactionIndexBuilder(transactions)
         producers = ProducerIndex(topic, partition)
         aggregates = AggregateIndex(
             topic, partition, event_sourcing=files.aggregates, log_start=start
         )
-        visits = [settling.visit, producers.visit, aggregates.visit]
+        visits = [builder.visit, producers.visit, aggregates.visit]
         if files.internal:
             visits.append(consumers.visit)
         reports: list[SegmentReport] = []
@@ -218,20 +222,20 @@ class _Judge:
                 markers[batch.segment.path] += batch.markers
                 for visit in visits if files.live else ():
                     visit(batch)
-        log = self._log(files, reports)
+        log = self._check_log(files, reports)
         openable = files.live and bool(log.segments) and not any(map(stops, log.findings))
         if files.live:
             state = producers.finish(self.evidence, log, openable=openable)
             hwm = judge_hwm(self.evidence, log, openable=openable)
         else:
             state, hwm = ProducerState.of_none(log), HwmCheckpoint.of_none(log)
-        found, hwm = explain_torn_tail(log, hwm)
-        self._add(found, 3 if files.internal else 2)
-        self.parts[topic, partition] = _Part(
+        findings, hwm = explain_torn_tail(log, hwm)
+        self._add(findings, 3 if files.internal else 2)
+        self.parts[topic, partition] = _PartitionData(
             files, log, transactions, state, hwm, aggregates, openable, +markers
         )
 
-    def _log(self, files: SurveyedPartition, reports: Sequence[SegmentReport]) -> CheckedLog:
+    def _check_log(self, files: SurveyedPartition, reports: Sequence[SegmentReport]) -> CheckedLog:
         """Check the segments of a partition against each other and against their topic."""
         topic = self.survey.topics.topics[files.topic]
         log = judge_partition(files, reports)
@@ -242,34 +246,37 @@ class _Judge:
             return log
         return replace(log, findings=tuple(downgrade(item, topic.state) for item in log.findings))
 
-    def _at_stake(self) -> None:
+    def _add_truncation_losses(self) -> None:
         """Add the amount of affected data to the findings about unfinished truncations."""
         by_topic: dict[str, list[CheckedLog]] = {}
         for (topic, _), part in self.parts.items():
             by_topic.setdefault(topic, []).append(part.log)
-        self.found[2] = [
+        self.findings[2] = [
             _with_losses(item, by_topic.get(item.path, []))
             if item.code in {"lifecycle_reset_pending", "truncation_resumable"}
             else item
-            for item in self.found[2]
+            for item in self.findings[2]
         ]
 
-    def _internal_partitions(self) -> int:
+    def _count_internal_partitions(self) -> int:
         internal = self.survey.topics.topics.get(layout.INTERNAL_TOPIC)
         if internal is None:
             return INTERNAL_PARTITIONS
         declared = internal.definition.partitions if internal.definition else 0
         return max(INTERNAL_PARTITIONS, declared, max(internal.partitions, default=-1) + 1)
 
-    def _consumers(self, manifest: ManifestReplay, replay: LaterReplay) -> ConsumerResult:
-        failure = next((item for item in self.found[3] if stops(item)), None)
+    def _finish_consumers(self, manifest: ManifestReplay, replay: LaterReplay) -> ConsumerResult:
+        """Step 3: finish the replay of ``__consumer_offsets``, and add its findings."""
+        failure = next((item for item in self.findings[3] if stops(item)), None)
         bounds = {
             key: (part.log.log_start, part.log.next_offset)
             for key, part in self.parts.items()
             if part.openable
         }
-        replay.refused |= any(map(release.later_format, filter(stops, chain(*self.found.values()))))
-        replay.adopt(older_generations.migrated_groups(self.evidence, manifest))
+        replay.refused |= any(
+            map(release.later_format, filter(stops, chain(*self.findings.values())))
+        )
+        replay.adopt(older_generations.read_migrated_groups(self.evidence, manifest))
         result = replay.finish(
             declared=manifest.partitions,
             bounds=bounds,
@@ -278,15 +285,15 @@ class _Judge:
         self._add(result.findings, 3)
         return result
 
-    def _settle(self, journal: JournalReplay) -> None:
+    def _finish_transaction_indexes(self, journal: JournalReplay) -> None:
         """Complete the transaction indexes, now that the journal says which epochs matter."""
-        named = named_epochs(journal)
+        journal_epochs = named_epochs(journal)
         for key, part in self.parts.items():
-            self.settling.pop(key).finish(named, part.log.next_offset)
+            self.index_builders.pop(key).finish(journal_epochs, part.log.next_offset)
 
     # -- what the broker does at startup ---------------------------------------------------
 
-    def _planner(self, consumers: ConsumerResult, journal: JournalReplay) -> Planner:
+    def _create_planner(self, consumers: ConsumerResult, journal: JournalReplay) -> Planner:
         """Create the planner, with the state before any changes."""
         storage = StorageState.of(
             self.survey.manifest.definitions or (),
@@ -302,41 +309,46 @@ class _Judge:
         )
         return Planner(self.evidence, storage, self.config.index_bytes, self.as_of)
 
-    def _internal_topic(self, planner: Planner) -> None:
+    def _plan_internal_topic(self, planner: Planner) -> None:
+        """Plan the creation or growth of ``__consumer_offsets``, if the manifest allows it."""
         manifest, topics = self.survey.manifest, self.survey.topics
         if manifest.definitions is not None and layout.INTERNAL_TOPIC not in topics.undeclared:
             self._add(planner.internal_topic(), 3)
 
-    def _journal(self, planner: Planner, journal: JournalReplay, groups: ConsumerResult) -> None:
+    def _check_journal(
+        self, planner: Planner, journal: JournalReplay, groups: ConsumerResult
+    ) -> None:
         """Step 4: check the journal, and compare it with the logs."""
         self._add(journal.findings, 4)
         manifest = self.survey.manifest
-        whole = not any(stops(item) for item in self.found[3])
-        known = whole and manifest.definitions is not None
+        groups_intact = not any(stops(item) for item in self.findings[3])
+        groups_known = groups_intact and manifest.definitions is not None
         expiry: list[Finding] = []
         if not journal.later_versions:
             expiry += planner.journal(journal, self.config.transactional_id_expiration_ms)
             topics = self.survey.topics.findings
             decided = (item for item in topics if item.code == "truncation_resumable")
-            self._add(planner.truncations(decided, groups_known=known), 4)
+            self._add(planner.truncations(decided, groups_known=groups_known), 4)
         written = {
             key: Written(part.transactions, part.producers.from_log)
             for key, part in self.parts.items()
             if part.openable
         }
-        commits = planner.finish_commits(journal, manifest.partitions, written, groups_known=known)
+        commits = planner.finish_commits(
+            journal, manifest.partitions, written, groups_known=groups_known
+        )
         self._add(commits, 4)
         self._add(expiry, 4)
         live = [part for part in self.parts.values() if part.files.live]
         if journal.complete and not journal.live and not journal.later_versions:
             self._add(journal_behind_logs(journal, (part.transactions for part in live)), 4)
-            self._committed(journal, groups)
+            self._check_committed(journal, groups)
         for part in live:
             self._add(part.transactions.findings(journal), 4)
         self._take_commits(planner)
-        self._written_again(planner)
+        self._explain_producers_ahead(planner)
 
-    def _committed(self, journal: JournalReplay, groups: ConsumerResult) -> None:
+    def _check_committed(self, journal: JournalReplay, groups: ConsumerResult) -> None:
         """Compare committed transactions with the logs.
 
         If a partition already has a finding about a gap, missing records are added to that finding.
@@ -350,14 +362,14 @@ class _Judge:
         checked = CommittedInLogs(whole, groups)
         self._add(checked.findings(journal, gaps), 4)
         for key, names in checked.missing.items():
-            self._explain(gaps[key], f"records of committed transactions: {listed(names)}")
+            self._extend_message(gaps[key], f"records of committed transactions: {listed(names)}")
 
-    def _explain(self, told: Finding, missing: str) -> None:
+    def _extend_message(self, target: Finding, missing: str) -> None:
         """Add a description of the missing data to a finding."""
-        for step in self.found.values():
-            for at, item in enumerate(step):
-                if (item.code, item.path) == (told.code, told.path):
-                    step[at] = replace(item, message=f"{item.message}. Among them are {missing}")
+        for step in self.findings.values():
+            for index, item in enumerate(step):
+                if (item.code, item.path) == (target.code, target.path):
+                    step[index] = replace(item, message=f"{item.message}. Among them are {missing}")
 
     def _take_commits(self, planner: Planner) -> None:
         """Check the events that the broker will append to complete commits."""
@@ -368,7 +380,7 @@ class _Judge:
             if part.files.aggregates:
                 part.aggregates.visit(_as_batch(append, part.log).to_rows())
 
-    def _written_again(self, planner: Planner) -> None:
+    def _explain_producers_ahead(self, planner: Planner) -> None:
         """Find producer checkpoints that are ahead of the log only because of unfinished commits.
 
         The broker writes the missing records when it finishes these commits, so nothing is lost.
@@ -385,28 +397,30 @@ class _Judge:
                 if item.code != "producer_checkpoint_ahead_of_log":
                     continue
                 missing = (
-                    (_raw(key[0]), key[1], _raw(name), epoch, sequence)
+                    (_encode(key[0]), key[1], _encode(name), epoch, sequence)
                     for name in cast("tuple[str, ...]", item.detail["producers"])
                     for epoch, sequence in state.missing(name)
                 )
                 if all(record in written for record in missing):
-                    told = replace(
+                    explained = replace(
                         item,
                         message=f"{item.message}. It writes them when it finishes the commit",
                         action="No action is needed: a broker writes these records to the log when "
                         "it finishes the commit at startup.",
                         detail={**item.detail, "explained": True},
                     )
-                    found = tuple(told if each is item else each for each in state.findings)
-                    part.producers = replace(state, findings=found)
+                    findings = tuple(explained if each is item else each for each in state.findings)
+                    part.producers = replace(state, findings=findings)
 
-    def _checkpoints(self, part: _Part) -> Partition:
+    def _check_checkpoints(self, part: _PartitionData) -> Partition:
         """Step 5: check the checkpoints and aggregate files of one partition."""
         log, hwm, producers = part.log, part.hwm, part.producers
         self._add(hwm.findings, 5)
         self._add(producers.findings, 5)
         if log.gap is not None and producers.in_gap:
-            self._explain(log.gap, f"the last records of producers: {listed(producers.in_gap)}")
+            self._extend_message(
+                log.gap, f"the last records of producers: {listed(producers.in_gap)}"
+            )
         if part.files.live:
             aggregates = part.aggregates.finish(self.evidence, log, openable=part.openable)
         else:
@@ -418,65 +432,75 @@ class _Judge:
 
     # -- the verdict ---------------------------------------------------------------------
 
-    def _default_capacity(self) -> None:
+    def _check_default_limits(self) -> None:
         """Warn of the default limits. They matter only if nothing else prevents startup."""
-        if any(item.effect == "refuses" for item in chain(*self.found.values())):
+        if any(item.effect == "refuses" for item in chain(*self.findings.values())):
             return
         if text := self.config.exceeded_default(self.survey.manifest.partitions or {}):
             text += " by default; a broker starts only if its configuration raises this limit"
             self._add([finding("default_capacity_exceeded", layout.MANIFEST, message=text)], 1)
 
-    def _advise(self, advised: Callable[[Finding], Finding]) -> None:
-        for items in (*self.found.values(), self.without_step):
-            items[:] = map(advised, items)
+    def _adapt_findings(self, adapt: Callable[[Finding], Finding]) -> None:
+        """Replace every finding by the result of ``adapt``."""
+        for items in (*self.findings.values(), self.without_step):
+            items[:] = map(adapt, items)
 
-    def _merge_copied_folders(self) -> None:
-        """In a declared topic, each foreign record stops the broker, and so keeps its finding."""
+    def _merge_copied_directories(self) -> None:
+        """Report each undeclared copy of a topic directory once.
+
+        In a declared topic, each foreign record stops the broker, and so keeps its finding.
+        """
         declared = self.survey.manifest.by_name
-        logs = (it.log for it in self.parts.values() if it.log.topic not in declared)
+        logs = (part.log for part in self.parts.values() if part.log.topic not in declared)
         scans = (scan for log in logs for scan in (*log.segments, *log.deleted))
-        self.found[2] = copied_folders.merge_findings(self.found[2], scans)
+        self.findings[2] = copied_folders.merge_findings(self.findings[2], scans)
 
-    def _is_of_another_release(self, consumers: ConsumerResult) -> bool:
-        """Decide which release wrote the directory, and record the answer in the findings."""
-        findings = [*chain(*self.found.values()), *self.without_step]
-        manifest, logs = self.survey.manifest, {key: it.log for key, it in self.parts.items()}
+    def _detect_other_release(self, consumers: ConsumerResult) -> bool:
+        """Decide which release wrote the directory, and record the result in the findings."""
+        findings = [*chain(*self.findings.values()), *self.without_step]
+        manifest, logs = self.survey.manifest, {key: part.log for key, part in self.parts.items()}
         if any(map(release.later_format, findings)):
-            self._advise(release.as_later)
-        elif older := older_generations.recognise(
+            self._adapt_findings(release.as_later)
+        elif older := older_generations.detect_generations(
             self.evidence,
             manifest,
             logs.values(),
             findings,
             versioned_groups=any(row.decoded for row in consumers.others),
         ):
-            self._add(older_generations.losses(older, manifest, logs, consumers.historical), 2)
-            self._advise(partial(release.as_older, older))
+            self._add(
+                older_generations.report_lost_logs(older, manifest, logs, consumers.historical), 2
+            )
+            self._adapt_findings(partial(release.with_older_advice, older))
         else:
             return False
         return True
 
-    def _conclude(
+    def _build_plan(
         self,
         consumers: ConsumerResult,
         journal: JournalReplay,
         partitions: Mapping[PartitionKey, Partition],
         planner: Planner,
     ) -> Plan:
+        """Adapt the advice to the whole directory, derive the verdict, and build the plan."""
         if self.survey.topics.undeclared:
-            self._advise(self.survey.topics.advised)
-        self._merge_copied_folders()
-        # Other releases keep their offsets in other ways, and a running broker is ahead of itself.
-        if not self._is_of_another_release(consumers) and not journal.live:
-            told = any(item.code == "committed_offset_behind_journal" for item in self.found[4])
-            self._add(() if told else lost_commits(journal, consumers), 4)
-        steps = outcomes(self.found)
+            self._adapt_findings(self.survey.topics.advised)
+        self._merge_copied_directories()
+        # Other releases keep their offsets in other ways, and a running broker may have committed
+        # more since its groups were read.
+        if not self._detect_other_release(consumers) and not journal.live:
+            already_reported = any(
+                item.code == "committed_offset_behind_journal" for item in self.findings[4]
+            )
+            self._add(() if already_reported else report_lost_commits(journal, consumers), 4)
+        steps = compute_step_outcomes(self.findings)
         verdict = verdict_of(steps)
         openings: list[Opening] = []
         if verdict != "refuses":
-            openings = _openings(planner, self.parts, partitions)
+            openings = _plan_all_changes(planner, self.parts, partitions)
         findings = [item for step in steps for item in step.findings]
-        self.without_step.extend(times_in_future(self.evidence, journal, self.as_of))
+        self.without_step.extend(report_future_times(self.evidence, journal, self.as_of))
         return Plan(
             log_dir=self.evidence.log_dir,
             in_use=self.evidence.in_use,
@@ -495,7 +519,7 @@ class _Judge:
         )
 
 
-def _raw(name: str) -> bytes:
+def _encode(name: str) -> bytes:
     return name.encode("utf-8", "surrogateescape")
 
 
@@ -504,11 +528,11 @@ def _as_batch(append: LogAppend, log: CheckedLog) -> RecordBatch:
 
     It contains the records that the broker appends at startup.
     """
-    items, at = [], 0
+    items, position = [], 0
     for record in append.records:
-        length = 4 + int.from_bytes(append.data[at : at + 4], "big")
-        items.append(ScannedRecord(append.position + at, length, record))
-        at += length
+        length = 4 + int.from_bytes(append.data[position : position + 4], "big")
+        items.append(ScannedRecord(append.position + position, length, record))
+        position += length
     return Batch(log.segments[-1].segment, items, reachable=True)
 
 
@@ -527,9 +551,9 @@ def _with_losses(item: Finding, logs: Sequence[CheckedLog]) -> Finding:
     return replace(item, lost=lost)
 
 
-def _openings(
+def _plan_all_changes(
     planner: Planner,
-    parts: Mapping[PartitionKey, _Part],
+    parts: Mapping[PartitionKey, _PartitionData],
     partitions: Mapping[PartitionKey, Partition],
 ) -> list[Opening]:
     """Return all planned changes, in order."""
@@ -538,12 +562,12 @@ def _openings(
         planner.log(part.log)
     planner.openings += planned
     for key in sorted(planner.storage.logs):
-        found = partitions.get(key)
+        partition = partitions.get(key)
         if key in parts and parts[key].openable:
             planner.marker(key, parts[key].files.files.markers)
         planner.index(key)
-        planner.hwm(key, found.hwm if found is not None else None)
-        if found is not None:
-            planner.producers(key, found.producers)
-            planner.aggregates(key, found.aggregates)
+        planner.hwm(key, partition.hwm if partition is not None else None)
+        if partition is not None:
+            planner.producers(key, partition.producers)
+            planner.aggregates(key, partition.aggregates)
     return planner.openings

@@ -1,4 +1,8 @@
-"""The settings of a broker that affect its startup."""
+"""The settings of a broker that affect its startup.
+
+The broker passes them to the startup check, and the inspector reads them from ``--config``, so that
+both reach the same verdict.
+"""
 
 from __future__ import annotations
 
@@ -36,12 +40,12 @@ class StartupConfig:
     @classmethod
     def from_settings(cls, settings: Mapping[str, object]) -> StartupConfig:
         """Read these settings from the configuration of a broker. Other settings are ignored."""
-        found: dict[str, int] = {}
+        values: dict[str, int] = {}
         for name, key in _KEYS.items():
             value = settings.get(key, settings.get(SETTINGS[key].json_key))
             if type(value) is int and corrected(key, value) == value:
-                found[name] = value
-        return cls(**found)
+                values[name] = value
+        return cls(**values)
 
     @classmethod
     def from_config(cls, config: Config) -> StartupConfig:
@@ -50,8 +54,8 @@ class StartupConfig:
 
     def to_settings(self) -> dict[str, int]:
         """Return the values that are set, by their keys in the configuration of a broker."""
-        found = {key: getattr(self, name) for name, key in _KEYS.items()}
-        return {key: value for key, value in found.items() if value is not None}
+        values = {key: getattr(self, name) for name, key in _KEYS.items()}
+        return {key: value for key, value in values.items() if value is not None}
 
     def exceeded_default(self, partitions: Mapping[str, int]) -> str:
         """Like :meth:`exceeded_limit`, but with a broker's default for each limit that is unset."""
@@ -64,10 +68,10 @@ class StartupConfig:
         ``partitions`` contains the number of partitions of each declared topic.
         Source: docs/spec/broker.md, section 7.4.
         """
-        each = self.max_partitions_per_topic
+        per_topic = self.max_partitions_per_topic
         for name, count in partitions.items():
-            if each is not None and count > each:
-                return f'topic "{name}" has {count:,} partitions, but the limit is {each:,}'
+            if per_topic is not None and count > per_topic:
+                return f'topic "{name}" has {count:,} partitions, but the limit is {per_topic:,}'
         for noun, count, limit in (
             ("partitions", sum(partitions.values()), self.max_partitions),
             ("topics", len(partitions), self.max_topics),

@@ -1,4 +1,8 @@
-"""Derive the outcome of each step and the verdict from the findings.
+"""Derive the outcome of each startup step, and the verdict, from the findings.
+
+The startup check has five steps, and reports each problem as a *finding*. The ``effect`` of a
+finding says what a broker does about it. The *verdict* is the overall result, such as
+``starts_clean`` or ``refuses``.
 
 Source: docs/spec/README.md, decision 23.
 """
@@ -51,13 +55,15 @@ def stops(item: Finding) -> bool:
     return item.effect in {"refuses", "unknown"}
 
 
-def outcomes(found: Mapping[int, Sequence[Finding]]) -> tuple[StepOutcome, ...]:
+def compute_step_outcomes(
+    findings_by_step: Mapping[int, Sequence[Finding]],
+) -> tuple[StepOutcome, ...]:
     """Return the outcomes of the five steps. All steps after a refusal are ``not_reached``."""
-    told: list[StepOutcome] = []
+    results: list[StepOutcome] = []
     refused = False
     steps: tuple[Step, ...] = (1, 2, 3, 4, 5)
     for step in steps:
-        effects = {item.effect for item in found[step]}
+        effects = {item.effect for item in findings_by_step[step]}
         outcome: Outcome = "passed"
         if refused:
             outcome = "not_reached"
@@ -67,8 +73,8 @@ def outcomes(found: Mapping[int, Sequence[Finding]]) -> tuple[StepOutcome, ...]:
             outcome = "not_reached"
         elif "repairs" in effects:
             outcome = "repairs"
-        told.append(StepOutcome(step, STEP_NAMES[step], outcome, tuple(found[step])))
-    return tuple(told)
+        results.append(StepOutcome(step, STEP_NAMES[step], outcome, tuple(findings_by_step[step])))
+    return tuple(results)
 
 
 def verdict_of(steps: Sequence[StepOutcome]) -> Verdict:

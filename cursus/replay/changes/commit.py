@@ -1,10 +1,10 @@
-"""Plan the writes that complete a decided commit at startup.
+"""Plan the writes that complete a transaction whose commit was interrupted.
 
-The records and offsets of a transaction are first stored in the journal (profile A). If the commit
-was decided but not finished, the broker completes it at startup. It writes the records, the commit
-markers and the offsets, and then the final state in the journal. This module plans these writes
-before any file is changed. If a commit cannot be completed, the broker refuses to start, and
-reports an error code that identifies the cause.
+The records and offsets of a transaction are first *staged* in the transaction journal. A commit is
+*decided* once the journal has the state ``committing``. The broker then writes the records, the
+commit markers and the offsets, and finally the state ``committed``. If it was interrupted, it does
+so at startup. ``planner`` calls this module to plan these writes before any file is changed. If a
+commit cannot be completed, the broker refuses to start, with an error code for the cause.
 
 Source: docs/spec/journal.md, sections 3.1, 4 and 6.3; docs/spec/consumer-metadata.md, section 7.7;
 docs/spec/README.md, decisions 7, 32, 42, 58, 59 and 60.
@@ -41,66 +41,66 @@ def staged_records(state: Transaction) -> dict[PartitionKey, list[Record]]:
     The partitions are sorted by the bytes of the topic name and by number. The records of a
     partition are in the order in which they were staged.
     """
-    found: dict[PartitionKey, list[Record]] = {key: [] for key in state.partitions()}
+    by_partition: dict[PartitionKey, list[Record]] = {key: [] for key in state.partitions()}
     for item in state.messages:
-        found[item.topic, item.partition].append(_record(state, item))
-    return found
+        by_partition[item.topic, item.partition].append(_to_record(state, item))
+    return by_partition
 
 
-def _record(state: Transaction, staged: StagedRecord) -> Record:
+def _to_record(state: Transaction, staged: StagedRecord) -> Record:
     message = staged.message
     return Record(
-        topic=_bytes(staged.topic),
+        topic=_encode(staged.topic),
         partition=staged.partition,
-        producer_id=_bytes(message.producer_id),
+        producer_id=_encode(message.producer_id),
         sequence=message.sequence,
         epoch=message.epoch,
-        payload=_bytes(message.payload),
-        event_type=_bytes(message.event_type),
+        payload=_encode(message.payload),
+        event_type=_encode(message.event_type),
         schema_version=message.schema_version,
         aggregate_version=message.aggregate_version,
-        metadata=_bytes(message.metadata),
-        key=_bytes(message.key),
-        transactional_id=_bytes(state.id),
+        metadata=_encode(message.metadata),
+        key=_encode(message.key),
+        transactional_id=_encode(state.id),
         transaction_state=b"open",
     )
 
 
 def staged_offsets(state: Transaction) -> dict[tuple[str, str, int], dict[int, int]]:
     """Return the staged offsets of each (group, topic, registration epoch), by partition."""
-    found: dict[tuple[str, str, int], dict[int, int]] = {}
+    by_group: dict[tuple[str, str, int], dict[int, int]] = {}
     for item in state.offsets:
         key = (item.group, item.topic, item.registration_epoch)
-        offsets = found.setdefault(key, {})
+        offsets = by_group.setdefault(key, {})
         partition, offset = item.partition, item.offset
         offsets[partition] = max(offset, offsets.get(partition, 0))
-    return found
+    return by_group
 
 
-def due_records(records: Sequence[Record], known: Idempotence) -> list[Record]:
-    """Return the ``records`` that are not yet in the partition, and add them to ``known``.
+def due_records(records: Sequence[Record], producers: Idempotence) -> list[Record]:
+    """Return the ``records`` that are not yet in the partition, and add them to ``producers``.
 
     Raises :class:`FormatError` if the partition rejects a record.
     """
-    return [item for item in records if _admit(item, known)]
+    return [item for item in records if _admit(item, producers)]
 
 
-def _admit(item: Record, known: Idempotence, *, strict: bool = True) -> bool:
-    """Check a record, and add it to ``known``. Returns False for a duplicate.
+def _admit(record: Record, producers: Idempotence, *, strict: bool = True) -> bool:
+    """Check a record, and add it to ``producers``. Returns False for a duplicate.
 
     With ``strict``, raises :class:`FormatError` if the partition rejects the record.
     """
-    name = item.producer_id.decode("utf-8", "surrogateescape")
-    result = known.check(name, item.epoch, item.sequence, active=True, force=True)
+    name = record.producer_id.decode("utf-8", "surrogateescape")
+    result = producers.check(name, record.epoch, record.sequence, active=True, force=True)
     if rejected(result) and strict:
         raise FormatError(
             result,
-            f"partition {item.partition} of {item.topic.decode('utf-8', 'replace')} refuses "
-            f'producer "{shorten(name)}" epoch {item.epoch} sequence {item.sequence}',
+            f"partition {record.partition} of {record.topic.decode('utf-8', 'replace')} refuses "
+            f'producer "{shorten(name)}" epoch {record.epoch} sequence {record.sequence}',
         )
     if result == "duplicate":
         return False
-    known.appended(name, item.epoch, item.sequence, active=True, force=True)
+    producers.appended(name, record.epoch, record.sequence, active=True, force=True)
     return True
 
 
@@ -114,9 +114,9 @@ def missing_reference(
     groups are not checked.
     """
     if declared is not None:
-        places = [(m.topic, m.partition) for m in state.messages]
-        places += [(o.topic, o.partition) for o in state.offsets]
-        for topic, partition in places:
+        partitions = [(m.topic, m.partition) for m in state.messages]
+        partitions += [(o.topic, o.partition) for o in state.offsets]
+        for topic, partition in partitions:
             if topic not in declared:
                 return f'topic "{shorten(topic)}", which the manifest does not declare'
             if not 0 <= partition < declared[topic]:
@@ -132,7 +132,7 @@ def missing_reference(
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """The transactions in a log, and the last sequence of each producer."""
+    """What a log already contains: its transactions, and the last sequence of each producer."""
 
     transactions: TransactionIndex
     producers: Mapping[str, ProducerEntry]
@@ -177,14 +177,14 @@ class CommitPlanner:
         self._as_of = as_of
         self._groups_known = groups_known
         self._live = live
-        self._known: dict[PartitionKey, Idempotence] = {}
+        self._producers: dict[PartitionKey, Idempotence] = {}
 
     def writes(self, state: Transaction) -> CommitWrites:
         """Plan one commit. Raises :class:`FormatError` with the code of the first problem."""
         appends = [
             self._append(state, key, staged) for key, staged in staged_records(state).items()
         ]
-        snapshots = self._snapshots(state) if self._groups_known else []
+        snapshots = self._plan_snapshots(state) if self._groups_known else []
         finished = structs.replace(
             state,
             state="committed",
@@ -201,6 +201,7 @@ class CommitPlanner:
     def _append(
         self, state: Transaction, key: PartitionKey, staged: Sequence[Record]
     ) -> LogAppend | None:
+        """Plan the missing records and the marker of one partition, or return ``None``."""
         if key[0] == layout.INTERNAL_TOPIC:
             text = f"it has a record for {key[0]}, where no transaction may write"
             raise FormatError("txn_internal_topic_reference", text)
@@ -210,40 +211,44 @@ class CommitPlanner:
         if key not in self._storage.logs or key not in self._written:
             return None  # another finding reports that the partition cannot be opened
         index = self._written[key].transactions
-        due = self._in_order(key, index.missing(staged))
-        if due or not index.is_committed((_bytes(state.id), state.epoch)):
-            due.append(marker)
-        if not due:
+        to_write = self._check_sequences(key, index.missing(staged))
+        if to_write or not index.is_committed((_encode(state.id), state.epoch)):
+            to_write.append(marker)
+        if not to_write:
             return None
-        append = self._storage.append(key, due)
+        append = self._storage.append(key, to_write)
         self._storage.note_producers(key, append.records)
         return append
 
-    def _in_order(self, key: PartitionKey, missing: Sequence[Record]) -> list[Record]:
+    def _check_sequences(self, key: PartitionKey, missing: Sequence[Record]) -> list[Record]:
         """Return the records from ``missing`` that must be written.
 
         If several records have the same producer, epoch and sequence number, return only the first.
         """
-        known = self._known.get(key)
-        if known is None:
-            known = self._known[key] = Idempotence(dict(self._written[key].producers))
-        due: dict[tuple[bytes, int, int], Record] = {}
+        producers = self._producers.get(key)
+        if producers is None:
+            producers = self._producers[key] = Idempotence(dict(self._written[key].producers))
+        distinct: dict[tuple[bytes, int, int], Record] = {}
         for item in missing:
-            due.setdefault((item.producer_id, item.epoch, item.sequence), item)
+            distinct.setdefault((item.producer_id, item.epoch, item.sequence), item)
         # A record with a lower sequence number must also be written if it is missing from the log.
-        for item in due.values():
-            _admit(item, known, strict=not self._live)
-        return list(due.values())
+        for item in distinct.values():
+            _admit(item, producers, strict=not self._live)
+        return list(distinct.values())
 
     # -- offsets -----------------------------------------------------------------------
 
-    def _snapshots(self, state: Transaction) -> list[LogAppend]:
-        found = []
+    def _plan_snapshots(self, state: Transaction) -> list[LogAppend]:
+        """Plan an offset snapshot for each group and topic whose offsets the commit raises."""
+        appends = []
         for (name, topic, epoch), offsets in staged_offsets(state).items():
-            group = _group(self._storage.groups, name, topic, epoch, offsets)
-            now = group.offsets.get(topic, {})
-            new = {**now, **{p: max(offset, now.get(p, 0)) for p, offset in offsets.items()}}
-            if new == now:
+            group = _require_group(self._storage.groups, name, topic, epoch, offsets)
+            current = group.offsets.get(topic, {})
+            merged = {
+                **current,
+                **{p: max(offset, current.get(p, 0)) for p, offset in offsets.items()},
+            }
+            if merged == current:
                 continue
             revision = raised(group.revisions.get(topic, 0), f'the offset revision of "{name}"')
             record = ConsumerRecord(
@@ -252,19 +257,19 @@ class CommitPlanner:
                 group.epoch,
                 topic=topic,
                 revision=revision,
-                offsets=tuple(OffsetItem(*item) for item in sorted(new.items())),
+                offsets=tuple(OffsetItem(*item) for item in sorted(merged.items())),
                 timestamp=self._as_of,
             )
-            found += self._storage.write_group_record(record)
+            appends += self._storage.write_group_record(record)
             self._storage.groups[name] = replace(
                 group,
-                offsets={**group.offsets, topic: new},
+                offsets={**group.offsets, topic: merged},
                 revisions={**group.revisions, topic: revision},
             )
-        return found
+        return appends
 
 
-def _group(
+def _require_group(
     groups: Mapping[str, GroupState],
     name: str,
     topic: str,
@@ -277,28 +282,28 @@ def _group(
     the offsets.
     """
     group = groups.get(name)
-    shown = shorten(name)
+    short_name = shorten(name)
     if group is None or epoch == 0 or epoch != group.epoch:
-        life = f"epoch {epoch}" if epoch else "an unknown epoch"
+        epoch_text = f"epoch {epoch}" if epoch else "an unknown epoch"
         raise FormatError(
             "group_incarnation_mismatch",
-            f'its offsets are for {life} of group "{shown}", '
+            f'its offsets are for {epoch_text} of group "{short_name}", '
             f"which {f'has epoch {group.epoch} now' if group else 'does not exist any more'}",
         )
     if not topic_matches(group.topic, topic):
         raise FormatError(
             "topic_mismatch",
-            f'group "{shown}" consumes "{shorten(group.topic)}", not "{shorten(topic)}"',
+            f'group "{short_name}" consumes "{shorten(group.topic)}", not "{shorten(topic)}"',
         )
     for partition in partitions:
         if not 0 <= partition < group.partition_count:
             raise FormatError(
                 "invalid_partition",
-                f'group "{shown}" has {counted(group.partition_count, "partition")}, so '
+                f'group "{short_name}" has {counted(group.partition_count, "partition")}, so '
                 f"partition {partition} does not exist",
             )
     return group
 
 
-def _bytes(text: str) -> bytes:
+def _encode(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")

@@ -1,7 +1,8 @@
-"""The state of the storage after each planned step of startup.
+"""Track the state that the storage will have after the changes planned for startup.
 
-Initially, this is the state before startup. Each planned change is applied to it immediately, so
-that the next change can be planned. At the end, the broker opens its storage with this state.
+Initially, this is the state that the startup check found. ``planner`` applies each planned change
+to it immediately, in memory only, so that the next change can be planned. At the end, the broker
+opens its storage with this state.
 
 Source: docs/spec/journal.md, section 2.2; docs/spec/README.md, decisions 59 and 63.
 """
@@ -65,7 +66,7 @@ class LogState:
     ) -> LogState:
         """Create the state of a log after its torn tail has been removed."""
         active = log.segments[-1]
-        # Only in the other forms does the absence of a producer mean that it was forgotten.
+        # A producer that is absent from the checkpoint was forgotten, except in version 4.
         listed = (
             checkpoint.producers if checkpoint and checkpoint.form != "version_4" else producers
         )
@@ -105,7 +106,7 @@ class LogAppend:
 class JournalState:
     """The state of the transaction journal.
 
-    ``lengths`` and ``positions`` describe the last frame of each transactional ID. ``judged`` is
+    ``lengths`` and ``positions`` describe the last frame of each transactional ID. ``original`` is
     the journal before any planned change.
     """
 
@@ -114,16 +115,16 @@ class JournalState:
     frames: int = 0
     size: int = 0
     positions: dict[str, int] = field(default_factory=dict)
-    judged: JournalCopy = field(default_factory=lambda: JournalCopy({}, {}, {}))
+    original: JournalCopy = field(default_factory=lambda: JournalCopy({}, {}, {}))
 
     @classmethod
     def of(cls, replay: JournalReplay) -> JournalState:
         """Create the state of the journal after its torn tail has been removed."""
         lengths = {frame.transactional_id: frame.length for frame in replay.frames}
         size = replay.cut[0] if replay.cut is not None else replay.size
-        judged = JournalCopy(replay.transactions, replay.positions, dict(lengths))
+        original = JournalCopy(replay.transactions, replay.positions, dict(lengths))
         states, positions = dict(replay.transactions), dict(replay.positions)
-        return cls(states, lengths, len(replay.frames), size, positions, judged)
+        return cls(states, lengths, len(replay.frames), size, positions, original)
 
     def append(self, state: Transaction) -> bytes:
         """Add one frame. Returns the bytes to append. Raises :class:`FormatError`."""
@@ -140,10 +141,10 @@ class JournalState:
     ) -> tuple[JournalCopy, str]:
         """Replace the journal with one frame for each of ``states``, before any :meth:`append`.
 
-        ``pread`` reads from the judged file. Returns the new journal and its SHA-256. Raises
+        ``pread`` reads the file as it was checked. Returns the new journal and its SHA-256. Raises
         :class:`FormatError`.
         """
-        copy, digest = replace(self.judged, states=states), hashlib.sha256()
+        copy, digest = replace(self.original, states=states), hashlib.sha256()
         lengths, positions, size = {}, {}, 0
         for name, frame in copy.frames(pread):
             digest.update(frame)
@@ -166,7 +167,7 @@ class StorageState:
     groups: dict[str, GroupState]
     epochs: dict[str, int]
     journal: JournalState
-    _own_producers: set[PartitionKey] = field(default_factory=set)
+    _copied_producers: set[PartitionKey] = field(default_factory=set)
 
     @classmethod
     def of(
@@ -200,27 +201,30 @@ class StorageState:
         encoder = FrameEncoder(key[0].encode("utf-8", "surrogateescape"), key[1])
         data = b"".join(encoder.frames(records, log.next_offset))
         topic = key[0].encode("utf-8", "surrogateescape")
-        there = tuple(
-            structs.replace(record, topic=topic, partition=key[1], offset=log.next_offset + at)
-            for at, record in enumerate(records)
+        stored = tuple(
+            structs.replace(record, topic=topic, partition=key[1], offset=log.next_offset + index)
+            for index, record in enumerate(records)
         )
         self.logs[key] = replace(
             log, next_offset=log.next_offset + len(records), size=log.size + len(data)
         )
-        return LogAppend(log.active, log.size, there, data)
+        return LogAppend(log.active, log.size, stored, data)
 
     def note_producers(self, key: PartitionKey, records: Iterable[Record]) -> None:
         """Update the producer state after an append. A lower epoch or sequence has no effect."""
-        if key not in self._own_producers:
-            self._own_producers.add(key)
+        if key not in self._copied_producers:
+            self._copied_producers.add(key)
             self.logs[key] = replace(self.logs[key], producers=dict(self.logs[key].producers))
-        known = self.logs[key].producers
+        producers = self.logs[key].producers
         for record in records:
             name = record.producer_id.decode("utf-8", "surrogateescape")
             entry = ProducerEntry(record.epoch, record.sequence)
-            held = known.get(name)
-            if held is None or (entry.epoch, entry.sequence) > (held.epoch, held.sequence):
-                known[name] = entry
+            previous = producers.get(name)
+            if previous is None or (entry.epoch, entry.sequence) > (
+                previous.epoch,
+                previous.sequence,
+            ):
+                producers[name] = entry
 
     # -- groups ----------------------------------------------------------------------
 
@@ -231,14 +235,14 @@ class StorageState:
         """
         key = record.key()
         count = self.definitions[layout.INTERNAL_TOPIC].partitions
-        where = (layout.INTERNAL_TOPIC, partition_of(key, count))
-        if where not in self.logs:
+        partition_key = (layout.INTERNAL_TOPIC, partition_of(key, count))
+        if partition_key not in self.logs:
             return []
-        return [self.append(where, [Record(key=key.encode(), payload=cm.encode(record))])]
+        return [self.append(partition_key, [Record(key=key.encode(), payload=cm.encode(record))])]
 
 
 def raised(counter: int, what: str) -> int:
-    """Add 1 to a counter.
+    """Return ``counter`` + 1. ``what`` names the counter in the error message.
 
     Raises :class:`FormatError` ``counter_exhausted`` at the highest value.
     """

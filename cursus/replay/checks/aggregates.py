@@ -1,5 +1,9 @@
 """Check the aggregates of an event-sourcing partition: their events in the log, and their files.
 
+An *aggregate* is the stream of events with one key. ``startup`` passes every batch of the partition
+to an :class:`AggregateIndex`, which then compares the events with the index, the key file and the
+snapshots.
+
 A record with a key and an aggregate version is an event. The versions of a key increase by 1, so a
 gap between them means that events are missing. The broker can rebuild the index file and the key
 file from the log, so problems in these files are only warnings. After a crash, the last entries of
@@ -63,7 +67,7 @@ class SnapshotRow:
     length: int
     current: bool
     later_path: str | None = None
-    #: False from the snapshot on in which zeros may begin.
+    #: False if zeros may have overwritten this snapshot or an earlier one.
     sound: bool = True
 
     @property
@@ -136,10 +140,10 @@ class AggregateIndex:
         if not self.event_sourcing:
             return
         events = batch.aggregates
-        if len(events) and not self._take_in_order(events):
-            self._take_each(events, batch.segment)
+        if len(events) and not self._add_if_consecutive(events):
+            self._add_one_by_one(events, batch.segment)
 
-    def _take_in_order(self, events: AggregateEvents) -> bool:
+    def _add_if_consecutive(self, events: AggregateEvents) -> bool:
         """Add all events if the versions of every key increase by 1. Otherwise, add none."""
         order = np.argsort(events.key, kind="stable")
         keys, versions = events.key[order], events.version[order]
@@ -160,7 +164,8 @@ class AggregateIndex:
         self._entries.frombytes(rows.tobytes())
         return True
 
-    def _take_each(self, events: AggregateEvents, segment: SegmentRef) -> None:
+    def _add_one_by_one(self, events: AggregateEvents, segment: SegmentRef) -> None:
+        """Add the events one by one. Skip repeated versions, and report gaps."""
         path = segment.path
         rows = zip(
             events.key.tolist(),
@@ -176,7 +181,7 @@ class AggregateIndex:
             if version <= known:
                 continue
             if not self._is_next(key, version):
-                self._gap(path, position, length, key, known + 1, version)
+                self._report_gap(path, position, length, key, known + 1, version)
             self._versions[key] = version
             self._entries.extend((self._hash(key), version, offset))
 
@@ -185,7 +190,7 @@ class AggregateIndex:
         # If the log does not begin at offset 0, the first version of a key can be above 1.
         return version == known + 1 or (not known and self._begins_late)
 
-    def _gap(
+    def _report_gap(
         self, path: str, position: int, length: int, key: bytes, expected: int, version: int
     ) -> None:
         self._gap_count += 1
@@ -213,27 +218,31 @@ class AggregateIndex:
         """
         directory = layout.topic_file(self.topic, layout.aggregate_directory(self.partition))
         # Do not report gaps that are caused by damage, which has its own finding.
-        found = self._told_gaps() if openable else []
+        findings = self._list_gap_findings() if openable else []
         entry = evidence.get(directory)
         rows: list[SnapshotRow] = []
         if entry is not None and entry.type == "directory":
             hashes: set[int] | None = set()
-            with _opened(evidence, self._path(FileKind.AGGREGATE_KEYS), found) as file:
+            with _open_or_report(evidence, self._path(FileKind.AGGREGATE_KEYS), findings) as file:
                 if file is not None:
-                    hashes = _keys(file, found)
-            with _opened(evidence, self._path(FileKind.AGGREGATE_INDEX), found) as file:
+                    hashes = _keys(file, findings)
+            with _open_or_report(evidence, self._path(FileKind.AGGREGATE_INDEX), findings) as file:
                 if file is not None:
                     live = bool(evidence.in_use)
-                    found.extend(self._compare(file, hashes, log, openable=openable, live=live))
-            with _opened(evidence, self._path(FileKind.AGGREGATE_SNAPSHOTS), found) as file:
+                    findings.extend(
+                        self._compare_index(file, hashes, log, openable=openable, live=live)
+                    )
+            with _open_or_report(
+                evidence, self._path(FileKind.AGGREGATE_SNAPSHOTS), findings
+            ) as file:
                 if file is not None:
-                    rows = _with_zeros_marked(file, _snapshots(file, found), found)
+                    rows = _mark_zeroed_snapshots(file, _read_snapshots(file, findings), findings)
                     if self.event_sourcing and openable and not evidence.in_use:
-                        found.extend(self._ahead_of_log(file.path, rows))
+                        findings.extend(self._report_snapshots_ahead(file.path, rows))
         for path in layout.later_snapshot_paths(self.topic, self.partition):
-            with _opened(evidence, path, found) as file:
+            with _open_or_report(evidence, path, findings) as file:
                 if file is not None:
-                    rows = _marked([*rows, *_later_snapshots(file, found)])
+                    rows = _mark_current([*rows, *_read_later_snapshots(file, findings)])
         return AggregateFiles(
             topic=self.topic,
             partition=self.partition,
@@ -242,15 +251,16 @@ class AggregateIndex:
             events=len(self._entries) // 3,
             gaps=self._gap_count,
             snapshots=tuple(rows),
-            findings=tuple(found),
-            _found=[self._events(log, rows)] if openable and self._is_complete(log) else [],
+            findings=tuple(findings),
+            _found=[self._collect_events(log, rows)] if openable and self._is_complete(log) else [],
         )
 
     def _is_complete(self, log: CheckedLog) -> bool:
         """Would a broker that reads the log find the same events, and no error?"""
         return self.event_sourcing and not (self._gap_count or log.damaged or log.gap)
 
-    def _events(self, log: CheckedLog, rows: Iterable[SnapshotRow]) -> FoundEvents:
+    def _collect_events(self, log: CheckedLog, rows: Iterable[SnapshotRow]) -> FoundEvents:
+        """Collect the events for the broker, so that it need not read the log again."""
         known, entries = self._versions, self._entries
         stale = (row.key for row in rows if row.current and row.version > known.get(row.key, 0))
         # The events of the commits that startup completes follow the end of the log.
@@ -260,7 +270,7 @@ class AggregateIndex:
     def _path(self, kind: FileKind) -> str:
         return layout.aggregate_path(self.topic, self.partition, kind)
 
-    def _ahead_of_log(self, path: str, rows: Iterable[SnapshotRow]) -> Iterable[Finding]:
+    def _report_snapshots_ahead(self, path: str, rows: Iterable[SnapshotRow]) -> Iterable[Finding]:
         """Report snapshots with a higher version than the last event of the same key in the log."""
         known = self._versions
         current = (row for row in rows if row.current and row.sound)
@@ -282,56 +292,65 @@ class AggregateIndex:
             text = f"the file has {counted(len(ahead) - MAX_GAPS, 'more snapshot')} like these"
             yield finding("aggregate_snapshot_ahead_of_log", path, message=text)
 
-    def _told_gaps(self) -> list[Finding]:
-        found = list(self._gaps)
-        if self._gap_count > len(found):
-            last = found[-1]
-            more = self._gap_count - len(found)
-            found.append(
+    def _list_gap_findings(self) -> list[Finding]:
+        """Return the findings about gaps, and one that counts the gaps beyond the limit."""
+        findings = list(self._gaps)
+        if self._gap_count > len(findings):
+            last = findings[-1]
+            more = self._gap_count - len(findings)
+            findings.append(
                 replace(
                     last,
                     message=f"the log skips versions in {counted(more, 'more place')}",
                     detail={"repeated": more},
                 )
             )
-        return found
+        return findings
 
-    def _compare(
+    def _compare_index(
         self, file: _File, hashes: set[int] | None, log: CheckedLog, *, openable: bool, live: bool
     ) -> Iterable[Finding]:
         """Compare the index with the log. ``hashes`` is ``None`` if some keys are unknown."""
-        whole = file.size - file.size % af.INDEX_ENTRY_BYTES
-        if whole != file.size and not live:
+        complete_bytes = file.size - file.size % af.INDEX_ENTRY_BYTES
+        if complete_bytes != file.size and not live:
             yield finding(
-                "stream_index_entry_torn", file.path, position=whole, length=file.size - whole
+                "stream_index_entry_torn",
+                file.path,
+                position=complete_bytes,
+                length=file.size - complete_bytes,
             )
-        unknown = hashes is not None
-        compares = self.event_sourcing and openable
-        due, count = self._agreeing(file, hashes, log) if compares else 0, len(self._entries) // 3
-        for at, key_hash, version, offset in _index(file, due * af.INDEX_ENTRY_BYTES, whole):
+        check_hashes = hashes is not None
+        check_events = self.event_sourcing and openable
+        next_event, count = (
+            self._count_matching_entries(file, hashes, log) if check_events else 0,
+            len(self._entries) // 3,
+        )
+        for position, key_hash, version, offset in _read_index(
+            file, next_event * af.INDEX_ENTRY_BYTES, complete_bytes
+        ):
             if not version:
-                # Version 0 is invalid. The rest of the file can be a very large hole, so stop
+                # Version 0 is invalid. The rest of the file can be a huge sparse region, so stop
                 # checking hashes.
-                unknown = False
-            if not unknown and not compares:
+                check_hashes = False
+            if not check_hashes and not check_events:
                 return
-            if unknown and hashes is not None and key_hash not in hashes:
-                yield finding("stream_index_hash_unknown", file.path, position=at, length=32)
-                unknown = False
-            if not compares or (version and offset < log.log_start):
+            if check_hashes and hashes is not None and key_hash not in hashes:
+                yield finding("stream_index_hash_unknown", file.path, position=position, length=32)
+                check_hashes = False
+            if not check_events or (version and offset < log.log_start):
                 continue  # retention has removed the event but not its index entry
-            if due < count:
-                told = tuple(self._entries[3 * due : 3 * due + 3])
-                same, what = told == (key_hash, version, offset), "another event"
+            if next_event < count:
+                expected = tuple(self._entries[3 * next_event : 3 * next_event + 3])
+                same, what = expected == (key_hash, version, offset), "another event"
             else:
                 same, what = live and version > 0, "no event"
-            due += 1
+            next_event += 1
             if not same:
-                compares = False
+                check_events = False
                 yield finding(
                     "stream_index_diverges_from_log",
                     file.path,
-                    position=at,
+                    position=position,
                     length=32,
                     message=f"an entry says that offset {offset} has version {version}, but the "
                     f"log has {what} there",
@@ -339,21 +358,21 @@ class AggregateIndex:
                     partition=self.partition,
                 )
 
-    def _agreeing(self, file: _File, hashes: set[int] | None, log: CheckedLog) -> int:
-        """Count the first entries of the index, in whole chunks, about which nothing is to say."""
-        wanted = np.frombuffer(self._entries, np.uint64).reshape(-1, 3)
+    def _count_matching_entries(self, file: _File, hashes: set[int] | None, log: CheckedLog) -> int:
+        """Count the leading index entries that match the log. Only whole chunks are counted."""
+        expected = np.frombuffer(self._entries, np.uint64).reshape(-1, 3)
         step = _CHUNK // af.INDEX_ENTRY_BYTES
-        count = min(len(wanted), file.size // af.INDEX_ENTRY_BYTES)
-        for done in range(0, count, step):
-            part = wanted[done : min(done + step, count)]
-            data = file.get(done * af.INDEX_ENTRY_BYTES, len(part) * af.INDEX_ENTRY_BYTES)
+        count = min(len(expected), file.size // af.INDEX_ENTRY_BYTES)
+        for start in range(0, count, step):
+            part = expected[start : min(start + step, count)]
+            data = file.get(start * af.INDEX_ENTRY_BYTES, len(part) * af.INDEX_ENTRY_BYTES)
             if not (
                 len(data) == len(part) * af.INDEX_ENTRY_BYTES
                 and np.array_equal(np.frombuffer(data, ">u8").reshape(-1, 4)[:, :3], part)
                 and int(part[:, 2].min()) >= log.log_start
                 and (hashes is None or hashes.issuperset(part[:, 0].tolist()))
             ):
-                return done
+                return start
         return count
 
 
@@ -377,22 +396,24 @@ class _File:
 
 
 @contextmanager
-def _opened(evidence: Evidence, path: str, found: list[Finding]) -> Iterator[_File | None]:
-    """Open an aggregate file. Adds a finding to ``found`` if the file cannot be opened or read."""
+def _open_or_report(
+    evidence: Evidence, path: str, findings: list[Finding]
+) -> Iterator[_File | None]:
+    """Open an aggregate file. Adds to ``findings`` if the file cannot be opened or read."""
     entry = evidence.get(path)
     if entry is None:
         yield None
         return
     if entry.type != "file":
         text = not_a_file("a file of the aggregates", entry.type)
-        told = finding("checkpoint_not_regular", path, message=text)
-        found.append(replace(told, effect="ignores", severity="warning"))
+        problem = finding("checkpoint_not_regular", path, message=text)
+        findings.append(replace(problem, effect="ignores", severity="warning"))
         yield None
         return
     try:
         source = evidence.open(path)
     except UnreadableError as error:
-        found.append(replace(error.finding, step=5))
+        findings.append(replace(error.finding, step=5))
         yield None
         return
     with source:
@@ -400,55 +421,62 @@ def _opened(evidence: Evidence, path: str, found: list[Finding]) -> Iterator[_Fi
             yield _File(path, source)
         except OSError as error:
             text = f"cannot be read: {error.strerror or error}"
-            told = finding("file_unreadable", path, message=text, effect="recovers", step=5)
-            found.append(told)
+            problem = finding("file_unreadable", path, message=text, effect="recovers", step=5)
+            findings.append(problem)
 
 
-def _index(file: _File, first: int, whole: int) -> Iterator[tuple[int, int, int, int]]:
+def _read_index(
+    file: _File, first: int, complete_bytes: int
+) -> Iterator[tuple[int, int, int, int]]:
     """Return the position, hash, version and offset of every complete entry from ``first`` on."""
-    for start in range(first, whole, _CHUNK):
-        data = file.get(start, min(_CHUNK, whole - start))
+    for start in range(first, complete_bytes, _CHUNK):
+        data = file.get(start, min(_CHUNK, complete_bytes - start))
         usable = len(data) - len(data) % af.INDEX_ENTRY_BYTES
         entries = af.INDEX_ENTRY.iter_unpack(data[:usable])
         for number, (key_hash, version, offset, _) in enumerate(entries):
             yield start + af.INDEX_ENTRY_BYTES * number, key_hash, version, offset
 
 
-def _keys(file: _File, found: list[Finding]) -> set[int] | None:
+def _keys(file: _File, findings: list[Finding]) -> set[int] | None:
     """Return the hashes of all keys, or ``None`` if there are too many."""
     hashes: set[int] = set()
-    wrong = False
-    at = count = 0
-    while at + 10 <= file.size:
-        head = file.get(at, 10)
+    reported = False
+    position = count = 0
+    while position + 10 <= file.size:
+        head = file.get(position, 10)
         if len(head) < 10:
             return hashes
         value, length = af.KEY_HEAD.unpack(head)
-        if at + 10 + length > file.size:
+        if position + 10 + length > file.size:
             break
         if count >= MAX_KEYS:
             return None
         count += 1
-        if not wrong and fnv1a64(file.get(at + 10, length)) != value:
-            wrong = True
-            found.append(finding("stream_keys_hash_mismatch", file.path, position=at, length=8))
+        if not reported and fnv1a64(file.get(position + 10, length)) != value:
+            reported = True
+            findings.append(
+                finding("stream_keys_hash_mismatch", file.path, position=position, length=8)
+            )
         hashes.add(value)
-        at += 10 + length
-    if at != file.size:
-        found.append(finding("stream_keys_torn", file.path, position=at, length=file.size - at))
+        position += 10 + length
+    if position != file.size:
+        findings.append(
+            finding("stream_keys_torn", file.path, position=position, length=file.size - position)
+        )
     return hashes
 
 
-def _snapshots(file: _File, found: list[Finding]) -> list[SnapshotRow]:
+def _read_snapshots(file: _File, findings: list[Finding]) -> list[SnapshotRow]:
+    """Read the header of each snapshot. Adds to ``findings`` if the last one is torn."""
     rows: list[SnapshotRow] = []
     last: dict[bytes, int] = {}
-    at = 0
-    while at + 2 <= file.size:
-        key_length = int.from_bytes(file.get(at, 2), "big")
-        fixed = at + 2 + key_length
+    position = 0
+    while position + 2 <= file.size:
+        key_length = int.from_bytes(file.get(position, 2), "big")
+        fixed = position + 2 + key_length
         if fixed + 12 > file.size:
             break
-        key, rest = file.get(at + 2, key_length), file.get(fixed, 12)
+        key, rest = file.get(position + 2, key_length), file.get(fixed, 12)
         if len(key) < key_length or len(rest) < 12 or len(rows) >= MAX_SNAPSHOTS:
             return rows
         version, size = af.VERSION_LENGTH.unpack(rest)
@@ -459,15 +487,15 @@ def _snapshots(file: _File, found: list[Finding]) -> list[SnapshotRow]:
         if earlier is not None:
             rows[earlier] = replace(rows[earlier], current=False)
         last[key] = len(rows)
-        rows.append(SnapshotRow(key, version, size, at, end - at, True))
-        at = end
-    if at != file.size:
-        left = file.size - at
-        found.append(
+        rows.append(SnapshotRow(key, version, size, position, end - position, True))
+        position = end
+    if position != file.size:
+        left = file.size - position
+        findings.append(
             finding(
                 "snapshot_record_torn",
                 file.path,
-                position=at,
+                position=position,
                 length=left,
                 message=f"the last snapshot is unfinished: {counted(left, 'byte')} of it were "
                 "written",
@@ -477,25 +505,25 @@ def _snapshots(file: _File, found: list[Finding]) -> list[SnapshotRow]:
     return rows
 
 
-def _with_zeros_marked(
-    file: _File, rows: list[SnapshotRow], found: list[Finding]
+def _mark_zeroed_snapshots(
+    file: _File, rows: list[SnapshotRow], findings: list[Finding]
 ) -> list[SnapshotRow]:
-    """Report zeros in the place of snapshots, and mark the snapshots that they put in doubt.
+    """Report zeros that have overwritten snapshots, and mark the snapshots that are affected.
 
     The file has no checksum, so 14 zero bytes read as a snapshot. But a real one has a key, and
     also a payload if its version is 0.
     """
-    real = list(takewhile(lambda row: row.key and (row.version or row.payload_bytes), rows))
-    end = sum(row.length for row in real)
+    intact = list(takewhile(lambda row: row.key and (row.version or row.payload_bytes), rows))
+    end = sum(row.length for row in intact)
     if end == file.size:
         return rows
-    zeroed = len(real) < len(rows) or file.get(end, 2) == bytes(2)
-    zeros_from = end + rows[len(real)].length if len(real) < len(rows) else end
-    if real and file.get(end - 1, 1) == b"\0":
-        end = real.pop().position  # the zeros may begin in its payload
+    zeroed = len(intact) < len(rows) or file.get(end, 2) == bytes(2)
+    zeros_from = end + rows[len(intact)].length if len(intact) < len(rows) else end
+    if intact and file.get(end - 1, 1) == b"\0":
+        end = intact.pop().position  # the zeros may begin in its payload
     if zeroed:
-        rest = (file.get(at, _CHUNK) for at in range(zeros_from, file.size, _CHUNK))
-        found.append(
+        rest = (file.get(position, _CHUNK) for position in range(zeros_from, file.size, _CHUNK))
+        findings.append(
             finding(
                 "snapshot_zeroed",
                 file.path,
@@ -506,10 +534,10 @@ def _with_zeros_marked(
                 only_zeros_follow=not any(data.strip(b"\0") for data in rest),
             )
         )
-    return [*real, *(replace(row, sound=False) for row in rows[len(real) :])]
+    return [*intact, *(replace(row, sound=False) for row in rows[len(intact) :])]
 
 
-def _later_snapshots(file: _File, found: list[Finding]) -> Iterator[SnapshotRow]:
+def _read_later_snapshots(file: _File, findings: list[Finding]) -> Iterator[SnapshotRow]:
     """Return the valid snapshots in the file of a later release."""
     problems = 0
     for item in islice(later_snapshots.read(file.get, file.size), MAX_SNAPSHOTS):
@@ -518,11 +546,13 @@ def _later_snapshots(file: _File, found: list[Finding]) -> Iterator[SnapshotRow]
             yield SnapshotRow(item.key, item.version, size, item.at, item.length, True, file.path)
         elif (problems := problems + 1) <= MAX_GAPS:
             length = cast(int, item.detail["length"])
-            at, text = item.position, item.message
-            found.append(finding(item.code, file.path, position=at, length=length, message=text))
+            position, text = item.position, item.message
+            findings.append(
+                finding(item.code, file.path, position=position, length=length, message=text)
+            )
 
 
-def _marked(rows: list[SnapshotRow]) -> list[SnapshotRow]:
+def _mark_current(rows: list[SnapshotRow]) -> list[SnapshotRow]:
     """Mark only the last snapshot of each key as current."""
     last = {row.key: row for row in rows}
     return [row if last[row.key] is row else replace(row, current=False) for row in rows]

@@ -1,4 +1,4 @@
-"""Step 5, high watermarks: compare the checkpoint of each log with the end of the log.
+"""Compare the high-watermark checkpoint of a partition with its log (step 5 of ``startup``).
 
 The high watermark can be below or above the end of the log. If it is below, the broker raises it at
 startup to the end of the log, because a standalone broker has no uncommitted records. If it is
@@ -71,10 +71,10 @@ def judge_hwm(evidence: Evidence, log: CheckedLog, *, openable: bool) -> HwmChec
     effective = log.next_offset if openable else None
     entry = evidence.get(path)
     if entry is None:
-        found: tuple[Finding, ...] = ()
+        missing: tuple[Finding, ...] = ()
         if openable and log.next_offset:
-            found = (
-                _finding(
+            missing = (
+                _make_finding(
                     "hwm_checkpoint_missing",
                     log,
                     path,
@@ -82,15 +82,17 @@ def judge_hwm(evidence: Evidence, log: CheckedLog, *, openable: bool) -> HwmChec
                     f"{log.next_offset}",
                 ),
             )
-        return HwmCheckpoint(log.topic, log.partition, path, False, None, effective, found)
-    stored, problem = _read(evidence, log, path, entry.type)
+        return HwmCheckpoint(log.topic, log.partition, path, False, None, effective, missing)
+    stored, problem = _read_hwm(evidence, log, path, entry.type)
     if problem is None and stored is not None and effective is not None:
         # The highest value in a checkpoint is 2^64-1, even if the next offset is higher.
-        problem = _compare(evidence, log, path, stored, min(effective, layout.MAX_OFFSET))
-    told = () if problem is None else (problem,)
+        problem = _compare_with_log_end(
+            evidence, log, path, stored, min(effective, layout.MAX_OFFSET)
+        )
+    findings = () if problem is None else (problem,)
     later = problem.detail.get("later_hwm") if problem is not None else None
     assert later is None or isinstance(later, int)
-    return HwmCheckpoint(log.topic, log.partition, path, True, stored, effective, told, later)
+    return HwmCheckpoint(log.topic, log.partition, path, True, stored, effective, findings, later)
 
 
 def explain_torn_tail(log: CheckedLog, hwm: HwmCheckpoint) -> tuple[list[Finding], HwmCheckpoint]:
@@ -99,29 +101,30 @@ def explain_torn_tail(log: CheckedLog, hwm: HwmCheckpoint) -> tuple[list[Finding
     The high watermark shows how many records are missing. Returns the findings of the log, and the
     checkpoint, whose finding no longer counts the same records.
     """
-    found = list(log.findings)
+    findings = list(log.findings)
     lost = next((item.lost for item in hwm.findings if item.lost is not None), None)
     if log.cut is None or lost is None:
-        return found, hwm
+        return findings, hwm
     path, end, size = log.cut
-    for at, item in enumerate(found):
+    for index, item in enumerate(findings):
         if (item.path, item.position, item.effect) == (path, end, "repairs"):
-            found[at] = replace(
+            findings[index] = replace(
                 item,
                 message=f"{item.message}. The high watermark was {hwm.stored}, so "
                 f"the log has lost {counted(lost.records or 0, 'record')}",
                 lost=replace(lost, bytes=size),
                 action=FINDINGS["hwm_checkpoint_ahead_of_log"].action,
             )
-    return found, replace(hwm, findings=tuple(replace(item, lost=None) for item in hwm.findings))
+    return findings, replace(hwm, findings=tuple(replace(item, lost=None) for item in hwm.findings))
 
 
-def _read(
+def _read_hwm(
     evidence: Evidence, log: CheckedLog, path: str, kind: str
 ) -> tuple[int | None, Finding | None]:
+    """Return the stored high watermark, or the finding that says why there is none."""
     if kind != "file":
         text = not_a_file("the high-watermark checkpoint", kind)
-        return None, _finding("checkpoint_not_regular", log, path, text)
+        return None, _make_finding("checkpoint_not_regular", log, path, text)
     try:
         data = evidence.read(path, checkpoints.MAX_NUMBER_BYTES)
         return checkpoints.decode_hwm(data), None
@@ -131,7 +134,9 @@ def _read(
         if (later := checkpoints.later_hwm(data)) is not None:
             text = f"the checkpoint says {later} in JSON, which this broker does not read"
             form = "JSON high watermarks"
-            return None, _finding(error.code, log, path, text, later_hwm=later, later_format=form)
+            return None, _make_finding(
+                error.code, log, path, text, later_hwm=later, later_format=form
+            )
         return None, finding(
             error.code,
             path,
@@ -142,20 +147,21 @@ def _read(
         )
 
 
-def _compare(
+def _compare_with_log_end(
     evidence: Evidence, log: CheckedLog, path: str, stored: int, end: int
 ) -> Finding | None:
+    """Report a difference between the ``stored`` high watermark and the log end offset."""
     if stored == end:
         return None
     if stored < end:
         text = f"the checkpoint says {stored}, and the log end offset is {end}"
-        return _finding("hwm_checkpoint_behind_log", log, path, text, hwm=stored)
+        return _make_finding("hwm_checkpoint_behind_log", log, path, text, hwm=stored)
     text = f"the checkpoint says {stored}, but the log end offset is only {end}"
     if evidence.in_use:
         # The log was read before the checkpoint. A broker may have appended records in between.
-        told = _finding("hwm_checkpoint_ahead_of_log", log, path, text, hwm=stored)
+        ahead = _make_finding("hwm_checkpoint_ahead_of_log", log, path, text, hwm=stored)
         return replace(
-            told,
+            ahead,
             severity="info",
             effect="ignores",
             message=f"{text}. A broker is using the directory and may have appended records since",
@@ -163,14 +169,14 @@ def _compare(
     lost = Lost(records=stored - end, first_offset=end, last_offset=stored - 1)
     if log.internal:
         text += ". The broker had acknowledged every record below the checkpoint"
-        return _finding("internal_metadata_tail_lost", log, path, text, lost, hwm=stored)
-    told = _finding("hwm_checkpoint_ahead_of_log", log, path, text, lost, hwm=stored)
+        return _make_finding("internal_metadata_tail_lost", log, path, text, lost, hwm=stored)
+    ahead = _make_finding("hwm_checkpoint_ahead_of_log", log, path, text, lost, hwm=stored)
     if log.cut is not None:
-        return replace(told, effect="recovers", message=f"{text}, because the log was cut off")
-    return told
+        return replace(ahead, effect="recovers", message=f"{text}, because the log was cut off")
+    return ahead
 
 
-def _finding(
+def _make_finding(
     code: str,
     log: CheckedLog,
     path: str,

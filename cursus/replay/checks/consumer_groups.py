@@ -1,4 +1,7 @@
-"""Step 3: replay ``__consumer_offsets`` into groups, epochs and committed offsets.
+"""Replay ``__consumer_offsets`` into groups, epochs and committed offsets (step 3 of ``startup``).
+
+The topic has *lifecycle records*, which register or delete a group, and *snapshots*, each of which
+holds all committed offsets of a group in one topic.
 
 The replay has two results. The *status* is what a broker would report. A broker stops at the first
 record that it does not accept. The *findings* and *rows* are for the inspector, which also checks
@@ -9,7 +12,7 @@ snapshot of a topic has a higher revision. So the order of the records in the lo
 Only conflicts between old lifecycle records depend on this order. To find the same conflicts as a
 broker, the records must be read in the same order: by partition, then by offset.
 
-Snapshots arrive as runs (``snapshot_runs``), and are checked run by run. A run is split into single
+For speed, consecutive snapshots of a group arrive as one *run*. A run is split into single
 snapshots only if they have different effects or each of them needs a finding.
 
 Source: docs/spec/consumer-metadata.md, sections 5 and 6.
@@ -29,14 +32,14 @@ from cursus.formats.consumer_offsets.records import ConsumerRecord, quoted
 from cursus.formats.fnv1a import fnv1a64
 from cursus.layout import MAX_OFFSET, name_order
 from cursus.replay.checks.consumer_history import (
-    Held,
     History,
     HistoryName,
     RecordState,
+    StoredRun,
     same_offsets,
 )
-from cursus.replay.checks.consumer_notes import of_group, of_logs, of_orphans
-from cursus.replay.checks.consumer_offsets import Committed
+from cursus.replay.checks.consumer_notes import check_group, check_log_starts, report_orphan_offsets
+from cursus.replay.checks.consumer_offsets import CommittedOffsets
 from cursus.replay.checks.consumer_state import (
     FAILURE_PREFIX,
     ConsumerResult,
@@ -46,7 +49,7 @@ from cursus.replay.checks.consumer_state import (
     Snapshots,
     infrastructure_failure,
 )
-from cursus.replay.checks.consumer_status import Place, StatusKeeper
+from cursus.replay.checks.consumer_status import RecordLocation, StatusTracker
 from cursus.replay.interfaces import RecordBatch
 from cursus.replay.rows.snapshot_runs import ConsumerBatch, OtherRecord, Run
 
@@ -69,12 +72,12 @@ class ConsumerReplay:
 
     def __init__(self, partitions: int) -> None:
         self.partitions = partitions
-        self._keeper = StatusKeeper()
+        self._tracker = StatusTracker()
         self._others: list[ConsumerRow] = []
         self._snapshots = Snapshots()
-        self._live = 0
-        self._expected: dict[int, int] = {}
-        self._first: dict[int, int] = {}
+        self._live_records = 0
+        self._next_offsets: dict[int, int] = {}
+        self._first_offsets: dict[int, int] = {}
         self._lifecycles: dict[str, ConsumerRow] = {}
         self._highest: dict[str, int] = {}
         self._historical: dict[tuple[str, str, int], int] = {}
@@ -92,149 +95,160 @@ class ConsumerReplay:
         if not segments or segments[-1].path != segment.path:
             segments.append(segment)
         if segment.deleted or not batch.reachable:
-            self._look_at_batch(records, "deleted" if segment.deleted else "unreachable")
+            self._keep_unapplied(records, "deleted" if segment.deleted else "unreachable")
             return
         partition = segment.partition
-        self._first.setdefault(partition, records.first_offset)
-        expected = self._expected.get(partition, 0)
+        self._first_offsets.setdefault(partition, records.first_offset)
+        expected = self._next_offsets.get(partition, 0)
         in_order = records.ascending and expected <= records.first_offset
-        whole = in_order and records.last_offset < MAX_OFFSET
-        split: list[Run] = []
+        can_keep_runs = in_order and records.last_offset < MAX_OFFSET
+        runs_to_split: list[Run] = []
         for run in records.runs():
-            if whole and self._belongs(run.group, run.topic, partition):
-                self._hold(run, "live", replayed=True)
+            if can_keep_runs and self._belongs(run.group, run.topic, partition):
+                self._store_run(run, "live", replayed=True)
             else:
-                split.append(run)
-        for item in records.in_file_order(split):
-            self._scan(item)
+                runs_to_split.append(run)
+        for item in records.in_file_order(runs_to_split):
+            self._replay_record(item)
         if in_order:
-            self._expected[partition] = records.last_offset + 1
-        self._live += len(batch)
+            self._next_offsets[partition] = records.last_offset + 1
+        self._live_records += len(batch)
 
-    def _place(self, item: Run | OtherRecord) -> Place:
-        """The place of a record of the current batch."""
+    def _locate(self, item: Run | OtherRecord) -> RecordLocation:
+        """Return the location of a record of the current batch."""
         segments = self._snapshots.segments
-        return Place(len(segments) - 1, segments[-1], self._live, item.address)
+        return RecordLocation(len(segments) - 1, segments[-1], self._live_records, item.address)
 
-    def _hold(self, run: Run, state: RecordState, *, replayed: bool) -> Held:
+    def _store_run(self, run: Run, state: RecordState, *, replayed: bool) -> StoredRun:
+        """Add a run to the history of its group, topic and epoch, for :meth:`finish`."""
         snapshots, name = self._snapshots, (run.group, run.topic, run.epoch)
         history = snapshots.histories.get(name)
         if history is None:
             history = snapshots.histories[name] = History()
-        held = Held(run, len(snapshots.segments) - 1, self._live, state, replayed)
-        history.add(held)
+        stored = StoredRun(run, len(snapshots.segments) - 1, self._live_records, state, replayed)
+        history.add(stored)
         if replayed:
-            self._saw_epoch(run.group, run.epoch)
-        return held
+            self._note_epoch(run.group, run.epoch)
+        return stored
 
-    def _saw_epoch(self, group: str, epoch: int) -> None:
+    def _note_epoch(self, group: str, epoch: int) -> None:
         if epoch > self._highest.get(group, 0):
             self._highest[group] = epoch
 
-    def _row(self, item: OtherRecord, state: RecordState) -> ConsumerRow:
+    def _add_row(self, item: OtherRecord, state: RecordState) -> ConsumerRow:
         row = ConsumerRow.at(self._snapshots.segments[-1], item.address, state, item.key)
         self._others.append(row)
         return row
 
-    def _look_at_batch(self, records: ConsumerBatch, state: RecordState) -> None:
+    def _keep_unapplied(self, records: ConsumerBatch, state: RecordState) -> None:
+        """Keep the records of a batch for the inspector, without applying them."""
         for run in records.runs():
-            self._hold(run, state, replayed=False)
+            self._store_run(run, state, replayed=False)
         for item in records.others:
-            row = self._row(item, state)
-            self._look_at(row, item.payload)
+            row = self._add_row(item, state)
+            self._decode_only(row, item.payload)
             if state == "unreachable" and row.code == "unversioned_record":
                 # An older build wrote this record. If its frame also has an old format, the
                 # scan of the segment stopped at this frame. Add a finding that explains why.
-                self._keeper.tell(self._place(item), row.code, OLD_OFFSETS, shape=row.form)
+                self._tracker.add_finding(self._locate(item), row.code, OLD_OFFSETS, shape=row.form)
 
-    def _look_at(self, row: ConsumerRow, payload: bytes) -> None:
+    def _decode_only(self, row: ConsumerRow, payload: bytes) -> None:
         """Decode a record without applying it or adding a finding."""
         try:
             row.record = cm.decode(payload)
         except FormatError as error:
             row.code = error.code
-            self._keep_foreign(row, error, payload)
+            self._keep_undecodable(row, error, payload)
             return
         if row.key == row.record.key().encode():
             row.decoded = row.record
         else:
             row.payload = payload[:_KEPT_PAYLOAD]
 
-    def _scan(self, item: Run | OtherRecord) -> None:
+    def _replay_record(self, item: Run | OtherRecord) -> None:
         """Replay a single record."""
-        place = self._place(item)
-        partition, offset = place.segment.partition, item.address.offset
-        expected = self._expected.get(partition, offset)
+        location = self._locate(item)
+        partition, offset = location.segment.partition, item.address.offset
+        expected = self._next_offsets.get(partition, offset)
         if offset < expected:
-            self._not_increasing(item, place, expected)
+            self._reject_out_of_order(item, location, expected)
             return
-        self._expected[partition] = offset + 1
+        self._next_offsets[partition] = offset + 1
         if isinstance(item, Run):
             if not self._belongs(item.group, item.topic, partition):
-                self._misplaced(place)
-            self._hold(item, "live", replayed=True)
+                self._report_wrong_partition(location)
+            self._store_run(item, "live", replayed=True)
         else:
-            row = self._row(item, "live")
-            record = self._decoded(row, place, item.payload)
+            row = self._add_row(item, "live")
+            record = self._decode_checked(row, location, item.payload)
             if record is None:
                 return
             if not _key_belongs(self.partitions, row.key, partition):
-                self._misplaced(place)
-            self._lifecycle(row, place, record)
+                self._report_wrong_partition(location)
+            self._apply_lifecycle(row, location, record)
         if offset == MAX_OFFSET:
             text = (
                 f"internal metadata reader made no progress partition={partition} offset={offset}"
             )
-            self._keeper.fail(place, "log_reader_no_progress", text)
-            self._keeper.tell(place, "log_reader_no_progress", None)
+            self._tracker.fail(location, "log_reader_no_progress", text)
+            self._tracker.add_finding(location, "log_reader_no_progress", None)
 
-    def _not_increasing(self, item: Run | OtherRecord, place: Place, expected: int) -> None:
+    def _reject_out_of_order(
+        self, item: Run | OtherRecord, location: RecordLocation, expected: int
+    ) -> None:
+        """Reject a record whose offset in the log is below ``expected``."""
         code, offset = "record_offset_not_increasing", item.address.offset
         if isinstance(item, Run):
-            held = self._hold(item, "live", replayed=False)
-            self._snapshots.own[held.order] = ("rejected", code)
+            stored = self._store_run(item, "live", replayed=False)
+            self._snapshots.own[stored.order] = ("rejected", code)
         else:
-            row = self._row(item, "live")
-            self._look_at(row, item.payload)
+            row = self._add_row(item, "live")
+            self._decode_only(row, item.payload)
             row.record, row.disposition, row.code = None, "rejected", code
-        partition = place.segment.partition
+        partition = location.segment.partition
         text = f"internal metadata partition {partition} returned offset {offset} before {expected}"
-        self._keeper.reject(place, code, text, found=offset, previous=expected - 1)
+        self._tracker.reject(location, code, text, found=offset, previous=expected - 1)
 
-    def _decoded(self, row: ConsumerRow, place: Place, payload: bytes) -> ConsumerRecord | None:
+    def _decode_checked(
+        self, row: ConsumerRow, location: RecordLocation, payload: bytes
+    ) -> ConsumerRecord | None:
         """Decode a record and check its key. Returns ``None`` if a broker rejects the record."""
         where = f"partition={row.log_partition} offset={row.log_offset}"
         try:
             record = cm.decode(payload)
         except FormatError as error:
-            self._keep_foreign(row, error, payload)
-            self._keeper.fail(
-                place, error.code, f"decode internal metadata {where}: {error.message}"
+            self._keep_undecodable(row, error, payload)
+            self._tracker.fail(
+                location, error.code, f"decode internal metadata {where}: {error.message}"
             )
-            self._undecodable(row, place, error)
+            self._report_undecodable(row, location, error)
             return None
         if row.key != record.key().encode():
             row.disposition, row.code = "rejected", "record_key_mismatch"
             row.payload = payload[:_KEPT_PAYLOAD]
             text = f"internal metadata key mismatch {where}"
-            self._keeper.reject(place, row.code, text, group=record.group, expected=record.key())
+            self._tracker.reject(
+                location, row.code, text, group=record.group, expected=record.key()
+            )
             return None
         row.record = row.decoded = record
         return record
 
-    def _undecodable(self, row: ConsumerRow, place: Place, error: FormatError) -> None:
+    def _report_undecodable(
+        self, row: ConsumerRow, location: RecordLocation, error: FormatError
+    ) -> None:
         facts = {} if row.form is None else {"shape": row.form}
         row.disposition, row.code = "rejected", error.code
         reason = error.message.removeprefix("decode consumer metadata ")
         text = f"the record at offset {row.log_offset} is not valid: {reason}"
         text = text if row.unversioned is None else OLD_OFFSETS
-        self._keeper.tell(place, error.code, text, **facts)
-        self._tell_later(row, place)
+        self._tracker.add_finding(location, error.code, text, **facts)
+        self._report_later_version(row, location)
 
-    def _tell_later(self, row: ConsumerRow, place: Place) -> None:
+    def _report_later_version(self, row: ConsumerRow, location: RecordLocation) -> None:
         if row.later is not None:
-            self._keeper.tell(
-                place,
+            self._tracker.add_finding(
+                location,
                 "newer_record_version",
                 f"a later release wrote this record: version {row.later.version}, "
                 f"type {quoted(row.later.type)}",
@@ -243,7 +257,8 @@ class ConsumerReplay:
                 group=row.later.group,
             )
 
-    def _keep_foreign(self, row: ConsumerRow, error: FormatError, payload: bytes) -> None:
+    def _keep_undecodable(self, row: ConsumerRow, error: FormatError, payload: bytes) -> None:
+        """Keep what can be read from a record that this release cannot decode."""
         row.payload = payload[:_KEPT_PAYLOAD]
         later, old = error.detail.get("later"), error.detail.get("unversioned")
         if isinstance(later, LaterRecord):
@@ -254,67 +269,72 @@ class ConsumerReplay:
                 key = (old.group, old.topic, item.partition)
                 self._historical[key] = max(self._historical.get(key, 0), item.offset)
 
-    def _misplaced(self, place: Place) -> None:
+    def _report_wrong_partition(self, location: RecordLocation) -> None:
         text = "no partition count assigns this key to this partition"
-        self._keeper.tell(place, "unexpected_partition", text)
+        self._tracker.add_finding(location, "unexpected_partition", text)
 
-    # -- candidates ------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------
 
-    def _lifecycle(self, row: ConsumerRow, place: Place, record: ConsumerRecord) -> None:
-        self._keeper.lifecycle(place)
-        self._saw_epoch(record.group, record.epoch)
-        held = self._lifecycles.get(record.group)
-        if held is None or held.record is None:
+    def _apply_lifecycle(
+        self, row: ConsumerRow, location: RecordLocation, record: ConsumerRecord
+    ) -> None:
+        """Apply a registration or a tombstone. The one with the highest epoch wins."""
+        self._tracker.count_lifecycle(location)
+        self._note_epoch(record.group, record.epoch)
+        previous = self._lifecycles.get(record.group)
+        if previous is None or previous.record is None:
             self._lifecycles[record.group] = row
             row.disposition = "lifecycle_current"
             return
-        if record.epoch > held.record.epoch:
+        if record.epoch > previous.record.epoch:
             self._lifecycles[record.group] = row
-            held.disposition, row.disposition = "lifecycle_superseded", "lifecycle_current"
-        elif record.epoch < held.record.epoch:
+            previous.disposition, row.disposition = "lifecycle_superseded", "lifecycle_current"
+        elif record.epoch < previous.record.epoch:
             row.disposition = "lifecycle_stale"
-        elif record.identity() == held.record.identity():
+        elif record.identity() == previous.record.identity():
             row.disposition = "lifecycle_duplicate"
         else:
             row.disposition, row.code = "rejected", "lifecycle_conflict"
             text = f"conflicting lifecycle records group={record.group} epoch={record.epoch}"
-            self._keeper.reject(place, row.code, text, group=record.group, epoch=record.epoch)
+            self._tracker.reject(location, row.code, text, group=record.group, epoch=record.epoch)
             return
-        self._keeper.orphan(place)
+        self._tracker.count_orphan(location)
 
     def adopt(self, records: tuple[ConsumerRecord, ...]) -> None:
         """After the last batch, add lifecycle records that an older release kept in a file."""
         self._adopted = records
         for record in records:
-            held = self._lifecycles.get(record.group)
-            if held is None or held.record is None or held.record.epoch < record.epoch:
-                self._saw_epoch(record.group, record.epoch)
+            previous = self._lifecycles.get(record.group)
+            if previous is None or previous.record is None or previous.record.epoch < record.epoch:
+                self._note_epoch(record.group, record.epoch)
                 self._lifecycles[record.group] = ConsumerRow("", 0, 0, 0, 0, 0, "live", b"", record)
 
-    def _place_of(self, held: Held) -> Place:
-        segment = self._snapshots.segments[held.segment]
-        return Place(held.segment, segment, held.before, held.run.address)
+    def _locate_run(self, stored: StoredRun) -> RecordLocation:
+        segment = self._snapshots.segments[stored.segment]
+        return RecordLocation(stored.segment, segment, stored.before, stored.run.address)
 
-    def _repeated_revisions(self) -> None:
-        """Of the snapshots with one revision, only the first that a broker reads counts."""
-        own, code = self._snapshots.own, "offset_snapshot_conflict"
-        conflicts: list[tuple[Place, HistoryName, int]] = []
+    def _check_repeated_revisions(self) -> None:
+        """Mark duplicate and conflicting snapshots of one revision. The first one read counts."""
+        outcomes, code = self._snapshots.own, "offset_snapshot_conflict"
+        conflicts: list[tuple[RecordLocation, HistoryName, int]] = []
         for name, history in self._snapshots.histories.items():
-            for first, *later in () if history.ascending else history.by_revision(_replayed):
-                for held in later:
-                    if same_offsets(held.run, first.run):
-                        own[held.order] = _DUPLICATE
-                        self._keeper.orphan(self._place_of(held))
+            for first, *later in () if history.ascending else history.by_revision(_was_replayed):
+                for stored in later:
+                    if same_offsets(stored.run, first.run):
+                        outcomes[stored.order] = _DUPLICATE
+                        self._tracker.count_orphan(self._locate_run(stored))
                     else:
-                        own[held.order] = _CONFLICT
-                        conflicts.append((self._place_of(held), name, held.run.revision))
+                        outcomes[stored.order] = _CONFLICT
+                        conflicts.append((self._locate_run(stored), name, stored.run.revision))
         conflicts.sort(key=lambda conflict: conflict[0].order())
-        for place, (group, topic, epoch), revision in conflicts:
+        for location, (group, topic, epoch), revision in conflicts:
             facts = {"group": group, "topic": topic, "epoch": epoch, "revision": revision}
-            named = " ".join(f"{fact}={value}" for fact, value in facts.items())
-            self._keeper.reject(place, code, f"conflicting offset snapshots {named}", **facts)
+            description = " ".join(f"{fact}={value}" for fact, value in facts.items())
+            self._tracker.reject(
+                location, code, f"conflicting offset snapshots {description}", **facts
+            )
 
-    # -- materialise -------------------------------------------------------------------
+    # -- the result --------------------------------------------------------------------
 
     def finish(
         self,
@@ -330,16 +350,16 @@ class ConsumerReplay:
         the broker can open. If a broker cannot open the internal topic, ``storage_failure`` is the
         reason. The status then contains this reason, and its counters are 0.
         """
-        keeper = self._keeper
-        self._repeated_revisions()
-        keeper.end_scan(self._live)
-        status = keeper.status
+        tracker = self._tracker
+        self._check_repeated_revisions()
+        tracker.end_scan(self._live_records)
+        status = tracker.status
         status.phase = "group_registration_replay"
-        groups, deleted = self._groups()
+        groups, deleted = self._build_groups()
         status.phase = "committed_offset_replay"
-        orphans = self._offsets(groups)
+        orphans = self._apply_snapshots(groups)
         epochs = {name: row.record.epoch for name, row in self._lifecycles.items() if row.record}
-        failure = keeper.failure
+        failure = tracker.failure
         if failure is None:
             status.phase = "ready"
             status.ready = True
@@ -353,11 +373,15 @@ class ConsumerReplay:
         if storage_failure is not None:
             status, failure = infrastructure_failure("internal_topic_invalid", storage_failure)
         floors = {name: epoch + 1 for name, epoch in self._highest.items()}
-        findings = [*keeper.findings(), *of_logs(self._first), *of_orphans(orphans, floors)]
-        superseded = self._superseded(groups)
+        findings = [
+            *tracker.findings(),
+            *check_log_starts(self._first_offsets),
+            *report_orphan_offsets(orphans, floors),
+        ]
+        superseded = self._find_superseded(groups)
         for group in groups.values():
             if group.name not in superseded:
-                findings += of_group(group, declared, bounds or {})
+                findings += check_group(group, declared, bounds or {})
         return ConsumerResult(
             groups=groups,
             epochs=dict(sorted(epochs.items(), key=lambda item: name_order(item[0]))),
@@ -373,15 +397,19 @@ class ConsumerReplay:
             superseded=superseded,
         )
 
-    def _superseded(self, groups: Mapping[str, GroupState]) -> frozenset[str]:
+    def _find_superseded(self, groups: Mapping[str, GroupState]) -> frozenset[str]:
+        """Return the groups that an unreachable record deletes or registers again."""
         records = (row.decoded for row in self._others if row.state == "unreachable")
         return frozenset(
-            it.group
-            for it in records
-            if it is not None and it.group in groups and it.epoch > groups[it.group].epoch
+            record.group
+            for record in records
+            if record is not None
+            and record.group in groups
+            and record.epoch > groups[record.group].epoch
         )
 
-    def _groups(self) -> tuple[dict[str, GroupState], dict[str, int]]:
+    def _build_groups(self) -> tuple[dict[str, GroupState], dict[str, int]]:
+        """Return the existing groups, and the epoch of each deleted group."""
         groups: dict[str, GroupState] = {}
         deleted: dict[str, int] = {}
         for name in sorted(self._lifecycles, key=name_order):
@@ -397,22 +425,27 @@ class ConsumerReplay:
             groups[name] = group
         return groups, deleted
 
-    def _offsets(self, groups: dict[str, GroupState]) -> set[tuple[str, str]]:
+    def _apply_snapshots(self, groups: dict[str, GroupState]) -> set[tuple[str, str]]:
         """Apply the snapshots in order. Returns each (group, topic) without a lifecycle record."""
         orphans: set[tuple[str, str]] = set()
         snapshots = self._snapshots
         for key in sorted(
-            snapshots.histories, key=lambda it: (name_order(it[0]), name_order(it[1]), it[2])
+            snapshots.histories,
+            key=lambda key_parts: (
+                name_order(key_parts[0]),
+                name_order(key_parts[1]),
+                key_parts[2],
+            ),
         ):
             name, topic, epoch = key
             group = groups.get(name)
-            runs = (same[0] for same in snapshots.histories[key].by_revision(_replayed))
+            runs = (same[0] for same in snapshots.histories[key].by_revision(_was_replayed))
             if group is not None and epoch == group.epoch:
                 snapshots.usual[key] = "snapshot_superseded"
-                self._apply(Committed(group, topic), runs)
+                self._apply_runs(CommittedOffsets(group, topic), runs)
                 continue
-            count = sum(held.run.count for held in runs)
-            self._keeper.unused(count)
+            count = sum(stored.run.count for stored in runs)
+            self._tracker.count_unused(count)
             if name in self._lifecycles:
                 snapshots.usual[key] = (
                     "snapshot_fenced_epoch" if group else "snapshot_fenced_deleted"
@@ -423,17 +456,18 @@ class ConsumerReplay:
                     orphans.add((name, topic))
         return orphans
 
-    def _apply(self, committed: Committed, runs: Iterator[Held]) -> None:
-        current: Held | None = None
-        for whole in runs:
-            if committed.objection(whole.run) is None:
-                committed.take(whole.run)
-                current = whole
+    def _apply_runs(self, committed: CommittedOffsets, runs: Iterator[StoredRun]) -> None:
+        """Apply the valid snapshots of ``runs``, and mark the last one as current."""
+        current: StoredRun | None = None
+        for stored in runs:
+            if committed.find_problem(stored.run) is None:
+                committed.apply(stored.run)
+                current = stored
                 continue
-            for held in whole.singles():
-                if self._accepts(committed, held):
-                    committed.take(held.run)
-                    current = held
+            for single in stored.singles():
+                if self._check_snapshot(committed, single):
+                    committed.apply(single.run)
+                    current = single
         if current is not None:
             committed.store()
             run = current.run
@@ -441,18 +475,19 @@ class ConsumerReplay:
             self._snapshots.own[current.segment, position] = _CURRENT
             self._snapshots.committed_at[run.group, run.topic] = run.ended
 
-    def _accepts(self, committed: Committed, held: Held) -> bool:
-        run = held.run
-        objection = committed.objection(run)
-        if objection is None:
+    def _check_snapshot(self, committed: CommittedOffsets, stored: StoredRun) -> bool:
+        """Check a single snapshot. If it cannot be applied, record why and return False."""
+        run = stored.run
+        problem = committed.find_problem(run)
+        if problem is None:
             return True
-        self._snapshots.own[held.order] = (objection.disposition, objection.code)
-        if objection.code is None:
-            self._keeper.unused(1)
+        self._snapshots.own[stored.order] = (problem.disposition, problem.code)
+        if problem.code is None:
+            self._tracker.count_unused(1)
         else:
             facts = {"group": run.group, "topic": run.topic, "epoch": run.epoch}
-            facts |= {"revision": run.revision, **objection.facts}
-            self._keeper.reject(self._place_of(held), objection.code, objection.text, **facts)
+            facts |= {"revision": run.revision, **problem.facts}
+            self._tracker.reject(self._locate_run(stored), problem.code, problem.text, **facts)
         return False
 
 
@@ -472,5 +507,5 @@ def _key_belongs(partitions: int, key: bytes, partition: int) -> bool:
     return any(value % count == partition for count in counts)
 
 
-def _replayed(held: Held) -> bool:
-    return held.replayed
+def _was_replayed(stored: StoredRun) -> bool:
+    return stored.replayed

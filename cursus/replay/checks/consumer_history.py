@@ -1,4 +1,7 @@
-"""The snapshots of one group, topic and epoch, kept as packed runs.
+"""Store the offset snapshots of one group, topic and epoch until the consumer replay applies them.
+
+A *snapshot* is a record of ``__consumer_offsets`` with all committed offsets of a group in one
+topic. A *run* is a compact form of consecutive snapshots. ``consumer_groups`` calls this module.
 
 A broker applies snapshots in the order of their revisions, which can differ from their order in the
 log: when ``__consumer_offsets`` grows, a key moves to another partition. So the replay must keep
@@ -16,15 +19,15 @@ from typing import Final, Literal
 
 import msgspec
 
-from cursus.replay.rows.snapshot_runs import Run, exactly_encoded
+from cursus.replay.rows.snapshot_runs import Run, encode_compactly
 
 #: Group, topic and epoch.
 HistoryName = tuple[str, str, int]
 RecordState = Literal["live", "deleted", "unreachable"]
 
 
-class Held(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A run and its origin.
+class StoredRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A run of snapshots, with the position at which the replay read it.
 
     ``segment`` counts the segments in the order in which they were read. ``before`` is the number
     of live records before the batch. ``replayed`` is false if the replay has skipped the run,
@@ -42,13 +45,13 @@ class Held(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Sorts runs in the order in which a broker reads their first snapshots."""
         return self.segment, self.run.address.position
 
-    def singles(self) -> Iterator[Held]:
-        """Each snapshot as a run of its own."""
+    def singles(self) -> Iterator[StoredRun]:
+        """Split the run into one run for each snapshot."""
         for run in self.run.singles():
-            yield Held(run, self.segment, self.before, self.state, self.replayed)
+            yield StoredRun(run, self.segment, self.before, self.state, self.replayed)
 
 
-_decode: Final = msgspec.msgpack.Decoder(Held).decode
+_decode: Final = msgspec.msgpack.Decoder(StoredRun).decode
 
 
 class History:
@@ -65,46 +68,48 @@ class History:
         self._highest = 0
         self.ascending = True
 
-    def add(self, held: Held) -> None:
+    def add(self, stored: StoredRun) -> None:
         """Add a run."""
-        self._runs.append(exactly_encoded(held))
-        if held.run.revision <= self._highest:
+        self._runs.append(encode_compactly(stored))
+        if stored.run.revision <= self._highest:
             self.ascending = False
-        self._highest = max(self._highest, held.run.last_revision)
+        self._highest = max(self._highest, stored.run.last_revision)
 
-    def __iter__(self) -> Iterator[Held]:
+    def __iter__(self) -> Iterator[StoredRun]:
         """The runs in the order in which they were added."""
         return map(_decode, self._runs)
 
-    def by_revision(self, wanted: Callable[[Held], bool]) -> Iterator[list[Held]]:
+    def by_revision(self, wanted: Callable[[StoredRun], bool]) -> Iterator[list[StoredRun]]:
         """The ``wanted`` runs in the order of their revisions.
 
         Each list contains either one run, or all snapshots that have the same revision, in the
         order in which a broker reads them.
         """
-        runs: Iterable[Held] = filter(wanted, self)
+        runs: Iterable[StoredRun] = filter(wanted, self)
         if self.ascending:
-            yield from ([held] for held in runs)
+            yield from ([stored] for stored in runs)
             return
-        overlapping: list[Held] = []
+        overlapping: list[StoredRun] = []
         highest = 0
-        for held in sorted(runs, key=lambda held: held.run.revision):
-            if held.run.revision > highest:
-                yield from _separated(overlapping)
+        for stored in sorted(runs, key=lambda stored: stored.run.revision):
+            if stored.run.revision > highest:
+                yield from _split_overlapping(overlapping)
                 overlapping = []
-            overlapping.append(held)
-            highest = max(highest, held.run.last_revision)
-        yield from _separated(overlapping)
+            overlapping.append(stored)
+            highest = max(highest, stored.run.last_revision)
+        yield from _split_overlapping(overlapping)
 
 
-def _separated(overlapping: list[Held]) -> Iterator[list[Held]]:
+def _split_overlapping(overlapping: list[StoredRun]) -> Iterator[list[StoredRun]]:
+    """Split runs whose revisions overlap into single snapshots, grouped by revision."""
     if len(overlapping) == 1:
         yield overlapping
         return
     singles = heapq.merge(
-        *(held.singles() for held in overlapping), key=lambda held: (held.run.revision, held.order)
+        *(stored.singles() for stored in overlapping),
+        key=lambda stored: (stored.run.revision, stored.order),
     )
-    for _, same in groupby(singles, key=lambda held: held.run.revision):
+    for _, same in groupby(singles, key=lambda stored: stored.run.revision):
         yield list(same)
 
 

@@ -1,4 +1,7 @@
-"""Findings about the replayed groups, which concern no single record.
+"""Report problems of consumer groups that do not belong to a single record.
+
+``consumer_groups`` calls these checks after it has replayed ``__consumer_offsets``. None of the
+findings prevents startup.
 
 Source: docs/spec/consumer-metadata.md, section 6.
 """
@@ -17,11 +20,11 @@ from cursus.replay.checks.consumer_state import GroupState
 Bounds = Mapping[tuple[str, int], tuple[int, int]]
 
 
-def of_logs(first_offsets: Mapping[int, int]) -> Iterator[Finding]:
+def check_log_starts(first_offsets: Mapping[int, int]) -> Iterator[Finding]:
     """Report partitions of the internal topic that do not begin at offset 0."""
     for partition, offset in sorted(first_offsets.items()):
         if offset > 0:
-            yield _note(
+            yield _make_finding(
                 "log_starts_at",
                 f"partition {partition} begins at offset {offset}",
                 partition=partition,
@@ -29,13 +32,16 @@ def of_logs(first_offsets: Mapping[int, int]) -> Iterator[Finding]:
             )
 
 
-def of_orphans(orphans: Iterable[tuple[str, str]], floors: Mapping[str, int]) -> Iterator[Finding]:
+def report_orphan_offsets(
+    orphans: Iterable[tuple[str, str]], floors: Mapping[str, int]
+) -> Iterator[Finding]:
     """Report committed offsets of groups without a registration.
 
-    ``orphans`` contains pairs of group and topic.
+    ``orphans`` contains pairs of group and topic. ``floors`` contains the lowest epoch that each
+    group has never used.
     """
     for name, topic in sorted(orphans, key=lambda pair: tuple(map(name_order, pair))):
-        yield _note(
+        yield _make_finding(
             "offsets_without_registration",
             f"group {quoted(name)} has committed offsets for topic {quoted(topic)} but no "
             "registration, so the broker does not load the group when it starts. If the group is "
@@ -46,7 +52,7 @@ def of_orphans(orphans: Iterable[tuple[str, str]], floors: Mapping[str, int]) ->
         )
 
 
-def of_group(
+def check_group(
     group: GroupState, declared: Mapping[str, int] | None, bounds: Bounds
 ) -> Iterator[Finding]:
     """Compare a group with the manifest and the logs.
@@ -54,7 +60,7 @@ def of_group(
     ``declared`` contains the number of partitions of each topic.
     """
     if declared is not None and "*" not in group.topic and "?" not in group.topic:
-        yield from _topic(group, declared.get(group.topic))
+        yield from _check_topic(group, declared.get(group.topic))
     for topic in sorted(group.offsets, key=name_order):
         offsets = group.offsets[topic]
         for partition in sorted(offsets):
@@ -62,7 +68,7 @@ def of_group(
             start, end = bounds.get((topic, partition), (offset, offset))
             if start <= offset <= end:
                 continue
-            yield _note(
+            yield _make_finding(
                 "committed_offset_out_of_range",
                 f"group {quoted(group.name)} committed offset {offset} in partition "
                 f"{partition} of topic {quoted(topic)}, whose log "
@@ -76,9 +82,10 @@ def of_group(
             )
 
 
-def _topic(group: GroupState, count: int | None) -> Iterator[Finding]:
+def _check_topic(group: GroupState, count: int | None) -> Iterator[Finding]:
+    """Compare a group with the partition ``count`` of its topic; ``None`` if it is undeclared."""
     if count is None:
-        yield _note(
+        yield _make_finding(
             "group_topic_missing",
             f"group {quoted(group.name)} consumes topic {quoted(group.topic)}, which the "
             "manifest does not declare",
@@ -86,7 +93,7 @@ def _topic(group: GroupState, count: int | None) -> Iterator[Finding]:
             topic=group.topic,
         )
     elif count != group.partition_count:
-        yield _note(
+        yield _make_finding(
             "group_partition_count_differs",
             f"group {quoted(group.name)} was registered for "
             f"{counted(group.partition_count, 'partition')} of topic {quoted(group.topic)}, "
@@ -98,5 +105,5 @@ def _topic(group: GroupState, count: int | None) -> Iterator[Finding]:
         )
 
 
-def _note(code: str, text: str, **facts: object) -> Finding:
+def _make_finding(code: str, text: str, **facts: object) -> Finding:
     return finding(code, INTERNAL_TOPIC, message=text, step=3, **facts)  # type: ignore[arg-type]

@@ -1,4 +1,8 @@
-"""Apply the snapshots of a live group to its committed offsets, in the order of their revisions.
+"""Check the offset snapshots of an existing group, and apply them to its committed offsets.
+
+A *snapshot* holds all committed offsets of a group in one topic, and has a revision number. A *run*
+is a sequence of snapshots with consecutive revisions whose offsets never decrease.
+``consumer_groups`` passes the runs in the order of their revisions.
 
 Source: docs/spec/consumer-metadata.md, section 5.5.
 """
@@ -16,7 +20,7 @@ from cursus.replay.rows.snapshot_runs import Run
 
 
 @dataclass(frozen=True, slots=True)
-class Objection:
+class SnapshotProblem:
     """Why a snapshot has no effect. If a broker rejects it, ``code`` and ``text`` say why."""
 
     disposition: Disposition
@@ -25,7 +29,7 @@ class Objection:
     facts: dict[str, int] = field(default_factory=dict)
 
 
-class Committed:
+class CommittedOffsets:
     """The committed offsets of a group in one topic, while its snapshots are applied."""
 
     def __init__(self, group: GroupState, topic: str) -> None:
@@ -37,7 +41,7 @@ class Committed:
         self.offsets = list(initial.values())
         self._matches = topic_matches(group.topic, topic)
 
-    def take(self, run: Run) -> None:
+    def apply(self, run: Run) -> None:
         """Apply all snapshots of a run."""
         self.revision, self.partitions, self.offsets = run.last_revision, run.partitions, run.last
 
@@ -46,36 +50,39 @@ class Committed:
         self.group.offsets[self.topic] = dict(zip(self.partitions, self.offsets, strict=True))
         self.group.revisions[self.topic] = self.revision
 
-    def objection(self, run: Run) -> Objection | None:
-        """Check the first snapshot of a run. If it can be applied, so can all the others."""
+    def find_problem(self, run: Run) -> SnapshotProblem | None:
+        """Return why the first snapshot of a run cannot be applied, or ``None``.
+
+        If the first snapshot can be applied, so can all the others.
+        """
         group, topic = self.group, self.topic
         if not self._matches:
             text = (
                 f"offset snapshot topic {quoted(topic)} does not match "
                 f"group {quoted(group.name)} topic {quoted(group.topic)}"
             )
-            return Objection("rejected", "snapshot_topic_mismatch", text)
+            return SnapshotProblem("rejected", "snapshot_topic_mismatch", text)
         if run.revision < self.revision:
-            return Objection("snapshot_stale_revision")
+            return SnapshotProblem("snapshot_stale_revision")
         if run.partitions[-1] >= group.partition_count:
-            partition = next(it for it in run.partitions if it >= group.partition_count)
+            partition = next(number for number in run.partitions if number >= group.partition_count)
             text = (
                 f"offset snapshot partition {partition} exceeds "
                 f"group {quoted(group.name)} partition count {group.partition_count}"
             )
             facts = {"partition": partition}
-            return Objection("rejected", "snapshot_partition_out_of_range", text, facts)
+            return SnapshotProblem("rejected", "snapshot_partition_out_of_range", text, facts)
         if run.revision > self.revision:
-            return self._goes_back(run)
+            return self._find_regression(run)
         if run.first == self.offsets and list(run.partitions) == list(self.partitions):
-            return Objection("snapshot_equals_initial")
+            return SnapshotProblem("snapshot_equals_initial")
         text = (
             f"conflicting offset snapshots during replay group={group.name} "
             f"topic={topic} revision={run.revision}"
         )
-        return Objection("rejected", "initial_offset_revision_conflict", text)
+        return SnapshotProblem("rejected", "initial_offset_revision_conflict", text)
 
-    def _goes_back(self, run: Run) -> Objection | None:
+    def _find_regression(self, run: Run) -> SnapshotProblem | None:
         """Find the lowest partition whose committed offset is removed or lowered."""
         if not self.offsets or (
             run.partitions == self.partitions and all(map(le, self.offsets, run.first))
@@ -90,10 +97,10 @@ class Committed:
             facts = {"partition": partition}
             if recovered is None:
                 text = f"offset snapshot dropped committed key during replay {where}"
-                return Objection("rejected", "snapshot_dropped_partition", text, facts)
+                return SnapshotProblem("rejected", "snapshot_dropped_partition", text, facts)
             text = (
                 f"offset regression during replay {where} current={current} recovered={recovered}"
             )
             facts |= {"current": current, "recovered": recovered}
-            return Objection("rejected", "snapshot_offset_regression", text, facts)
+            return SnapshotProblem("rejected", "snapshot_offset_regression", text, facts)
         return None

@@ -1,4 +1,9 @@
-"""The result of replaying ``__consumer_offsets``: rows, groups, and the recovery status.
+"""The data classes for the result of replaying ``__consumer_offsets``.
+
+``consumer_groups`` fills them. The broker loads its groups from :class:`ConsumerResult`, and the
+inspector also shows each record with its *disposition*, which says what effect the record had. A
+*lifecycle record* registers or deletes a group. A *snapshot* holds all committed offsets of a group
+in one topic.
 
 Source: docs/spec/consumer-metadata.md, sections 5 and 6.
 """
@@ -13,7 +18,7 @@ from cursus.findings import Finding
 from cursus.formats.consumer_offsets.foreign_records import LaterRecord, UnversionedRecord
 from cursus.formats.consumer_offsets.records import ConsumerRecord
 from cursus.layout import INTERNAL_TOPIC
-from cursus.replay.checks.consumer_history import Held, History, HistoryName, RecordState
+from cursus.replay.checks.consumer_history import History, HistoryName, RecordState, StoredRun
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.rows.snapshot_runs import Address
 
@@ -106,20 +111,28 @@ class ConsumerRow:
         return self.unversioned.form if self.unversioned else None
 
     @classmethod
-    def at(cls, segment: SegmentRef, at: Address, state: RecordState, key: bytes) -> ConsumerRow:
+    def at(
+        cls, segment: SegmentRef, address: Address, state: RecordState, key: bytes
+    ) -> ConsumerRow:
         """The row of a record that is not decoded yet."""
-        where = (at.position, at.length, segment.base, segment.partition, at.offset)
-        return cls(segment.path, *where, state, key, None)
+        location = (
+            address.position,
+            address.length,
+            segment.base,
+            segment.partition,
+            address.offset,
+        )
+        return cls(segment.path, *location, state, key, None)
 
 
 @dataclass(slots=True)
 class Snapshots:
     """All valid snapshots with the right key, and their effects.
 
-    ``segments`` are the segments in the order of ``Held.segment``. ``usual`` has the disposition of
-    most live snapshots of each history. ``own`` has the disposition and code of each other live
-    snapshot, by segment and position. ``committed_at`` has the time of the current snapshot of each
-    group and topic, in nanoseconds since 0001-01-01.
+    ``segments`` are the segments in the order of ``StoredRun.segment``. ``usual`` has the
+    disposition of most live snapshots of each history. ``own`` has the disposition and code of each
+    other live snapshot, by segment and position. ``committed_at`` has the time of the current
+    snapshot of each group and topic, in nanoseconds since 0001-01-01.
     """
 
     segments: list[SegmentRef] = field(default_factory=list)
@@ -132,16 +145,16 @@ class Snapshots:
         """Unpack every snapshot."""
         for name, history in self.histories.items():
             for run in history:
-                yield from (self._row(name, held) for held in run.singles())
+                yield from (self._row(name, stored) for stored in run.singles())
 
-    def _row(self, name: HistoryName, held: Held) -> ConsumerRow:
-        record = held.run.record()
-        segment = self.segments[held.segment]
-        row = ConsumerRow.at(segment, held.run.address, held.state, record.key().encode())
+    def _row(self, name: HistoryName, stored: StoredRun) -> ConsumerRow:
+        record = stored.run.record()
+        segment = self.segments[stored.segment]
+        row = ConsumerRow.at(segment, stored.run.address, stored.state, record.key().encode())
         row.decoded = record
-        row.record = record if held.replayed or held.state != "live" else None
-        if held.state == "live":
-            row.disposition, row.code = self.own.get(held.order) or (self.usual[name], None)
+        row.record = record if stored.replayed or stored.state != "live" else None
+        if stored.state == "live":
+            row.disposition, row.code = self.own.get(stored.order) or (self.usual[name], None)
         return row
 
 
@@ -177,10 +190,10 @@ class RecoveryStatus:
 
     def as_dict(self) -> dict[str, object]:
         """Return the status as a dictionary. ``failure`` is included only if there is a failure."""
-        found = {item.name: getattr(self, item.name) for item in fields(self)}
+        values = {item.name: getattr(self, item.name) for item in fields(self)}
         if not self.failure:
-            del found["failure"]
-        return found
+            del values["failure"]
+        return values
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,7 +217,7 @@ class ConsumerResult:
     ``others`` contains the records that are not in ``snapshots``, in the order of the log.
     ``adopted`` contains the lifecycle records from the migration file of an older release.
     ``superseded`` are those of the ``groups`` that a record after damage deletes or registers
-    again. Their offsets can be from an earlier life of a topic, so they say nothing about its log.
+    again. Their offsets can be from an earlier epoch of a topic, so they say nothing about its log.
     """
 
     groups: dict[str, GroupState]
@@ -223,17 +236,17 @@ class ConsumerResult:
     @property
     def rows(self) -> tuple[ConsumerRow, ...]:
         """Every record, in the order of the log. This needs about a kilobyte for each record."""
-        order = {segment.path: at for at, segment in enumerate(self.snapshots.segments)}
+        order = {segment.path: index for index, segment in enumerate(self.snapshots.segments)}
         rows = (*self.others, *self.snapshots.rows())
         return tuple(sorted(rows, key=lambda row: (order[row.path], row.position)))
 
     @property
     def highest_epochs(self) -> dict[str, int]:
         """The highest epoch of each group in any record, including snapshots and tombstones."""
-        found = {name: floor - 1 for name, floor in self.floors.items()}
+        highest = {name: floor - 1 for name, floor in self.floors.items()}
         for name, epoch in self.epochs.items():
-            found[name] = max(epoch, found.get(name, 0))
-        return found
+            highest[name] = max(epoch, highest.get(name, 0))
+        return highest
 
 
 def infrastructure_failure(

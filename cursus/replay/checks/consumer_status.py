@@ -1,8 +1,10 @@
-"""Collect the findings of the consumer replay, and the status that a broker would report.
+"""Collect the findings about ``__consumer_offsets``, and the recovery status of a broker.
 
-A broker reads record by record and stops at the first failure, so its counters depend on the order
-of events. The replay reads runs of snapshots, and finds a repeated revision only at the end. So
-each event of the scan is noted with its :class:`Place`, and sorted when the scan is over.
+``consumer_groups`` reports each event of its replay to a :class:`StatusTracker`. A broker reads
+record by record and stops at the first failure, so its counters depend on the order of events. The
+replay instead handles many offset snapshots at once, and finds a repeated revision only at the end.
+So each event is stored with its :class:`RecordLocation`, and the events are sorted when the scan is
+over.
 
 Source: docs/spec/consumer-metadata.md, sections 5.1 to 5.3 and 5.6.
 """
@@ -21,7 +23,7 @@ from cursus.replay.rows.snapshot_runs import Address
 
 #: Messages of the findings about rejected records. The status of the broker uses the wording of the
 #: specification instead.
-SENTENCES: Final[Mapping[str, str]] = {
+_MESSAGES: Final[Mapping[str, str]] = {
     "record_offset_not_increasing": "offset {found} comes after offset {previous}",
     "record_key_mismatch": 'the payload of the record names group "{group}", but the key of the '
     "record belongs to another group or topic",
@@ -47,10 +49,11 @@ _AFTER_COUNTING: Final = {
 _Order = tuple[int, int, int]
 
 
-class Place(NamedTuple):
-    """Where a record is.
+class RecordLocation(NamedTuple):
+    """The location of a record in ``__consumer_offsets``.
 
-    ``number`` counts the segments. ``before`` is the number of live records before the batch.
+    ``number`` is the index of the segment in reading order. ``before`` is the number of live
+    records before the record's batch.
     """
 
     number: int
@@ -59,41 +62,41 @@ class Place(NamedTuple):
     address: Address
 
     def order(self, code: str = "") -> _Order:
-        """Sorts events in the order in which a broker meets them."""
+        """Return a key that sorts events in the order in which a broker meets them."""
         return self.number, self.address.position, _STAGES.get(code, 1)
 
 
-class StatusKeeper:
+class StatusTracker:
     """The status, the first failure and the findings about single records."""
 
     def __init__(self) -> None:
         self.status = RecoveryStatus(phase="consumer_metadata_scan")
         self.failure: Failure | None = None
-        self._failed_at: Place | None = None
+        self._failed_at: RecordLocation | None = None
         self._scanning = True
         self._lifecycles: list[_Order] = []
         self._orphans: list[_Order] = []
-        self._told: list[tuple[_Order, Finding]] = []
+        self._findings: list[tuple[_Order, Finding]] = []
         self._limit = Limit()
 
-    def lifecycle(self, place: Place) -> None:
+    def count_lifecycle(self, location: RecordLocation) -> None:
         """Count a registration or a tombstone."""
-        self._lifecycles.append(place.order())
+        self._lifecycles.append(location.order())
 
-    def orphan(self, place: Place) -> None:
+    def count_orphan(self, location: RecordLocation) -> None:
         """Count a record that the scan finds outdated or repeated."""
-        self._orphans.append(place.order())
+        self._orphans.append(location.order())
 
     def end_scan(self, records: int) -> None:
         """Count the events up to the first failure. ``records`` is the number of live records."""
         self._scanning = False
-        self._told.sort(key=lambda told: told[0])
-        status, place, untyped = self.status, self._failed_at, 0
-        if self.failure is not None and place is not None:
-            code, end = self.failure.code, place.order(self.failure.code)
+        self._findings.sort(key=lambda entry: entry[0])
+        status, location, untyped = self.status, self._failed_at, 0
+        if self.failure is not None and location is not None:
+            code, end = self.failure.code, location.order(self.failure.code)
             self._lifecycles = [order for order in self._lifecycles if order <= end]
             self._orphans = [order for order in self._orphans if order <= end]
-            records = place.before + place.address.row
+            records = location.before + location.address.row
             if code != "record_offset_not_increasing":
                 records += 1
                 untyped = code not in _AFTER_COUNTING
@@ -102,39 +105,41 @@ class StatusKeeper:
         status.offset_records = records - len(self._lifecycles) - untyped
         status.orphan_records = len(self._orphans)
 
-    def unused(self, count: int) -> None:
+    def count_unused(self, count: int) -> None:
         """Count snapshots that turn out to have no effect after the scan."""
         if self.failure is None:
             self.status.orphan_records += count
 
-    def fail(self, place: Place, code: str, text: str) -> None:
+    def fail(self, location: RecordLocation, code: str, text: str) -> None:
         """Note a failure. Only the one that a broker meets first is kept."""
         if self.failure is not None and self._failed_at is not None:
             first = self._failed_at.order(self.failure.code)
-            if not self._scanning or first <= place.order(code):
+            if not self._scanning or first <= location.order(code):
                 return
         self.status.corrupt_records = 1
-        self.failure, self._failed_at = Failure(code, self.status.phase, text), place
+        self.failure, self._failed_at = Failure(code, self.status.phase, text), location
 
-    def reject(self, place: Place, code: str, text: str, **facts: object) -> None:
+    def reject(self, location: RecordLocation, code: str, text: str, **facts: object) -> None:
         """Note a failure, and add a finding.
 
         ``text`` is the failure message in the status of the broker. The finding has the same
         message, unless there is a clearer one for its code.
         """
-        self.fail(place, code, text)
-        if code in SENTENCES and self._limit.room(code, place.segment.path):
+        self.fail(location, code, text)
+        if code in _MESSAGES and self._limit.room(code, location.segment.path):
             shown = {name: shorten(str(value)) for name, value in facts.items()}
-            text = SENTENCES[code].format(**shown)
-        self.tell(place, code, text, **facts)
+            text = _MESSAGES[code].format(**shown)
+        self.add_finding(location, code, text, **facts)
 
-    def tell(self, place: Place, code: str, text: str | None, **facts: object) -> None:
+    def add_finding(
+        self, location: RecordLocation, code: str, text: str | None, **facts: object
+    ) -> None:
         """Add a finding. Of those with the same code and file, only the first ones are kept."""
-        segment, address = place.segment, place.address
+        segment, address = location.segment, location.address
         if not self._limit.admits(code, segment.path):
             return
         facts = {"log_partition": segment.partition, "offset": address.offset, **facts}
-        told = finding(
+        item = finding(
             code,
             segment.path,
             position=address.position,
@@ -143,13 +148,17 @@ class StatusKeeper:
             step=3,
             **facts,  # type: ignore[arg-type]
         )
-        self._told.append((place.order(code), told))
+        self._findings.append((location.order(code), item))
 
     def findings(self) -> list[Finding]:
         """All findings, followed by the number of those that exceeded the limit."""
-        found = [item for _, item in self._told]
-        first = {(item.code, item.path): at for at, item in reversed(list(enumerate(found)))}
-        for code, path, more in sorted(self._limit.hidden(), key=lambda it: first[it[0], it[1]]):
+        findings = [item for _, item in self._findings]
+        first = {
+            (item.code, item.path): index for index, item in reversed(list(enumerate(findings)))
+        }
+        for code, path, more in sorted(
+            self._limit.hidden(), key=lambda entry: first[entry[0], entry[1]]
+        ):
             text = f"this file has {more:,} more findings of this kind"
-            found.append(finding(code, path, message=text, step=3, repeated=more))
-        return found
+            findings.append(finding(code, path, message=text, step=3, repeated=more))
+        return findings

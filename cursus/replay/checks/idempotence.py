@@ -1,5 +1,7 @@
 """Check that a partition accepts each record of a producer only once and in order.
 
+The broker uses these rules for appends, and the startup check for the commits that it completes.
+
 Source: docs/spec/journal.md, section 6.3.
 """
 
@@ -21,21 +23,25 @@ class Idempotence:
     state: MutableMapping[str, ProducerEntry] = field(default_factory=dict)
 
     def check(self, producer: str, epoch: int, sequence: int, *, active: bool, force: bool) -> str:
-        """Check a record. Returns ``append``, ``duplicate`` or the code of the rejection."""
+        """Check a record. Returns ``append``, ``duplicate`` or the code of the rejection.
+
+        With ``active``, records that have a sequence number are checked. With ``force``, a sequence
+        number is also required. With neither, every record is accepted.
+        """
         if not (active or force) or not producer:
             return "append"
         if sequence == 0:
             return "sequence_required" if force else "append"
-        held = self.state.get(producer)
-        if held is None:
+        last = self.state.get(producer)
+        if last is None:
             return "append" if sequence == 1 else "first_sequence_not_one"
-        if epoch < held.epoch:
+        if epoch < last.epoch:
             return "stale_producer_epoch"
-        if epoch > held.epoch:
+        if epoch > last.epoch:
             return "append" if sequence == 1 else "new_epoch_sequence_not_one"
-        if sequence <= held.sequence:
+        if sequence <= last.sequence:
             return "duplicate"
-        return "append" if sequence == held.sequence + 1 else "sequence_gap"
+        return "append" if sequence == last.sequence + 1 else "sequence_gap"
 
     def appended(
         self, producer: str, epoch: int, sequence: int, *, active: bool, force: bool

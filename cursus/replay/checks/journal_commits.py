@@ -1,4 +1,8 @@
-"""The highest offsets that the finished commits in the journal have given each group.
+"""Collect the highest offset that each group has committed in transactions.
+
+``journal_scan`` passes every frame of the transaction journal to :func:`add_commit`. The result
+shows commits that ``__consumer_offsets`` has lost. A group gets a new *epoch* each time it is
+registered.
 
 A broker needs only the last frame of each transactional ID. But the earlier frames still prove
 their commits, until a compaction of the journal removes them.

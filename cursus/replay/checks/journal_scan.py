@@ -1,4 +1,8 @@
-"""Scan the journal frame by frame, and search for valid frames after a problem.
+"""Read the transaction journal frame by frame, and search for valid frames after damage.
+
+``transactions`` calls :func:`scan_journal`. A *frame* is a length field, a JSON payload with the
+state of one transaction, and a checksum. Profile A is the format of this broker, and profile B also
+includes the formats of later upstream releases.
 
 At startup, the broker removes the last frame if it is incomplete or has a wrong checksum. If there
 is any other problem, it refuses to start. It also refuses to start if the length field of the last
@@ -103,7 +107,7 @@ class JournalScan:
         return self.problem.position if self.problem else self.size
 
 
-class _Short(Exception):
+class _FileShrankError(Exception):
     """The file has become shorter since the start of the scan."""
 
 
@@ -118,15 +122,15 @@ def scan_journal(
     position = 0
     try:
         while position < size:
-            following = _frame(source, scan, position, profile)
+            following = _read_frame(source, scan, position, profile)
             if following is None:
                 break
             position = following
         if scan.problem is not None:
-            _salvage(source, scan)
-            if not _copied_as_text(source, scan):
-                _judge_tail(source, scan, profile)
-    except _Short:
+            _find_frames_after_problem(source, scan)
+            if not _detect_text_mode_copy(source, scan):
+                _check_torn_tail(source, scan, profile)
+    except _FileShrankError:
         scan.problem = JournalProblem(
             "file_changed_while_reading",
             position,
@@ -136,25 +140,26 @@ def scan_journal(
     return scan
 
 
-def _read(source: ByteSource, length: int, position: int) -> bytes:
+def _read_exactly(source: ByteSource, length: int, position: int) -> bytes:
+    """Read exactly ``length`` bytes. Raises :class:`_FileShrankError` if the file ends earlier."""
     parts = []
-    got = 0
-    while got < length:
-        data = source.pread(length - got, position + got)
+    total = 0
+    while total < length:
+        data = source.pread(length - total, position + total)
         if not data:
-            raise _Short
+            raise _FileShrankError
         parts.append(data)
-        got += len(data)
+        total += len(data)
     return b"".join(parts)
 
 
-def _length(source: ByteSource, size: int, position: int) -> int | JournalProblem:
+def _read_length(source: ByteSource, size: int, position: int) -> int | JournalProblem:
     """Read the length field at ``position``, and check that the frame is complete."""
     left = size - position
     if left < 4:
         text = f"the journal ends after {counted(left, 'byte')} of a length field"
         return JournalProblem("journal_frame_truncated", position, text, True)
-    length = int.from_bytes(_read(source, 4, position), "big")
+    length = int.from_bytes(_read_exactly(source, 4, position), "big")
     if not 0 < length <= tj.MAX_PAYLOAD_BYTES:
         tail = left == 4
         code = "journal_frame_truncated" if tail else "journal_frame_length_invalid"
@@ -171,13 +176,15 @@ def _length(source: ByteSource, size: int, position: int) -> int | JournalProble
     return length
 
 
-def _frame(source: ByteSource, scan: JournalScan, position: int, profile: Profile) -> int | None:
+def _read_frame(
+    source: ByteSource, scan: JournalScan, position: int, profile: Profile
+) -> int | None:
     """Read one frame. Returns the position of the next frame, or ``None`` after a problem."""
-    length = _length(source, scan.size, position)
+    length = _read_length(source, scan.size, position)
     if isinstance(length, JournalProblem):
         scan.problem = length
         return None
-    payload = _payload(source, position, length)
+    payload = _read_payload(source, position, length)
     if payload is None:
         last = position + tj.OVERHEAD + length == scan.size
         scan.problem = JournalProblem(
@@ -192,7 +199,7 @@ def _frame(source: ByteSource, scan: JournalScan, position: int, profile: Profil
         return None
     try:
         envelope = tj.decode(payload, versions=VERSIONS[profile])
-        _take(scan, envelope, position, length)
+        _apply_frame(scan, envelope, position, length)
     except FormatError as error:
         version = error.detail.get("version")
         scan.problem = JournalProblem(
@@ -207,7 +214,8 @@ def _frame(source: ByteSource, scan: JournalScan, position: int, profile: Profil
     return position + tj.OVERHEAD + length
 
 
-def _take(scan: JournalScan, envelope: tj.Envelope, position: int, length: int) -> None:
+def _apply_frame(scan: JournalScan, envelope: tj.Envelope, position: int, length: int) -> None:
+    """Apply a decoded frame to ``scan``."""
     state = envelope.transaction
     if envelope.kind == "delta" and envelope.delta is not None:
         # Not packed, because the next delta would have to unpack all records again.
@@ -224,10 +232,10 @@ def _take(scan: JournalScan, envelope: tj.Envelope, position: int, length: int) 
         scan.positions[state.id] = position
         add_commit(scan.commits, envelope.transaction or state, position)  # not the packed form
         scan.next_epoch = max(scan.next_epoch, state.epoch + 1)
-    scan.frames.append(_row(envelope, state, position, length, salvage=False))
+    scan.frames.append(_describe_frame(envelope, state, position, length, salvage=False))
 
 
-def _row(
+def _describe_frame(
     envelope: tj.Envelope, state: Transaction | None, position: int, length: int, *, salvage: bool
 ) -> JournalFrame:
     return JournalFrame(
@@ -246,11 +254,11 @@ def _row(
     )
 
 
-def _copied_as_text(source: ByteSource, scan: JournalScan) -> bool:
+def _detect_text_mode_copy(source: ByteSource, scan: JournalScan) -> bool:
     """Check whether the problem was caused by a copy in text mode, which adds CR bytes."""
     problem = scan.problem
     assert problem is not None
-    data = _read(source, min(scan.size - problem.position, _CHUNK), problem.position)
+    data = _read_exactly(source, min(scan.size - problem.position, _CHUNK), problem.position)
     frame = crlf.original(data)
     if frame is None or len(frame) < tj.OVERHEAD:
         return False
@@ -268,7 +276,7 @@ def _copied_as_text(source: ByteSource, scan: JournalScan) -> bool:
     return True
 
 
-def _judge_tail(source: ByteSource, scan: JournalScan, profile: Profile) -> None:
+def _check_torn_tail(source: ByteSource, scan: JournalScan, profile: Profile) -> None:
     """Decide whether the broker can truncate the tail.
 
     This is possible only if the last frame is incomplete and no valid frame follows.
@@ -287,8 +295,9 @@ def _judge_tail(source: ByteSource, scan: JournalScan, profile: Profile) -> None
     elif problem.code == "journal_frame_truncated" and problem.found_length is not None:
         left = scan.size - position - 4
         if 0 < problem.found_length <= tj.MAX_PAYLOAD_BYTES and left > 0:
-            reason = _not_cut(
-                _read(source, min(left, tj.MAX_PAYLOAD_BYTES), position + 4), problem.found_length
+            reason = _explain_why_not_torn(
+                _read_exactly(source, min(left, tj.MAX_PAYLOAD_BYTES), position + 4),
+                problem.found_length,
             )
     if reason:
         scan.problem = JournalProblem(
@@ -300,7 +309,7 @@ def _judge_tail(source: ByteSource, scan: JournalScan, profile: Profile) -> None
         )
 
 
-def _not_cut(data: bytes, length: int) -> str:
+def _explain_why_not_torn(data: bytes, length: int) -> str:
     """Return the reason why ``data`` is not the start of a frame, or an empty string."""
     start = tj.PAYLOAD_START
     if data[: len(start)] != start[: len(data)]:
@@ -311,7 +320,7 @@ def _not_cut(data: bytes, length: int) -> str:
     return ""
 
 
-def _salvage(source: ByteSource, scan: JournalScan) -> None:
+def _find_frames_after_problem(source: ByteSource, scan: JournalScan) -> None:
     """List the valid frames after the problem.
 
     A frame is valid if it has a plausible length, a correct checksum and a JSON payload. The search
@@ -321,26 +330,26 @@ def _salvage(source: ByteSource, scan: JournalScan) -> None:
     ``searched`` stays False.
     """
     assert scan.problem is not None
-    size, mark = scan.size, tj.PAYLOAD_START
+    size, payload_start = scan.size, tj.PAYLOAD_START
     budget = 4 * size + tj.MAX_PAYLOAD_BYTES
     position = scan.problem.position + 5  # the first possible payload after the problem
     start, data = position, b""
-    while position + len(mark) <= size:
-        if position + len(mark) > start + len(data):
+    while position + len(payload_start) <= size:
+        if position + len(payload_start) > start + len(data):
             position = source.data_from(position)
-            if position + len(mark) > size:
+            if position + len(payload_start) > size:
                 break
-            start, data = position, _read(source, min(_CHUNK, size - position), position)
-        at = data.find(mark, position - start)
-        if at < 0:
-            position = start + len(data) - len(mark) + 1
+            start, data = position, _read_exactly(source, min(_CHUNK, size - position), position)
+        index = data.find(payload_start, position - start)
+        if index < 0:
+            position = start + len(data) - len(payload_start) + 1
             continue
-        position = start + at
-        length = _plausible(source, size, position - 4)
+        position = start + index
+        length = _read_plausible_length(source, size, position - 4)
         budget -= length
         if budget < 0:
             return
-        frame = _good_frame(source, scan, position - 4, length) if length else None
+        frame = _salvage_frame(source, scan, position - 4, length) if length else None
         if frame is None:
             position += 1
         else:
@@ -349,30 +358,31 @@ def _salvage(source: ByteSource, scan: JournalScan) -> None:
     scan.searched = True
 
 
-def _plausible(source: ByteSource, size: int, position: int) -> int:
+def _read_plausible_length(source: ByteSource, size: int, position: int) -> int:
     """Return the payload length of a frame at ``position``, or 0 if the length is impossible."""
-    (length,) = _U32.unpack(_read(source, 4, position))
+    (length,) = _U32.unpack(_read_exactly(source, 4, position))
     fits = 0 < length <= tj.MAX_PAYLOAD_BYTES and position + tj.OVERHEAD + length <= size
     return int(length) if fits else 0
 
 
-def _payload(source: ByteSource, position: int, length: int) -> bytes | None:
+def _read_payload(source: ByteSource, position: int, length: int) -> bytes | None:
     """Read the payload of the frame at ``position``. Returns ``None`` for a wrong checksum."""
     if length > _CHUNK:  # a second read is cheaper than a copy
         payload, stored = (
-            _read(source, length, position + 4),
-            _read(source, 4, position + 4 + length),
+            _read_exactly(source, length, position + 4),
+            _read_exactly(source, 4, position + 4 + length),
         )
     else:
-        data = _read(source, length + 4, position + 4)
+        data = _read_exactly(source, length + 4, position + 4)
         payload, stored = data[:length], data[length:]
     return payload if _U32.unpack(stored)[0] == tj.checksum(payload) else None
 
 
-def _good_frame(
+def _salvage_frame(
     source: ByteSource, scan: JournalScan, position: int, length: int
 ) -> JournalFrame | None:
-    payload = _payload(source, position, length)
+    """Decode a frame after the problem and note its commit. Returns ``None`` if it is invalid."""
+    payload = _read_payload(source, position, length)
     if payload is None:
         return None
     try:
@@ -381,7 +391,7 @@ def _good_frame(
         return None
     if envelope.transaction is not None:
         add_commit(scan.commits, envelope.transaction, position)
-    return _row(envelope, envelope.transaction, position, length, salvage=True)
+    return _describe_frame(envelope, envelope.transaction, position, length, salvage=True)
 
 
 def import_problem(state: Transaction, profile: Profile = "A") -> tuple[str, str] | None:
@@ -412,11 +422,11 @@ def import_problem(state: Transaction, profile: Profile = "A") -> tuple[str, str
             "txn_state_invalid",
             f'its state "{shorten(state.state)}" is not known',
         )
-    problem = _times_problem(state.created_at, state.updated_at)
+    problem = _check_timestamps(state.created_at, state.updated_at)
     return ("txn_timestamps_invalid", problem) if problem else None
 
 
-def _times_problem(created: int, updated: int) -> str:
+def _check_timestamps(created: int, updated: int) -> str:
     """Describe a problem with the times of a transaction. The result is empty if they are valid."""
     if timestamps.ZERO in {created, updated}:
         problem = "a time is missing"
@@ -426,10 +436,10 @@ def _times_problem(created: int, updated: int) -> str:
         problem = "a time is outside the years 0 to 9999 in UTC"
     else:
         return ""
-    return f"{problem} (created {_moment(created)}, updated {_moment(updated)})"
+    return f"{problem} (created {_format_timestamp(created)}, updated {_format_timestamp(updated)})"
 
 
-def _moment(value: int) -> str:
+def _format_timestamp(value: int) -> str:
     """Format a time in UTC for a message, even if its year is out of range."""
     if value == timestamps.ZERO:
         return "at no time"

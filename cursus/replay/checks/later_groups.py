@@ -1,4 +1,7 @@
-"""Replay ``__consumer_offsets`` into the groups that a later release would have.
+"""Replay ``__consumer_offsets`` when it contains records of a later upstream release.
+
+This broker reads only records of version 1. ``startup`` uses :class:`LaterReplay` for every
+directory, so that the inspector can also show the groups that the later release would load.
 
 The status and the findings stay those of this broker, which refuses such records. For storage that
 it refuses, the groups follow the rules of later releases:
@@ -27,10 +30,10 @@ from cursus.formats.consumer_offsets.records import ConsumerRecord, quoted
 from cursus.formats.segment import control_record
 from cursus.layout import MAX_PARTITION, name_order
 from cursus.replay.checks.consumer_groups import ConsumerReplay
-from cursus.replay.checks.consumer_history import Held
-from cursus.replay.checks.consumer_offsets import Committed, Objection
+from cursus.replay.checks.consumer_history import StoredRun
+from cursus.replay.checks.consumer_offsets import CommittedOffsets, SnapshotProblem
 from cursus.replay.checks.consumer_state import ConsumerResult, ConsumerRow, GroupState
-from cursus.replay.checks.consumer_status import Place
+from cursus.replay.checks.consumer_status import RecordLocation
 from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.rows.snapshot_runs import Run
 
@@ -40,7 +43,7 @@ _IN_EVERY_RELEASE: Final = frozenset({"lifecycle_conflict", "record_offset_not_i
 
 @dataclass(slots=True)
 class LaterRow:
-    """A record of version 2 or later. ``record`` is ``None`` if its members cannot be decoded.
+    """A record of version 2 or later. ``record`` is ``None`` if its fields cannot be decoded.
 
     ``problem`` says why a later release would not accept it, or that its version is unknown.
     ``current`` is true for the registration, lifecycle and reservations that a group now has.
@@ -77,91 +80,114 @@ class LaterReplay(ConsumerReplay):
         #: The partitions of each group that has no partition count. ``None`` allows all.
         self._declared: dict[str, set[tuple[str, int]] | None] = {}
 
-    def _keep_foreign(self, row: ConsumerRow, error: FormatError, payload: bytes) -> None:
-        super()._keep_foreign(row, error, payload)
+    def _keep_undecodable(self, row: ConsumerRow, error: FormatError, payload: bytes) -> None:
+        super()._keep_undecodable(row, error, payload)
         if row.later is None:
             return
         try:
             record = later_consumer_records.decode(payload)
-            found = LaterRow(
+            later_row = LaterRow(
                 row, payload, record, later_consumer_records.broken_rule(record, row.key)
             )
         except FormatError as other:
             known = row.later.version in later_consumer_records.TYPES
             problem = other.message if known else f"version {row.later.version} is unknown"
-            found = LaterRow(row, payload, None, problem)
-        self._later[row.path, row.position] = found
-        record_2 = found.record if row.later.version == 2 and not found.problem else None
-        if record_2 is not None and record_2.type != SNAPSHOT:
-            row.decoded = record_2.as_version_1()
+            later_row = LaterRow(row, payload, None, problem)
+        self._later[row.path, row.position] = later_row
+        version_2 = later_row.record if row.later.version == 2 and not later_row.problem else None
+        if version_2 is not None and version_2.type != SNAPSHOT:
+            row.decoded = version_2.as_version_1()
 
-    def _decoded(self, row: ConsumerRow, place: Place, payload: bytes) -> ConsumerRecord | None:
-        record = super()._decoded(row, place, payload)
-        found = self._later.get((row.path, row.position))
-        if found is None:
+    def _decode_checked(
+        self, row: ConsumerRow, location: RecordLocation, payload: bytes
+    ) -> ConsumerRecord | None:
+        record = super()._decode_checked(row, location, payload)
+        later_row = self._later.get((row.path, row.position))
+        if later_row is None:
             return record
         self.refused = True
-        if found.record is not None and not found.problem and found.record.type == SNAPSHOT:
-            self._hold(_run(found.record, place), "live", replayed=True)
+        if (
+            later_row.record is not None
+            and not later_row.problem
+            and later_row.record.type == SNAPSHOT
+        ):
+            self._store_run(_to_run(later_row.record, location), "live", replayed=True)
         if row.decoded is not None:
             row.record, row.code = row.decoded, None
         return row.decoded
 
-    def _undecodable(self, row: ConsumerRow, place: Place, error: FormatError) -> None:
+    def _report_undecodable(
+        self, row: ConsumerRow, location: RecordLocation, error: FormatError
+    ) -> None:
         """Keep the code of this broker, but do not call a valid later record invalid."""
-        found = self._later.get((row.path, row.position))
-        if found is None or found.record is None or found.problem:
-            super()._undecodable(row, place, error)
+        later_row = self._later.get((row.path, row.position))
+        if later_row is None or later_row.record is None or later_row.problem:
+            super()._report_undecodable(row, location, error)
             return
         row.disposition, row.code = "rejected", error.code
-        record = found.record
-        named = f"consumer metadata version {record.version}"
-        text = f"the record at offset {row.log_offset} has {named}"
-        self._keeper.tell(place, error.code, text, later_format=named)
-        self._tell_later(row, place)
+        record = later_row.record
+        format_name = f"consumer metadata version {record.version}"
+        text = f"the record at offset {row.log_offset} has {format_name}"
+        self._tracker.add_finding(location, error.code, text, later_format=format_name)
+        self._report_later_version(row, location)
 
-    def _groups(self) -> tuple[dict[str, GroupState], dict[str, int]]:
-        groups, deleted = super()._groups()
+    def _build_groups(self) -> tuple[dict[str, GroupState], dict[str, int]]:
+        """Add the groups that a later release creates without a registration."""
+        groups, deleted = super()._build_groups()
         if not self.refused:
             return groups, deleted
         for name, row in self._lifecycles.items():
-            found = self._later.get((row.path, row.position))
-            if found is not None and found.record is not None and found.record.type == REGISTRATION:
-                found.current = True
-                declared = {(item.topic, item.partition) for item in found.record.topic_partitions}
+            later_row = self._later.get((row.path, row.position))
+            if (
+                later_row is not None
+                and later_row.record is not None
+                and later_row.record.type == REGISTRATION
+            ):
+                later_row.current = True
+                declared = {
+                    (item.topic, item.partition) for item in later_row.record.topic_partitions
+                }
                 self._declared[name] = declared
-                if len(found.record.topics) == 1 or found.record.topic_pattern:
+                if len(later_row.record.topics) == 1 or later_row.record.topic_pattern:
                     groups[name].partition_count = max(number for _, number in declared) + 1
         topics: dict[str, list[str]] = defaultdict(list)
         for name, topic, epoch in self._snapshots.histories:
             if name not in groups and deleted.get(name, 0) < epoch == self._highest.get(name):
                 topics[name].append(topic)
-        for name, listed in topics.items():
-            groups[name] = GroupState(name, ",".join(sorted(listed)), 0, self._highest[name])
+        for name, group_topics in topics.items():
+            groups[name] = GroupState(name, ",".join(sorted(group_topics)), 0, self._highest[name])
             self._declared[name] = None
             deleted.pop(name, None)
-        groups |= self._unversioned_groups()
+        groups |= self._build_unversioned_groups()
         return dict(sorted(groups.items(), key=lambda item: name_order(item[0]))), deleted
 
-    def _unversioned_groups(self) -> dict[str, GroupState]:
+    def _build_unversioned_groups(self) -> dict[str, GroupState]:
+        """Create groups from unversioned commits, if a group has them for only one topic."""
         offsets: dict[str, dict[str, dict[int, int]]] = defaultdict(dict)
         for row in self._others:
-            old = row.unversioned
-            if old and old.offsets and row.state == "live" and old.group not in self._highest:
-                held = offsets[old.group].setdefault(old.topic, {})
-                for item in old.offsets:
-                    held[item.partition] = max(item.offset, held.get(item.partition, 0))
+            unversioned = row.unversioned
+            if (
+                unversioned
+                and unversioned.offsets
+                and row.state == "live"
+                and unversioned.group not in self._highest
+            ):
+                committed = offsets[unversioned.group].setdefault(unversioned.topic, {})
+                for item in unversioned.offsets:
+                    committed[item.partition] = max(item.offset, committed.get(item.partition, 0))
         return {
-            name: GroupState(name, next(iter(held)), 0, 0, held, dict.fromkeys(held, 0))
-            for name, held in offsets.items()
-            if len(held) == 1
+            name: GroupState(
+                name, next(iter(committed)), 0, 0, committed, dict.fromkeys(committed, 0)
+            )
+            for name, committed in offsets.items()
+            if len(committed) == 1
         }
 
-    def _apply(self, committed: Committed, runs: Iterator[Held]) -> None:
+    def _apply_runs(self, committed: CommittedOffsets, runs: Iterator[StoredRun]) -> None:
         group = committed.group
         if group.name in self._declared:
-            committed = _Listed(group, committed.topic, self._declared[group.name])
-        super()._apply(committed, runs)
+            committed = _ListedPartitionOffsets(group, committed.topic, self._declared[group.name])
+        super()._apply_runs(committed, runs)
 
     def finish(
         self,
@@ -175,66 +201,78 @@ class LaterReplay(ConsumerReplay):
         if not (self.refused or self._later):
             return result
         # These notes assume one topic and a partition count.
-        special = {*self._declared, *(name for name, it in result.groups.items() if not it.epoch)}
+        exempt_groups = {
+            *self._declared,
+            *(name for name, group in result.groups.items() if not group.epoch),
+        }
         findings = tuple(
             item
             for item in result.findings
             if item.effect == "refuses"
             or item.code == "newer_record_version"
-            or item.detail.get("group") not in special
+            or item.detail.get("group") not in exempt_groups
         )
         for kind in (LIFECYCLE, RESERVATIONS):
-            self._choose(kind, result.groups)
+            self._mark_current(kind, result.groups)
         values = {item.name: getattr(result, item.name) for item in fields(result)}
-        doubt = next(self._doubts(result.groups), None)
+        doubt = next(self._list_uncertainties(result.groups), None)
         later = tuple(self._later.values())
         return LaterResult(**values | {"findings": findings}, later=later, doubt=doubt)
 
-    def _choose(self, kind: str, groups: Mapping[str, GroupState]) -> None:
+    def _mark_current(self, kind: str, groups: Mapping[str, GroupState]) -> None:
         """Mark the record of this type that has the highest revision in each group's epoch."""
         best: dict[str, tuple[LaterRow, GroupRecord]] = {}
-        for found in self._later.values():
-            record = found.record
-            if record is None or record.type != kind or found.problem or found.row.state != "live":
+        for later_row in self._later.values():
+            record = later_row.record
+            if (
+                record is None
+                or record.type != kind
+                or later_row.problem
+                or later_row.row.state != "live"
+            ):
                 continue
             group = groups.get(record.group)
             if group is None or group.epoch != record.epoch:
                 continue
-            held, before = best.get(record.group, (found, record))
-            if record.revision >= before.revision:
-                same_log = held.row.log_partition == found.row.log_partition
-                found.problem = _contradiction(before, record, same_log=same_log)
-                if not found.problem:
-                    best[record.group] = found, record
-        for found, record in best.values():
+            previous_row, previous = best.get(record.group, (later_row, record))
+            if record.revision >= previous.revision:
+                same_log = previous_row.row.log_partition == later_row.row.log_partition
+                later_row.problem = _explain_conflict(previous, record, same_log=same_log)
+                if not later_row.problem:
+                    best[record.group] = later_row, record
+        for later_row, record in best.values():
             registered = record.group in self._lifecycles
             if (
                 kind == LIFECYCLE
                 and registered
                 and record.subscription != groups[record.group].topic
             ):
-                found.problem = "its topics differ from those of the registration"
-            found.current = not found.problem
+                later_row.problem = "its topics differ from those of the registration"
+            later_row.current = not later_row.problem
 
-    def _doubts(self, groups: Collection[str]) -> Iterator[str]:
+    def _list_uncertainties(self, groups: Collection[str]) -> Iterator[str]:
+        """Describe each rejected record that makes the offsets of the later release uncertain."""
         for row in self._others:
-            if row.state == "live" and (reason := self._doubt(row, groups)):
+            if row.state == "live" and (reason := self._explain_rejection(row, groups)):
                 yield f"{row.path} at byte {row.position}: {reason}"
         for (segment, position), (disposition, code) in self._snapshots.own.items():
             if disposition == "rejected":
                 yield f"{self._snapshots.segments[segment].path} at byte {position}: {code}"
 
-    def _doubt(self, row: ConsumerRow, groups: Collection[str]) -> str | None:
-        found, old = self._later.get((row.path, row.position)), row.unversioned
-        if found is not None and row.code not in _IN_EVERY_RELEASE:
-            return found.problem
-        if old is not None and (old.group in groups or old.group in self._highest):
+    def _explain_rejection(self, row: ConsumerRow, groups: Collection[str]) -> str | None:
+        """Return why a later release would reject this record, or ``None``."""
+        later_row, unversioned = self._later.get((row.path, row.position)), row.unversioned
+        if later_row is not None and row.code not in _IN_EVERY_RELEASE:
+            return later_row.problem
+        if unversioned is not None and (
+            unversioned.group in groups or unversioned.group in self._highest
+        ):
             return None
         rejected = row.disposition == "rejected" and row.payload != control_record.PAYLOAD
         return row.code if rejected else None
 
 
-class _Listed(Committed):
+class _ListedPartitionOffsets(CommittedOffsets):
     """The offsets of a group that lists its partitions, or of a group without a registration."""
 
     def __init__(
@@ -244,7 +282,7 @@ class _Listed(Committed):
         super().__init__(replace(group, topic="*", partition_count=MAX_PARTITION + 1), topic)
         self._declared = declared
 
-    def objection(self, run: Run) -> Objection | None:
+    def find_problem(self, run: Run) -> SnapshotProblem | None:
         if self._declared is not None and run.revision >= self.revision:
             for partition in run.partitions:
                 if (self.topic, partition) not in self._declared:
@@ -252,19 +290,19 @@ class _Listed(Committed):
                         f"group {quoted(self.group.name)} does not list partition {partition} "
                         f"of topic {quoted(self.topic)}"
                     )
-                    return Objection("rejected", "snapshot_partition_out_of_range", text)
-        return super().objection(run)
+                    return SnapshotProblem("rejected", "snapshot_partition_out_of_range", text)
+        return super().find_problem(run)
 
 
-def _run(record: GroupRecord, place: Place) -> Run:
+def _to_run(record: GroupRecord, location: RecordLocation) -> Run:
     items = record.as_version_1().offsets
-    offsets, partitions = [it.offset for it in items], [it.partition for it in items]
+    offsets, partitions = [item.offset for item in items], [item.partition for item in items]
     sparse = None if partitions[-1] == len(partitions) - 1 else partitions
     name = (record.group, record.topic, record.epoch, record.revision)
-    return Run(*name, place.address, record.timestamp, offsets, sparse)
+    return Run(*name, location.address, record.timestamp, offsets, sparse)
 
 
-def _contradiction(before: GroupRecord, record: GroupRecord, *, same_log: bool) -> str | None:
+def _explain_conflict(before: GroupRecord, record: GroupRecord, *, same_log: bool) -> str | None:
     """Say why ``record`` cannot replace ``before``, whose revision is not higher."""
     if (before.version, record.version) == (6, 4):
         return "version 4 follows version 6 in the same epoch"
@@ -276,16 +314,20 @@ def _contradiction(before: GroupRecord, record: GroupRecord, *, same_log: bool) 
 
 
 def _without_times(record: GroupRecord) -> GroupRecord:
-    life = record.lifecycle
-    if life is not None and record.version == 4 and not life.members:
-        life = structs.replace(life, last_activity="", last_rebalance="", members=None)
-    return structs.replace(record, timestamp="", lifecycle=life)
+    lifecycle = record.lifecycle
+    if lifecycle is not None and record.version == 4 and not lifecycle.members:
+        lifecycle = structs.replace(lifecycle, last_activity="", last_rebalance="", members=None)
+    return structs.replace(record, timestamp="", lifecycle=lifecycle)
 
 
 def served(
     result: ConsumerResult, journal: JournalReplay, states: Collection[str] = ("committed",)
 ) -> ConsumerResult:
-    """Raise the offsets of a later release to those that transactions in these states hold."""
+    """Return the offsets that a later release would serve.
+
+    Such a release also counts the offsets of transactions in ``states``. A result of this release
+    is returned unchanged.
+    """
     return with_staged(result, journal, states) if isinstance(result, LaterResult) else result
 
 
@@ -296,7 +338,7 @@ def with_staged(
     groups = {
         name: replace(
             group,
-            offsets={topic: dict(held) for topic, held in group.offsets.items()},
+            offsets={topic: dict(offsets) for topic, offsets in group.offsets.items()},
             revisions=dict(group.revisions),
         )
         for name, group in result.groups.items()
@@ -306,6 +348,6 @@ def with_staged(
             group = groups.get(item.group)
             if group is not None and group.epoch == item.registration_epoch:
                 group.revisions.setdefault(item.topic, 0)
-                held = group.offsets.setdefault(item.topic, {})
-                held[item.partition] = max(item.offset, held.get(item.partition, 0))
+                offsets = group.offsets.setdefault(item.topic, {})
+                offsets[item.partition] = max(item.offset, offsets.get(item.partition, 0))
     return replace(result, groups=groups)

@@ -1,11 +1,11 @@
-"""The producer state of a partition: the last sequence of each producer.
+"""Recover the last epoch and sequence of each producer in a partition (step 5 of ``startup``).
 
 The state is read from the log. The checkpoint is needed only for producers whose records were
 removed by retention or compaction. If the checkpoint is ahead of the log for any other reason,
 records are missing. The state from the log is then used, so that the producer can send the missing
 records again.
 
-A producer that the broker has forgotten stays forgotten if compaction may have released its last
+A producer that the broker has forgotten stays forgotten if compaction may have removed its last
 record. An earlier record would otherwise give it a sequence that is too low.
 
 Memory depends on the number of producers, not on the number of their epochs or records.
@@ -61,8 +61,8 @@ class ProducerState:
         """
         if self.checkpoint is None or name not in self.checkpoint.producers:
             return
-        last, held = self.checkpoint.producers[name], self.from_log.get(name)
-        first = held.sequence + 1 if held is not None and held.epoch == last.epoch else 1
+        last, in_log = self.checkpoint.producers[name], self.from_log.get(name)
+        first = in_log.sequence + 1 if in_log is not None and in_log.epoch == last.epoch else 1
         for sequence in range(first, last.sequence + 1):
             yield last.epoch, sequence
 
@@ -82,14 +82,14 @@ class ProducerIndex:
 
         There are no rows for deleted segments, or for records that follow a damaged part of a file.
         """
-        found = batch.producers
-        if not len(found):
+        runs = batch.producers
+        if not len(runs):
             return
-        last, highest = found.last_and_highest()
-        entries = (found.epoch[last], found.last_sequence[last], found.last_offset[last])
-        tops = (found.epoch[highest], found.last_sequence[highest])
+        last, highest = runs.last_and_highest()
+        entries = (runs.epoch[last], runs.last_sequence[last], runs.last_offset[last])
+        tops = (runs.epoch[highest], runs.last_sequence[highest])
         for name, epoch, sequence, offset, top_epoch, top in zip(
-            found.producers, *(column.tolist() for column in (*entries, *tops)), strict=True
+            runs.producers, *(column.tolist() for column in (*entries, *tops)), strict=True
         ):
             before = self._highest(name)
             self._last[name] = ProducerEntry(epoch, sequence, offset)
@@ -99,8 +99,8 @@ class ProducerIndex:
     def _highest(self, name: bytes) -> tuple[int, int]:
         """The highest epoch and sequence of a producer, or zeros."""
         last = self._last.get(name)
-        own = (0, 0) if last is None else (last.epoch, last.sequence)
-        return max(own, self._above_last.get(name, (0, 0)))
+        latest = (0, 0) if last is None else (last.epoch, last.sequence)
+        return max(latest, self._above_last.get(name, (0, 0)))
 
     def finish(self, evidence: Evidence, log: CheckedLog, *, openable: bool) -> ProducerState:
         """Combine the state from the log with the checkpoint.
@@ -110,16 +110,16 @@ class ProducerIndex:
         """
         path = layout.topic_file(self.topic, layout.producers(self.partition))
         entry = evidence.get(path)
-        found: list[Finding] = []
+        findings: list[Finding] = []
         checkpoint: ProducerCheckpoint | None = None
         if entry is not None:
-            checkpoint, found = _read(evidence, path, entry.type)
+            checkpoint, findings = _read_checkpoint(evidence, path, entry.type)
         from_log = {
             name.decode("utf-8", "surrogateescape"): item for name, item in self._last.items()
         }
         stored = dict(checkpoint.producers) if checkpoint else {}
         if checkpoint and checkpoint.form == "version_4" and openable:
-            stored = _covered(stored, log)
+            stored = _select_still_in_log(stored, log)
         effective = dict(stored)
         in_gap: list[str] = []
         # While a broker is running, the checkpoint can be newer than the scanned log.
@@ -128,17 +128,20 @@ class ProducerIndex:
             if log.gap is not None:
                 in_gap = ahead
             elif ahead:
-                found.append(_ahead_of_log(path, ahead, stored, log.next_offset))
+                findings.append(_report_ahead_of_log(path, ahead, stored, log.next_offset))
                 for name in ahead:
                     del effective[name]
         # The broker writes the checkpoint before it compacts, so the checkpoint has every producer
         # below this offset that it still knew.
         covered = _compacted_end(log) if checkpoint and checkpoint.form != "version_4" else 0
         for name, item in from_log.items():
-            held = effective.get(name)
-            if held is None and item.sequence and (item.offset or 0) < covered:
+            previous = effective.get(name)
+            if previous is None and item.sequence and (item.offset or 0) < covered:
                 continue
-            if held is None or (item.epoch, item.sequence) >= (held.epoch, held.sequence):
+            if previous is None or (item.epoch, item.sequence) >= (
+                previous.epoch,
+                previous.sequence,
+            ):
                 effective[name] = item
         return ProducerState(
             topic=self.topic,
@@ -148,7 +151,7 @@ class ProducerIndex:
             from_log=from_log,
             checkpoint=checkpoint,
             effective=effective,
-            findings=tuple(found),
+            findings=tuple(findings),
             in_gap=tuple(in_gap),
         )
 
@@ -177,7 +180,7 @@ def _compacted_end(log: CheckedLog) -> int:
     return max((after.base for segment, after in pairs if segment.gaps_allowed), default=0)
 
 
-def _ahead_of_log(
+def _report_ahead_of_log(
     path: str, names: Sequence[str], stored: Mapping[str, ProducerEntry], end: int
 ) -> Finding:
     last = {name: f" (sequence {stored[name].sequence})" for name in names}
@@ -190,7 +193,7 @@ def _ahead_of_log(
     )
 
 
-def _read(
+def _read_checkpoint(
     evidence: Evidence, path: str, kind: str
 ) -> tuple[ProducerCheckpoint | None, list[Finding]]:
     if kind != "file":
@@ -205,7 +208,9 @@ def _read(
         return None, [finding(error.code, path, position=error.position, message=error.message)]
 
 
-def _covered(stored: Mapping[str, ProducerEntry], log: CheckedLog) -> dict[str, ProducerEntry]:
+def _select_still_in_log(
+    stored: Mapping[str, ProducerEntry], log: CheckedLog
+) -> dict[str, ProducerEntry]:
     """From a version 4 checkpoint, return the producers whose last record is still in the log."""
     first = log.log_start if log.first_offset is None else log.first_offset
     return {

@@ -1,4 +1,4 @@
-"""Check the log of one partition, and whether its segments follow each other without gaps.
+"""Combine the scans of a partition's segments into one result, for ``startup``.
 
 A scan checks only one file. This module compares the segments of a partition with each other. A gap
 between them means that records are missing, and an overlap means that offsets are repeated. If the
@@ -20,7 +20,7 @@ from cursus.console.terminal import spanned
 from cursus.findings import Finding, Lost, Step, finding
 from cursus.formats.segment.compaction_marker import follows
 from cursus.formats.segment.older_records import OlderLayout
-from cursus.replay.checks.older_offsets import is_older, judge_offsets
+from cursus.replay.checks.older_offsets import check_older_offsets, has_older_segments
 from cursus.replay.interfaces import SegmentScan
 from cursus.replay.scan import SegmentReport
 from cursus.replay.survey.partition_files import SurveyedPartition
@@ -91,33 +91,42 @@ class CheckedLog:
 def judge_partition(files: SurveyedPartition, reports: Sequence[SegmentReport]) -> CheckedLog:
     """Check all segments of a partition. ``reports`` contains one report per segment, in order."""
     step: Step = 3 if files.internal else 2
-    found = list(files.findings)
+    findings = list(files.findings)
     live = [item for item in reports if not item.scan.segment.deleted]
     for item in live:
-        found.extend(item.scan.findings)
-        found.extend(item.index)
+        findings.extend(item.scan.findings)
+        findings.extend(item.index)
     scans = [item.scan for item in live]
-    found = _exchanged([_misnamed(item, scans) for item in found], scans)
+    findings = _explain_swapped_names(
+        [_explain_wrong_name(item, scans) for item in findings], scans
+    )
     bases = {entry.base for entry in files.files.logs}
     # A crash can interrupt retention, or the first start before it writes the manifest.
-    retired = {entry.base for entry in files.files.deleted}
-    unborn = files.internal and not files.live
-    found.extend(
-        finding("index_without_log", entry.path, step=step, explained=unborn or base in retired)
+    deleted_bases = {entry.base for entry in files.files.deleted}
+    never_created = files.internal and not files.live
+    findings.extend(
+        finding(
+            "index_without_log",
+            entry.path,
+            step=step,
+            explained=never_created or base in deleted_bases,
+        )
         for base, entry in sorted(files.files.indexes.items())
         if base not in bases
     )
-    gone = [item.scan for item in reports[len(live) :]]
-    if is_older(scans):
-        found.extend(judge_offsets(scans, gone))
+    deleted = [item.scan for item in reports[len(live) :]]
+    if has_older_segments(scans):
+        findings.extend(check_older_offsets(scans, deleted))
     else:
-        found.extend(list(_seams(scans, files.internal)) or _short_segments(scans, step))
-    for scan in gone:
-        found.extend(scan.findings)
-    return _together(files, scans, gone, found)
+        findings.extend(
+            list(_check_boundaries(scans, files.internal)) or _report_short_segments(scans, step)
+        )
+    for scan in deleted:
+        findings.extend(scan.findings)
+    return _combine_scans(files, scans, deleted, findings)
 
 
-def _misnamed(item: Finding, scans: Sequence[SegmentScan]) -> Finding:
+def _explain_wrong_name(item: Finding, scans: Sequence[SegmentScan]) -> Finding:
     """If a finding is about a wrong segment name, add the records at risk and the right name."""
     if item.code != "segment_first_offset_mismatch":
         return item
@@ -131,7 +140,7 @@ def _misnamed(item: Finding, scans: Sequence[SegmentScan]) -> Finding:
     return replace(item, message=text, lost=lost)
 
 
-def _exchanged(found: list[Finding], scans: Sequence[SegmentScan]) -> list[Finding]:
+def _explain_swapped_names(findings: list[Finding], scans: Sequence[SegmentScan]) -> list[Finding]:
     """Detect segments whose file names were swapped, and explain this in their findings."""
     misnamed = {scan.segment.base: scan for scan in scans if _is_misnamed(scan)}
     pairs = {
@@ -140,17 +149,17 @@ def _exchanged(found: list[Finding], scans: Sequence[SegmentScan]) -> list[Findi
         if scan.first_offset in misnamed
     }
     if len({other.segment.path for _, other in pairs.values()}) != len(misnamed):
-        return found  # the names cannot be assigned uniquely
-    whole = _is_whole(scans)
+        return findings  # the names cannot be assigned uniquely
+    whole = _is_contiguous(scans)
     return [
         _with_right_name(item, *pairs[item.path], whole=whole)
         if item.code == "segment_first_offset_mismatch" and item.path in pairs
         else item
-        for item in found
+        for item in findings
     ]
 
 
-def _is_whole(scans: Sequence[SegmentScan]) -> bool:
+def _is_contiguous(scans: Sequence[SegmentScan]) -> bool:
     """Do the offsets of all segments together form one range without gaps?"""
     ranges = sorted((scan.first_offset or 0, scan.expected_next) for scan in scans)
     joined = all(one[1] == other[0] for one, other in pairwise(ranges))
@@ -161,7 +170,7 @@ def _with_right_name(
     item: Finding, scan: SegmentScan, other: SegmentScan, *, whole: bool
 ) -> Finding:
     """Explain in a finding that the file of ``scan`` should have the name of ``other``."""
-    name = _name(other)
+    name = _file_name(other)
     text = f"the names of some files were swapped, and this one should be {name}"
     if other.first_offset == scan.segment.base:
         text = f"the names of this file and {name} were swapped"
@@ -172,21 +181,21 @@ def _with_right_name(
     )
 
 
-def _name(scan: SegmentScan) -> str:
+def _file_name(scan: SegmentScan) -> str:
     return scan.segment.path.rpartition("/")[2]
 
 
 # -- between segments --------------------------------------------------------------
 
 
-def _seams(scans: Sequence[SegmentScan], internal: bool) -> Iterable[Finding]:
+def _check_boundaries(scans: Sequence[SegmentScan], internal: bool) -> Iterable[Finding]:
     """Check that each segment continues the previous segment. Gaps after compaction are valid.
 
     A new segment is named after the offset of the next record. So even the name of an empty segment
     shows whether earlier records are missing.
     """
     last: int | None = None
-    before = ""  # the name of the file that ends at ``last``
+    previous_name = ""  # the name of the file that ends at ``last``
     damaged = False
     may_gap = False
     for scan in scans:
@@ -202,18 +211,20 @@ def _seams(scans: Sequence[SegmentScan], internal: bool) -> Iterable[Finding]:
             may_gap = may_gap or compacted
             damaged = damaged or scan.end == "damaged"
             if last is None and not compacted and scan.end == "clean":
-                last, before = scan.segment.base - 1, _name(scan)
+                last, previous_name = scan.segment.base - 1, _file_name(scan)
             continue
         if last is not None and (first <= last or not damaged):
             # If the previous segment is damaged, the finding about the damage already reports the
             # missing records.
-            yield from _seam(last, before, first, scan, internal, may_gap or compacted)
+            yield from _check_boundary(
+                last, previous_name, first, scan, internal, may_gap or compacted
+            )
         if scan.last_offset is not None:
-            last, before, may_gap = scan.last_offset, _name(scan), compacted
+            last, previous_name, may_gap = scan.last_offset, _file_name(scan), compacted
             damaged = scan.end == "damaged"
 
 
-def _short_segments(scans: Sequence[SegmentScan], step: Step) -> Iterable[Finding]:
+def _report_short_segments(scans: Sequence[SegmentScan], step: Step) -> Iterable[Finding]:
     """Report gaps that a broker accepts only because a neighbouring segment was compacted."""
     for scan, following in pairwise(scans):
         first, last = scan.expected_next, following.segment.base - 1
@@ -239,9 +250,14 @@ def seam_problem(last: int, first: int, *, gaps: bool) -> str | None:
     return "segment_offsets_overlap" if first <= last else "segment_offsets_gap"
 
 
-def _seam(
-    last: int, before: str, first: int, scan: SegmentScan, internal: bool, may_gap: bool
+def _check_boundary(
+    last: int, previous_name: str, first: int, scan: SegmentScan, internal: bool, may_gap: bool
 ) -> Iterable[Finding]:
+    """Report a gap or an overlap between the offset ``last`` and the segment ``scan``.
+
+    ``previous_name`` is the name of the previous segment, and ``first`` is the first offset of
+    ``scan``.
+    """
     code = seam_problem(last, first, gaps=may_gap)
     if code is None:
         return
@@ -249,7 +265,10 @@ def _seam(
     lost = None
     if code == "segment_offsets_overlap":
         begins = f"is empty but named {first}" if empty else f"begins at offset {first}"
-        text = f"this segment {begins}, but the segment before it, {before}, ends at offset {last}"
+        text = (
+            f"this segment {begins}, but the segment before it, {previous_name}, "
+            f"ends at offset {last}"
+        )
     else:
         lost = Lost(records=first - last - 1, first_offset=last + 1, last_offset=first - 1)
         what, are = spanned("record", last + 1, first - 1), "is" if first == last + 2 else "are"
@@ -269,15 +288,16 @@ def _seam(
     )
 
 
-def _together(
+def _combine_scans(
     files: SurveyedPartition,
     scans: list[SegmentScan],
-    gone: list[SegmentScan],
-    found: list[Finding],
+    deleted: list[SegmentScan],
+    findings: list[Finding],
 ) -> CheckedLog:
+    """Compute the offsets and the torn tail of the whole log from its segments."""
     first: int | None = None
     end = start = scans[0].segment.base if scans else 0
-    older = is_older(scans)
+    older = has_older_segments(scans)
     for scan in scans:
         if scan.first_offset is not None and scan.last_offset is not None:
             if first is None:
@@ -289,10 +309,10 @@ def _together(
     if older and first is not None:
         start = min(start, first)
     cut = None
-    following = end
+    next_offset = end
     if scans:
         active = scans[-1]
-        following = max(active.expected_next, end if older else 0)
+        next_offset = max(active.expected_next, end if older else 0)
         if active.end == "torn":
             left = active.segment.size - active.end_position
             cut = (active.segment.path, active.end_position, left)
@@ -303,11 +323,11 @@ def _together(
         log_start=start,
         first_offset=first,
         log_end=end,
-        next_offset=following,
+        next_offset=next_offset,
         record_count=sum(scan.record_count for scan in scans),
         segments=tuple(scans),
-        deleted=tuple(gone),
-        findings=tuple(found),
+        deleted=tuple(deleted),
+        findings=tuple(findings),
         cut=cut,
         readable=all(scan.end != "unreadable" for scan in scans),
         damaged=any(scan.end == "damaged" for scan in scans),

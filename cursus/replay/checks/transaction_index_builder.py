@@ -1,8 +1,10 @@
 """Fill the transaction index of a partition without an object for each finished transaction.
 
-The journal is read after the logs, because a running broker's markers could otherwise seem to
-contradict it. It may name any epoch. So all settled transactions wait as columns until it has been
-read. Then the few that someone can ask about become objects, and the others are dropped.
+A transaction is *settled* if one commit marker follows its records in the log. A log can hold
+millions of them, and the broker needs details only for the few that the transaction journal also
+mentions. But ``startup`` reads the journal after the logs, because a running broker's markers could
+otherwise seem to contradict it. So all settled transactions are kept as compact columns until the
+journal has been read. Then those that are still needed become objects, and the others are dropped.
 
 Source: docs/spec/journal.md, section 5.
 """
@@ -43,18 +45,18 @@ def named_epochs(journal: JournalReplay) -> dict[bytes, set[int]]:
     }
 
 
-class Settling:
+class TransactionIndexBuilder:
     """Collects the transactions of one partition. ``index`` is incomplete until :meth:`finish`."""
 
     def __init__(self, index: TransactionIndex) -> None:
         self._index = index
         self._codes: dict[bytes, int] = {}
-        #: The path of each batch. A batch is known by its place in this list.
+        #: The path of each batch. A batch is known by its index in this list.
         self._paths: list[str] = []
         #: The number of a batch, the code of each of its IDs, and its transactions.
         self._packed: list[tuple[int, Int64s, Settled]] = []
         #: Transactions that came as rows: the fields of ``SettledColumns``, then the batch.
-        self._gathered = array("q")
+        self._packed_rows = array("q")
 
     def visit(self, batch: RowBatch) -> None:
         """Add the transactional records of a batch."""
@@ -63,18 +65,22 @@ class Settling:
         number = len(self._paths)
         self._paths.append(batch.segment.path)
         if batch.settled:
-            codes = np.array([self._code(name) for name in batch.settled.ids], np.int64)
+            codes = np.array([self._encode_id(name) for name in batch.settled.ids], np.int64)
             self._packed.append((number, codes, structs.replace(batch.settled, ids=())))
         self._index.add_rows(batch.transactions, batch.segment.path, number)
         for row in batch.transactions:
             if isinstance(row, MarkerRow):
-                self._gather((row.transactional_id, row.epoch))
+                self._pack_if_settled((row.transactional_id, row.epoch))
 
-    def _code(self, name: bytes) -> int:
+    def _encode_id(self, name: bytes) -> int:
+        """Return the number that stands for a transactional ID in this partition's columns."""
         return self._codes.setdefault(name, len(self._codes))
 
-    def _gather(self, key: TransactionKey) -> None:
-        """Settle a transaction that began in an earlier batch, or is in a batch of few records."""
+    def _pack_if_settled(self, key: TransactionKey) -> None:
+        """Move a transaction from the index to the columns, if its marker has settled it.
+
+        This happens if it began in an earlier batch, or is in a batch of few records.
+        """
         index, (name, epoch) = self._index, key
         records = index.open.get(key)
         if records is None or key in index.reused or not index.is_committed(key):
@@ -88,26 +94,30 @@ class Settling:
             and max(last, marker.offset) < NUMBER_LIMIT
         ):
             del index.open[key], index.markers[key]
-            self._gathered.extend((self._code(name), epoch, records.first_offset, records.count))
-            self._gathered.extend((first, marker.offset, marker.position, marker.batch))
+            self._packed_rows.extend(
+                (self._encode_id(name), epoch, records.first_offset, records.count)
+            )
+            self._packed_rows.extend((first, marker.offset, marker.position, marker.batch))
 
-    def finish(self, named: Mapping[bytes, Set[int]], high: int) -> None:
-        """Complete the index. ``high`` is the high watermark after startup.
+    def finish(self, journal_epochs: Mapping[bytes, Set[int]], high_watermark: int) -> None:
+        """Complete the index. ``high_watermark`` is the high watermark after startup.
 
-        A transaction becomes an object if its epoch is in ``named``, if its ID and epoch occur
-        elsewhere in the log too, or if its marker is not below ``high``.
+        A transaction becomes an object if its epoch is in ``journal_epochs``, if its ID and epoch
+        occur elsewhere in the log too, or if its marker is not below ``high_watermark``.
         """
         index, names = self._index, list(self._codes)
         if not names:
             return
-        wanted = self._wanted_keys(named)
+        wanted = self._list_needed_keys(journal_epochs)
         offsets, highest = [], np.full(len(names), -1, np.int64)
-        for columns, batches in self._tables():
-            keys = _keys(columns)
+        for columns, batches in self._iter_columns():
+            keys = _combine_keys(columns)
             needed = wanted[np.searchsorted(wanted, keys)] == keys
-            needed |= columns.marker_offset >= min(high, NUMBER_LIMIT)
+            needed |= columns.marker_offset >= min(high_watermark, NUMBER_LIMIT)
             if needed.any():
-                rows = zip(*(it[needed].tolist() for it in (batches, *columns)), strict=True)
+                rows = zip(
+                    *(column[needed].tolist() for column in (batches, *columns)), strict=True
+                )
                 for batch, code, epoch, *numbers in rows:
                     index.add_settled((names[code], epoch), numbers, self._paths[batch], batch)
             offsets.append(columns.marker_offset[~needed])
@@ -117,30 +127,31 @@ class Settling:
         pairs = zip(names, highest.tolist(), strict=True)
         index.settled_epochs = {name: epoch for name, epoch in pairs if epoch >= 0}
 
-    def _wanted_keys(self, named: Mapping[bytes, Set[int]]) -> Int64s:
+    def _list_needed_keys(self, journal_epochs: Mapping[bytes, Set[int]]) -> Int64s:
         """The sorted keys that the journal names, that are objects already, or that occur twice."""
         index, codes = self._index, self._codes
-        in_journal = ((name, epoch) for name in codes for epoch in named.get(name, ()))
+        in_journal = ((name, epoch) for name in codes for epoch in journal_epochs.get(name, ()))
         wanted = [
             codes[name] << EPOCH_BITS | epoch
             for keys in (in_journal, index.open, index.markers, index.unindexed)
             for name, epoch in keys
             if name in codes and not epoch >> EPOCH_BITS
         ]
-        every = np.concatenate([_keys(columns) for columns, _ in self._tables()])
-        every.sort()
-        twice = every[1:][every[1:] == every[:-1]]
-        return np.sort(np.append(twice, np.array([*wanted, _LAST_KEY], np.int64)))
+        all_keys = np.concatenate([_combine_keys(columns) for columns, _ in self._iter_columns()])
+        all_keys.sort()
+        duplicates = all_keys[1:][all_keys[1:] == all_keys[:-1]]
+        return np.sort(np.append(duplicates, np.array([*wanted, _LAST_KEY], np.int64)))
 
-    def _tables(self) -> Iterator[tuple[SettledColumns, Int64s]]:
+    def _iter_columns(self) -> Iterator[tuple[SettledColumns, Int64s]]:
         """All settled transactions with this partition's codes, and the batch of each."""
         for number, codes, packed in self._packed:
             columns = packed.columns()
             yield columns._replace(id=codes[columns.id]), np.full(len(packed), number, np.int64)
         width = len(SettledColumns._fields) + 1
-        *gathered, batches = np.frombuffer(self._gathered, np.int64).reshape(-1, width).T
+        *gathered, batches = np.frombuffer(self._packed_rows, np.int64).reshape(-1, width).T
         yield SettledColumns(*gathered), batches
 
 
-def _keys(columns: SettledColumns) -> Int64s:
+def _combine_keys(columns: SettledColumns) -> Int64s:
+    """Combine the ID code and the epoch of each transaction into one integer."""
     return columns.id << EPOCH_BITS | columns.epoch

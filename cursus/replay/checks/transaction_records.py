@@ -1,4 +1,7 @@
-"""The transactions in the log of a partition: their records and markers.
+"""Index the transactions in the log of a partition, and decide which records are visible.
+
+``startup`` builds the index and compares it with the transaction journal. The broker then uses it
+to answer read-committed fetches.
 
 For each (transactional ID, epoch), this module finds the records with the transaction state
 ``open``, and the last marker. Together with the journal, they determine which records
@@ -55,7 +58,11 @@ class Marker:
 
 @dataclass(slots=True)
 class OpenRecords:
-    """The records of one (transactional ID, epoch) with the state ``open``."""
+    """The records of one (transactional ID, epoch) with the state ``open``.
+
+    ``addresses`` has the path, position, length and offset of the first records. ``sequences`` has
+    ranges of sequence numbers, each with its first and last number.
+    """
 
     first_offset: int
     count: int = 0
@@ -72,12 +79,12 @@ class OpenRecords:
                 runs[-1] = (runs[-1][0], max(last, runs[-1][1]))
             else:
                 runs.append((first, last))
-        found = set()
+        present = set()
         for sequence in sequences:
-            at = bisect_right(runs, sequence, key=itemgetter(0)) - 1
-            if at >= 0 and runs[at][0] <= sequence <= runs[at][1]:
-                found.add(sequence)
-        return found
+            index = bisect_right(runs, sequence, key=itemgetter(0)) - 1
+            if index >= 0 and runs[index][0] <= sequence <= runs[index][1]:
+                present.add(sequence)
+        return present
 
 
 #: States in which the markers have not been written yet.
@@ -111,7 +118,7 @@ class TransactionIndex:
         self.settled_epochs: dict[bytes, int] = {}
 
     def visit(self, batch: RowBatch) -> None:
-        """Add the transactional records of a batch, all as objects. A plan uses ``Settling``.
+        """Add the transactional records of a batch, all as objects. Startup uses a builder instead.
 
         There are no rows for deleted segments, or for records that follow a damaged part of a file.
         """
@@ -126,9 +133,9 @@ class TransactionIndex:
         for row in rows:
             key = (row.transactional_id, row.epoch)
             if isinstance(row, MarkerRow):
-                self._marker(key, row, path, batch)
+                self._add_marker(key, row, path, batch)
             elif isinstance(row, OpenRun):
-                self._open(key, row, path, batch)
+                self._add_open_run(key, row, path, batch)
             else:
                 add_unindexed(self.unindexed, row)
 
@@ -138,14 +145,14 @@ class TransactionIndex:
         """Add a transaction with the last five fields of ``SettledColumns``."""
         first, count, sequence, offset, position = numbers
         run = OpenRun(*key, first, count, [], [(sequence, sequence + count - 1)])
-        self._open(key, run, path, batch)
-        self._marker(key, MarkerRow(*key, b"commit", offset, key[1], position), path, batch)
+        self._add_open_run(key, run, path, batch)
+        self._add_marker(key, MarkerRow(*key, b"commit", offset, key[1], position), path, batch)
 
-    def _marker(self, key: TransactionKey, row: MarkerRow, path: str, batch: int) -> None:
-        held = self.markers.get(key)
-        if held is not None:
+    def _add_marker(self, key: TransactionKey, row: MarkerRow, path: str, batch: int) -> None:
+        previous = self.markers.get(key)
+        if previous is not None:
             self.reused.add(key)
-        if held is None or (row.offset, held.batch) > (held.offset, batch):
+        if previous is None or (row.offset, previous.batch) > (previous.offset, batch):
             kind = sys.intern(row.kind.decode("utf-8", "replace"))
             marker = Marker(kind, row.offset, row.coordinator_epoch, path, row.position, batch)
             self.markers[key] = marker
@@ -153,7 +160,7 @@ class TransactionIndex:
             records.addresses.clear()  # not needed after a marker
             records.decided |= batch >= records.batch
 
-    def _open(self, key: TransactionKey, row: OpenRun, path: str, batch: int) -> None:
+    def _add_open_run(self, key: TransactionKey, row: OpenRun, path: str, batch: int) -> None:
         records = self.open.get(key)
         if records is None:
             records = self.open[key] = OpenRecords(row.first_offset)
@@ -163,8 +170,8 @@ class TransactionIndex:
             records.decided, records.batch = False, batch
         add_sequences(records.sequences, row.sequences)
         if key not in self.markers:
-            room = MAX_ADDRESSES - len(records.addresses)
-            records.addresses += [(path, *address) for address in row.addresses[: max(room, 0)]]
+            capacity = MAX_ADDRESSES - len(records.addresses)
+            records.addresses += [(path, *address) for address in row.addresses[: max(capacity, 0)]]
 
     @property
     def has_records(self) -> bool:
@@ -178,23 +185,25 @@ class TransactionIndex:
 
     def marker_offsets(self) -> UInt64s:
         """The offset of the last marker of each (transactional ID, epoch), in ascending order."""
-        own = np.fromiter((it.offset for it in self.markers.values()), np.uint64, len(self.markers))
-        offsets = np.append(self.settled_offsets, own)
+        unsettled = np.fromiter(
+            (marker.offset for marker in self.markers.values()), np.uint64, len(self.markers)
+        )
+        offsets = np.append(self.settled_offsets, unsettled)
         offsets.sort(kind="stable")  # fast for values that are nearly sorted
         return offsets
 
     def count_markers(self, end: int = 1 << 64) -> int:
         """The number of :meth:`marker_offsets` below ``end``."""
-        own = sum(marker.offset < end for marker in self.markers.values())
-        return own + bisect_left(self.settled_offsets.data, end)
+        unsettled = sum(marker.offset < end for marker in self.markers.values())
+        return unsettled + bisect_left(self.settled_offsets.data, end)
 
     def highest_epochs(self, *, committed: bool = False) -> dict[bytes, int]:
         """The highest epoch of each ID. With ``committed``, only those with a commit marker."""
-        found = dict(self.settled_epochs)
+        highest = dict(self.settled_epochs)
         marked = (key for key, marker in self.markers.items() if marker.kind == "commit")
         for name, epoch in marked if committed else chain(self.open, self.markers):
-            found[name] = max(epoch, found.get(name, epoch))
-        return found
+            highest[name] = max(epoch, highest.get(name, epoch))
+        return highest
 
     def is_settled(self, key: TransactionKey, offset: int) -> bool:
         """Is this record of the log, whose state is ``open``, part of a settled transaction?"""
@@ -211,16 +220,16 @@ class TransactionIndex:
         for record in staged:
             key = (record.transactional_id, record.epoch)
             wanted.setdefault(key, []).append(record.sequence)
-        there = {
-            key: held.holds(sequences)
+        in_log = {
+            key: open_records.holds(sequences)
             for key, sequences in wanted.items()
-            if (held := self.open.get(key)) is not None
+            if (open_records := self.open.get(key)) is not None
         }
         return [
             record
             for record in staged
             if not record.sequence
-            or record.sequence not in there.get((record.transactional_id, record.epoch), ())
+            or record.sequence not in in_log.get((record.transactional_id, record.epoch), ())
         ]
 
     def is_committed(self, key: tuple[bytes, int]) -> bool:
@@ -253,22 +262,25 @@ class TransactionIndex:
         if not journal.complete:
             return  # the unreadable part may contain the decision
         for (name, epoch), records in sorted(self.open.items()):
-            yield from self._unresolved(name, epoch, records, journal)
+            yield from self._report_unresolved(name, epoch, records, journal)
 
-    def _unresolved(
+    def _report_unresolved(
         self, name: bytes, epoch: int, records: OpenRecords, journal: JournalReplay
     ) -> Iterable[Finding]:
+        """Report the records of a transaction that has no marker and is no longer in progress."""
         text = name.decode("utf-8", "surrogateescape")
         decision = journal.decision(text, epoch)
         if (name, epoch) in self.markers or decision in _UNDER_WAY:
             return
-        known = "and the journal does not know the transaction"
+        journal_text = "and the journal does not know the transaction"
         if decision:
-            known = f"although the journal says {decision}"
+            journal_text = f"although the journal says {decision}"
         severity: Severity = "warning"
         if journal.live:
             severity = "info"
-            known += ". A broker is using the directory and may have written the marker since"
+            journal_text += (
+                ". A broker is using the directory and may have written the marker since"
+            )
         for path, position, length, offset in records.addresses:
             yield finding(
                 "txn_record_unresolved",
@@ -276,7 +288,7 @@ class TransactionIndex:
                 position=position,
                 length=length,
                 message=f"the record at offset {offset} belongs to transaction "
-                f'"{shorten(text)}" epoch {epoch}. No marker decides it, {known}',
+                f'"{shorten(text)}" epoch {epoch}. No marker decides it, {journal_text}',
                 severity=severity,
                 step=4,
                 topic=self.topic,
@@ -300,6 +312,7 @@ class TransactionIndex:
             )
 
 
+#: Looks up a transactional ID and epoch in the journal. Returns its state and coordinator epoch.
 Decide = Callable[[bytes, int], tuple[str, int] | None]
 
 
@@ -321,6 +334,8 @@ def last_stable_offset(
     index: TransactionIndex, decide: Decide, *, first_offset: int, high: int
 ) -> int:
     """Return the first offset that read-committed consumers cannot read yet.
+
+    ``first_offset`` is the log start offset, and ``high`` is the high watermark.
 
     Source: docs/spec/journal.md, section 5.
     """
@@ -357,11 +372,11 @@ def is_visible(
         return True
     if state == b"aborted":
         return False
-    found = index.markers.get(key)
-    if found is None:
+    last_marker = index.markers.get(key)
+    if last_marker is None:
         return state == b"open" and index.is_settled(key, offset)
     return (
-        found.kind == "commit"
-        and offset < found.offset < high
-        and marker_is_valid(found, decide(*key))
+        last_marker.kind == "commit"
+        and offset < last_marker.offset < high
+        and marker_is_valid(last_marker, decide(*key))
     )

@@ -1,4 +1,8 @@
-"""Step 4: the state of every transactional ID in the journal.
+"""Read the last state of every transactional ID from the journal (step 4 of ``startup``).
+
+This module turns the result of ``journal_scan`` into findings. It also has the rules by which the
+broker expires transactions, and removes a topic from them. A *tombstone* is what remains of an
+expired transaction. *Later* means written by a later upstream release.
 
 Source: docs/spec/journal.md, sections 2, 2.5 and 4; docs/spec/README.md, decisions 3, 10 and 32.
 """
@@ -42,8 +46,9 @@ class JournalReplay:
     ``transactions`` contains the last accepted state of each transactional ID, including
     tombstones. ``positions`` contains the position of the last frame of each ID. ``complete`` is
     False if later states may be unreadable because of a problem that the broker does not repair.
-    ``live`` is True if a broker was using the directory. Markers for the latest decisions may then
-    be missing, because the logs were read before the journal.
+    ``cut`` is the position and length of a torn tail. ``salvage`` has the valid frames after
+    damage. ``live`` is True if a broker was using the directory. Markers for the latest decisions
+    may then be missing, because the logs were read before the journal.
     """
 
     present: bool
@@ -85,8 +90,8 @@ class JournalReplay:
         }
 
 
-def _empty(present: bool, complete: bool, found: Iterable[Finding]) -> JournalReplay:
-    return JournalReplay(present, complete, 0, (), (), {}, tuple(found), None)
+def _make_empty_replay(present: bool, complete: bool, findings: Iterable[Finding]) -> JournalReplay:
+    return JournalReplay(present, complete, 0, (), (), {}, tuple(findings), None)
 
 
 def replay_journal(evidence: Evidence, *, outline: bool = False) -> JournalReplay:
@@ -97,10 +102,12 @@ def replay_journal(evidence: Evidence, *, outline: bool = False) -> JournalRepla
     path = layout.JOURNAL
     entry = evidence.get(path)
     if entry is None:
-        return _empty(False, True, ())
+        return _make_empty_replay(False, True, ())
     if entry.type != "file":
         text = not_a_file("the transaction journal", entry.type)
-        return _empty(True, False, (finding("journal_not_regular", path, message=text),))
+        return _make_empty_replay(
+            True, False, (finding("journal_not_regular", path, message=text),)
+        )
     try:
         with evidence.open(path) as source:
             # A running broker may have compacted the journal since the directory was listed.
@@ -108,38 +115,40 @@ def replay_journal(evidence: Evidence, *, outline: bool = False) -> JournalRepla
             scan = scan_journal(source, size, outline=outline)
             later = scan_journal(source, size, "B", outline=outline) if _is_later(scan) else None
     except UnreadableError as error:
-        return _empty(True, False, (replace(error.finding, step=4),))
+        return _make_empty_replay(True, False, (replace(error.finding, step=4),))
     except OSError as error:
         text = f"cannot be read: {error.strerror or error}"
-        return _empty(True, False, (finding("file_unreadable", path, message=text, step=4),))
-    found: list[Finding] = []
+        return _make_empty_replay(
+            True, False, (finding("file_unreadable", path, message=text, step=4),)
+        )
+    findings: list[Finding] = []
     cut = None
     if scan.problem is not None and scan.problem.repair and evidence.in_use:
-        found.append(_in_progress(scan))
+        findings.append(_report_write_in_progress(scan))
     elif scan.problem is not None:
-        found.append(problem_finding(scan))
+        findings.append(problem_finding(scan))
         if scan.problem.repair:
             cut = (scan.problem.position, scan.size - scan.problem.position)
-    found.extend(_unknown_members(later.frames if later else scan.frames))
+    findings.extend(_report_unknown_fields(later.frames if later else scan.frames))
     if later is not None:
         if later.problem is not None:
-            # This broker never gets so far, so it does not repair anything.
-            found.append(replace(problem_finding(later), effect="refuses"))
-        found.extend(_about_manifest(evidence, later))
-    found.extend(_import(scan))
+            # This broker never reads this far, so it does not repair anything.
+            findings.append(replace(problem_finding(later), effect="refuses"))
+        findings.extend(_check_manifest_file(evidence, later))
+    findings.extend(_check_states(scan))
     complete = scan.problem is None or scan.problem.repair
-    shown = later.frames if later is not None else scan.frames
+    frames = later.frames if later is not None else scan.frames
     return JournalReplay(
         present=True,
         complete=complete,
         size=scan.size,
-        frames=tuple(shown),
+        frames=tuple(frames),
         salvage=tuple(scan.salvage) if later is None else tuple(later.salvage),
         transactions=dict(sorted((later or scan).latest.items())),
-        findings=tuple(found),
+        findings=tuple(findings),
         cut=cut,
         positions=scan.positions,
-        later_versions=tuple(sorted({f.version for f in shown if f.version != 1})),
+        later_versions=tuple(sorted({f.version for f in frames if f.version != 1})),
         live=bool(evidence.in_use),
         later_complete=later is not None and later.problem is None,
         commits=scan.commits if later is None else {},
@@ -170,7 +179,7 @@ def problem_finding(scan: JournalScan) -> Finding:
         message += f". {counted(len(scan.salvage), 'complete frame')} can be read after this point"
     if problem.code == "file_changed_while_reading":
         return finding(problem.code, layout.JOURNAL, position=problem.position, step=4)
-    found = finding(
+    item = finding(
         problem.code,
         layout.JOURNAL,
         position=problem.position,
@@ -182,10 +191,11 @@ def problem_finding(scan: JournalScan) -> Finding:
         lost=Lost(bytes=left),
         **facts,
     )
-    return found if problem.action is None else replace(found, action=problem.action)
+    return item if problem.action is None else replace(item, action=problem.action)
 
 
-def _in_progress(scan: JournalScan) -> Finding:
+def _report_write_in_progress(scan: JournalScan) -> Finding:
+    """Report an incomplete last frame that a running broker may still be writing."""
     problem = scan.problem
     assert problem is not None
     return finding(
@@ -198,7 +208,7 @@ def _in_progress(scan: JournalScan) -> Finding:
     )
 
 
-def _unknown_members(frames: Sequence[JournalFrame]) -> Iterable[Finding]:
+def _report_unknown_fields(frames: Sequence[JournalFrame]) -> Iterable[Finding]:
     for frame in frames:
         if frame.version == 2 and frame.unknown_members:
             names = ", ".join(shorten(n) for n in frame.unknown_members[:5])
@@ -213,7 +223,8 @@ def _unknown_members(frames: Sequence[JournalFrame]) -> Iterable[Finding]:
             return
 
 
-def _about_manifest(evidence: Evidence, scan: JournalScan) -> Iterable[Finding]:
+def _check_manifest_file(evidence: Evidence, scan: JournalScan) -> Iterable[Finding]:
+    """Check the journal manifest, a summary file that later releases write."""
     path = layout.JOURNAL_MANIFEST
     entry = evidence.get(path)
     if entry is None:
@@ -239,7 +250,7 @@ def judge_manifest(manifest: tj.JournalManifest, scan: JournalScan) -> str | Non
     """
     if not manifest.checksum_ok:
         return "journal_manifest_checksum_mismatch"
-    said = (
+    stated = (
         manifest.version,
         manifest.journal_size,
         manifest.record_count,
@@ -247,7 +258,7 @@ def judge_manifest(manifest: tj.JournalManifest, scan: JournalScan) -> str | Non
         manifest.next_producer_epoch,
         manifest.has_producer_epoch_watermark,
     )
-    is_so = (
+    actual = (
         1,
         scan.size,
         len(scan.frames),
@@ -255,7 +266,7 @@ def judge_manifest(manifest: tj.JournalManifest, scan: JournalScan) -> str | Non
         scan.next_epoch,
         scan.watermark is not None,
     )
-    if said != is_so:
+    if stated != actual:
         return "journal_manifest_stale"
     unused = not scan.latest and scan.next_epoch == 0
     if manifest.state != ("unused" if unused else "active"):
@@ -263,7 +274,8 @@ def judge_manifest(manifest: tj.JournalManifest, scan: JournalScan) -> str | Non
     return None
 
 
-def _import(scan: JournalScan) -> Iterable[Finding]:
+def _check_states(scan: JournalScan) -> Iterable[Finding]:
+    """Report each transaction whose last state is invalid."""
     for name in sorted(scan.latest, key=layout.name_order):
         problem = import_problem(scan.latest[name])
         if problem is not None:
@@ -297,7 +309,7 @@ def expire(
         if state.expired:
             del kept[name]
         elif state.revision < UINT64[1]:
-            kept[name] = _changed(state, **cleared, updated_at=now)
+            kept[name] = _with_next_revision(state, **cleared, updated_at=now)
         else:
             continue
         changed.append(name)
@@ -331,7 +343,7 @@ def without_topic(state: Transaction, topic: str) -> Transaction:
         raise FormatError(
             "counter_exhausted", f'the revision of "{state.id}" cannot be incremented'
         )
-    changed = _changed(
+    changed = _with_next_revision(
         state,
         messages=[item for item in state.messages if item.topic != topic],
         offsets=[item for item in state.offsets if item.topic != topic],
@@ -339,6 +351,6 @@ def without_topic(state: Transaction, topic: str) -> Transaction:
     return tj.outlined(changed) if tj.is_outline(state) else changed
 
 
-def _changed(state: Transaction, **values: object) -> Transaction:
+def _with_next_revision(state: Transaction, **values: object) -> Transaction:
     """Return ``state`` with changed values and the next revision."""
     return structs.replace(state, revision=state.revision + 1, **values)

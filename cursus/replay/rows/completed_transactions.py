@@ -1,9 +1,10 @@
-"""Keep the ordinary transactions of a batch as narrow columns.
+"""Pack the committed transactions of a batch into compact columns, for the startup check.
 
 A log can hold millions of finished transactions, and objects would cost kilobytes for each. A
 transaction is *settled* in a batch if its (transactional ID, epoch) has only open records with
 consecutive sequences there, and then one commit marker with its own epoch. Seven numbers describe
-it completely. ``checks/settling.py`` decides later which of them are needed.
+it completely. ``batches`` calls :func:`split`, and ``checks/transaction_index_builder.py`` decides
+later which of the transactions are needed.
 
 Source: docs/spec/journal.md, section 5.
 """
@@ -54,7 +55,10 @@ class Settled(msgspec.Struct, frozen=True, array_like=True):
         """Pack columns that are not empty."""
         lowest = tuple(int(column.min()) for column in columns)
         distances = (column - low for column, low in zip(columns, lowest, strict=True))
-        above = tuple(it.astype(np.min_scalar_type(int(it.max()))).tobytes() for it in distances)
+        above = tuple(
+            column_distances.astype(np.min_scalar_type(int(column_distances.max()))).tobytes()
+            for column_distances in distances
+        )
         return cls(len(columns.id), ids, lowest, above)
 
     def __len__(self) -> int:
@@ -82,38 +86,47 @@ class Settled(msgspec.Struct, frozen=True, array_like=True):
         columns = self.columns()
         limits = (len(self.ids), 1 << EPOCH_BITS, *[NUMBER_LIMIT] * 5)
         pairs = zip(columns, limits, strict=True)
-        return all(int(it.view(np.uint64).max()) < limit for it, limit in pairs)
+        return all(int(column.view(np.uint64).max()) < limit for column, limit in pairs)
 
 
 NONE_SETTLED: Final = Settled()
 
 
 def split(columns: RecordColumns) -> tuple[RecordColumns, Settled]:
-    """Return records that include those of all other transactions, and the settled transactions."""
+    """Separate the settled transactions from a batch.
+
+    Returns columns that include the records of all other transactions, and the settled
+    transactions.
+    """
     marker, state = columns.transaction_marker, columns.transaction_state
     if marker.all_empty:
         return columns, NONE_SETTLED
-    named, marked = columns.transactional_id.present, marker.present
-    chosen = np.flatnonzero(named | marked | state.present)
-    ids, rows, codes, heads = group_transactions(columns, chosen)
+    has_id, is_marker = columns.transactional_id.present, marker.present
+    transactional = np.flatnonzero(has_id | is_marker | state.present)
+    # ``heads`` and ``tails`` are the indexes in ``rows`` at which each transaction begins and ends.
+    ids, rows, codes, heads = group_transactions(columns, transactional)
     tails = np.append(heads[1:], len(rows)) - 1
     sequence, offset, epoch = columns.sequence[rows], columns.offset[rows], columns.epoch[rows]
 
-    follows = np.append(True, sequence[1:] == sequence[:-1] + np.uint64(1))
-    rises = np.append(True, offset[1:] > offset[:-1])
-    follows[heads] = rises[heads] = True
-    fits = (named & ~marked & state.equals(b"open"))[rows] & follows & (sequence < NUMBER_LIMIT)
+    is_next_sequence = np.append(True, sequence[1:] == sequence[:-1] + np.uint64(1))
+    is_higher_offset = np.append(True, offset[1:] > offset[:-1])
+    is_next_sequence[heads] = is_higher_offset[heads] = True
+    is_regular = (
+        (has_id & ~is_marker & state.equals(b"open"))[rows]
+        & is_next_sequence
+        & (sequence < NUMBER_LIMIT)
+    )
     last = rows[tails]
-    fits[tails] = marker.rows(last).equals(b"commit")
-    fits[tails] &= columns.control_coordinator_epoch[last] == epoch[tails]
-    fits &= rises & (offset < NUMBER_LIMIT) & (epoch >> EPOCH_BITS == 0)
-    whole = np.logical_and.reduceat(fits, heads) & (tails > heads)
-    if not whole.any():
+    is_regular[tails] = marker.rows(last).equals(b"commit")
+    is_regular[tails] &= columns.control_coordinator_epoch[last] == epoch[tails]
+    is_regular &= is_higher_offset & (offset < NUMBER_LIMIT) & (epoch >> EPOCH_BITS == 0)
+    is_settled = np.logical_and.reduceat(is_regular, heads) & (tails > heads)
+    if not is_settled.any():
         return columns, NONE_SETTLED
 
-    others = np.sort(rows[~np.repeat(whole, tails - heads + 1)])
-    heads, tails = heads[whole], tails[whole]
-    found = SettledColumns(
+    others = np.sort(rows[~np.repeat(is_settled, tails - heads + 1)])
+    heads, tails = heads[is_settled], tails[is_settled]
+    settled = SettledColumns(
         codes[heads],
         epoch[heads],
         offset[heads].astype(np.int64),
@@ -122,4 +135,4 @@ def split(columns: RecordColumns) -> tuple[RecordColumns, Settled]:
         offset[tails].astype(np.int64),
         columns.position[rows[tails]],
     )
-    return columns.rows(others), Settled.of(tuple(ids), found)
+    return columns.rows(others), Settled.of(tuple(ids), settled)

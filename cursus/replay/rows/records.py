@@ -1,9 +1,9 @@
-"""Reduce a batch to the rows that the replay needs.
+"""Summarise a batch of scanned records into the few rows that the startup check needs.
 
-The replay does not need whole records. For a transaction, it needs the number of records, the first
-offset and some positions. For a producer, it needs only ranges of sequences. So a batch with
-30,000 records of one producer can be reduced to one row. A process that scans segments sends only
-these rows to the process that runs the replay.
+The check (the *replay*) needs no whole records. For a transaction, it needs the number of records,
+the first offset and some positions. For a producer, it needs only ranges of sequences. So a batch
+with 30,000 records of one producer can be reduced to one row. A process that scans segments sends
+only these rows to the process that runs the replay.
 
 Each type of row can be created from single records or from columns. Columns are faster, and tests
 check that both results are equal. There are no rows for records that follow a damaged part of a
@@ -28,6 +28,8 @@ from cursus.formats.segment.text_column import Int64s, Mask, UInt64s
 
 #: Maximum number of addresses to store for the records of one :class:`OpenRun`.
 MAX_ADDRESSES: Final = 1000
+#: Indexes of three columns of :class:`ProducerRuns`, not counting ``producers``.
+_LAST_SEQUENCE, _LAST_OFFSET, _LAST_ROW = 3, 5, 6
 
 
 class ScannedRecord(msgspec.Struct, frozen=True, gc=False):
@@ -84,7 +86,7 @@ class MarkerRow(msgspec.Struct, frozen=True, tag=True, array_like=True):
 class UnindexedRun(msgspec.Struct, tag=True, array_like=True):
     """Records of one (transactional ID, epoch) that are neither markers nor ``open`` with an ID.
 
-    This broker writes none. They hold no consumer back, but a marker decides who receives them.
+    This broker writes none. They block no consumer, but a marker decides who receives them.
     """
 
     transactional_id: bytes
@@ -194,25 +196,29 @@ def transaction_rows_of(items: Iterable[ScannedRecord]) -> list[TransactionRow]:
     return [*rows, *unindexed.values()]
 
 
-def add_unindexed(held: dict[tuple[bytes, int], UnindexedRun], run: UnindexedRun) -> None:
+def add_unindexed(runs: dict[tuple[bytes, int], UnindexedRun], run: UnindexedRun) -> None:
     """Add a run, or widen the run of the same ID and epoch."""
     key = (run.transactional_id, run.epoch)
-    known = held.get(key, run)
-    first, last = min(known.first_offset, run.first_offset), max(known.last_offset, run.last_offset)
-    held[key] = UnindexedRun(*key, first, last)
+    previous = runs.get(key, run)
+    first, last = (
+        min(previous.first_offset, run.first_offset),
+        max(previous.last_offset, run.last_offset),
+    )
+    runs[key] = UnindexedRun(*key, first, last)
 
 
-def add_sequences(held: list[tuple[int, int]], more: Iterable[tuple[int, int]]) -> None:
+def add_sequences(ranges: list[tuple[int, int]], more: Iterable[tuple[int, int]]) -> None:
     """Add ranges of sequences. If a range continues the last range, the last range is extended."""
     for first, last in more:
-        if held and first == held[-1][1] + 1:
-            held[-1] = (held[-1][0], last)
+        if ranges and first == ranges[-1][1] + 1:
+            ranges[-1] = (ranges[-1][0], last)
         else:
-            held.append((first, last))
+            ranges.append((first, last))
 
 
 def producer_runs_of(items: Iterable[ScannedRecord]) -> ProducerRuns:
     """Create producer runs from single records."""
+    # Each run is a list in the order of the columns of ProducerRuns.
     runs: list[list[int]] = []
     current: dict[tuple[bytes, int], list[int]] = {}
     producers: dict[bytes, int] = {}
@@ -222,13 +228,13 @@ def producer_runs_of(items: Iterable[ScannedRecord]) -> ProducerRuns:
         if not producer or not sequence:
             continue
         run = current.get((producer, epoch))
-        if run is None or sequence != run[3] + 1:
+        if run is None or sequence != run[_LAST_SEQUENCE] + 1:
             code = producers.setdefault(producer, len(producers))
             run = [code, epoch, sequence, sequence, record.offset, record.offset, row]
             current[producer, epoch] = run
             runs.append(run)
         else:
-            run[3], run[5], run[6] = sequence, record.offset, row
+            run[_LAST_SEQUENCE], run[_LAST_OFFSET], run[_LAST_ROW] = sequence, record.offset, row
     columns = list(zip(*runs, strict=True)) or [()] * 7
     return ProducerRuns(
         tuple(producers),
@@ -281,11 +287,11 @@ def transaction_rows(columns: RecordColumns) -> list[TransactionRow]:
     marker, state = columns.transaction_marker, columns.transaction_state
     if marker.all_empty and state.all_empty and columns.transactional_id.all_empty:
         return []
-    named = columns.transactional_id.present
-    indexed = marker.present | (state.equals(b"open") & named)
+    has_id = columns.transactional_id.present
+    indexed = marker.present | (state.equals(b"open") & has_id)
     return [
         *_indexed_rows(columns, np.flatnonzero(indexed)),
-        *_unindexed_runs(columns, np.flatnonzero((named | state.present) & ~indexed)),
+        *_unindexed_runs(columns, np.flatnonzero((has_id | state.present) & ~indexed)),
     ]
 
 
@@ -297,7 +303,7 @@ def group_transactions(
     Returns the IDs, the sorted rows, the index of each row's ID, and the start of each group.
     """
     ids, codes = columns.transactional_id.rows(chosen).distinct()
-    order, heads = grouped(codes, columns.epoch[chosen])
+    order, heads = group_rows(codes, columns.epoch[chosen])
     return ids, chosen[order], codes[order], heads
 
 
@@ -313,6 +319,7 @@ def _unindexed_runs(columns: RecordColumns, chosen: NDArray[np.intp]) -> list[Un
 
 
 def _indexed_rows(columns: RecordColumns, chosen: NDArray[np.intp]) -> list[TransactionRow]:
+    """Create the marker rows and open runs for the ``chosen`` rows, in file order."""
     if not len(chosen):
         return []
     ids, rows, codes, heads = group_transactions(columns, chosen)
@@ -325,36 +332,40 @@ def _indexed_rows(columns: RecordColumns, chosen: NDArray[np.intp]) -> list[Tran
         *(column[starts].tolist() for column in (rows, marked, codes, columns.epoch[rows])),
         np.minimum.reduceat(columns.offset[rows], starts).tolist(),
         np.diff(starts, append=len(rows)).tolist(),
-        _addresses(columns, rows, begins),
-        _sequences(columns.sequence[rows], begins),
+        _collect_addresses(columns, rows, begins),
+        _collect_sequence_ranges(columns.sequence[rows], begins),
         strict=True,
     )
-    found: dict[int, TransactionRow] = {}
+    by_row: dict[int, TransactionRow] = {}
     for row, is_marker, code, epoch, *run in parts:
         key = (ids[code], epoch)
-        found[row] = _marker_row(columns, key, row) if is_marker else OpenRun(*key, *run)
-    return [found[row] for row in sorted(found)]
+        by_row[row] = _marker_row(columns, key, row) if is_marker else OpenRun(*key, *run)
+    return [by_row[row] for row in sorted(by_row)]
 
 
-def _addresses(
+def _collect_addresses(
     columns: RecordColumns, rows: NDArray[np.intp], begins: Mask
 ) -> list[list[tuple[int, int, int]]]:
     """The addresses of the first records of each part. ``begins`` marks the first of them."""
-    places = np.arange(len(rows))
-    kept = places - np.maximum.accumulate(places * begins) < MAX_ADDRESSES
+    indexes = np.arange(len(rows))
+    kept = indexes - np.maximum.accumulate(indexes * begins) < MAX_ADDRESSES
     parts = (columns.position, columns.length, columns.offset)
     addresses = list(zip(*(part[rows[kept]].tolist() for part in parts), strict=True))
-    return [addresses[at:end] for at, end in spans(np.flatnonzero(begins[kept]), len(addresses))]
+    return [
+        addresses[start:end] for start, end in spans(np.flatnonzero(begins[kept]), len(addresses))
+    ]
 
 
-def _sequences(sequences: NDArray[np.uint64], begins: Mask) -> list[list[tuple[int, int]]]:
+def _collect_sequence_ranges(
+    sequences: NDArray[np.uint64], begins: Mask
+) -> list[list[tuple[int, int]]]:
     """The ranges of consecutive sequences of each part."""
     # The addition can overflow to 0. This result must not match a record whose sequence is 0.
-    goes_on = (sequences[1:] == sequences[:-1] + np.uint64(1)) & (sequences[1:] > 0)
-    first = np.flatnonzero(begins | np.append(True, ~goes_on))
+    is_consecutive = (sequences[1:] == sequences[:-1] + np.uint64(1)) & (sequences[1:] > 0)
+    first = np.flatnonzero(begins | np.append(True, ~is_consecutive))
     last = np.append(first[1:], len(sequences)) - 1
     ranges = list(zip(sequences[first].tolist(), sequences[last].tolist(), strict=True))
-    return [ranges[at:end] for at, end in spans(np.flatnonzero(begins[first]), len(ranges))]
+    return [ranges[start:end] for start, end in spans(np.flatnonzero(begins[first]), len(ranges))]
 
 
 def _marker_row(columns: RecordColumns, key: tuple[bytes, int], row: int) -> MarkerRow:
@@ -377,7 +388,7 @@ def producer_runs(columns: RecordColumns) -> ProducerRuns:
         return NO_PRODUCERS
     producers, codes = columns.producer_id.rows(chosen).distinct()
     epochs, sequences = columns.epoch[chosen], columns.sequence[chosen]
-    order, heads = grouped(codes, epochs)
+    order, heads = group_rows(codes, epochs)
     in_order = sequences[order]
     begins = np.ones(len(order), np.bool_)
     # The addition can overflow to 0. This result matches no record, because all sequences here are
@@ -418,7 +429,7 @@ def aggregate_events(columns: RecordColumns) -> AggregateEvents:
     )
 
 
-def grouped(codes: Int64s, epochs: Int64s) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
+def group_rows(codes: Int64s, epochs: Int64s) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
     """Group rows by (code, epoch), in file order.
 
     Returns the sorted rows and the start of each group.

@@ -1,4 +1,7 @@
-"""Reduce a batch of ``__consumer_offsets`` to runs of snapshots.
+"""Compress a batch of ``__consumer_offsets`` into runs of snapshots, for the consumer replay.
+
+A *snapshot* is a record with all committed offsets of a group in one topic. Each commit writes one,
+with the next revision number.
 
 A group that commits every few seconds writes thousands of snapshots that differ in a few digits. A
 *run* is a sequence of snapshots in one batch that have the same group, topic, epoch and partitions,
@@ -64,9 +67,10 @@ class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """``count`` valid snapshots with the right key. The first one has ``revision``.
 
     ``first`` contains the committed offsets of the first snapshot, in the order of their
-    partitions. ``time`` is its timestamp as written, and ``address`` is its place. ``sparse`` lists
-    the partitions, unless they are 0, 1, 2 and so on. The fields that begin with ``last_`` are set
-    only if there are several snapshots.
+    partitions. ``time`` is its timestamp as written, and ``address`` is its location. ``sparse``
+    lists the partitions, unless they are 0, 1, 2 and so on. The fields that begin with ``last_``
+    are set only if there are several snapshots. ``packed`` then holds their compressed
+    :class:`Steps`.
     """
 
     group: str
@@ -110,10 +114,10 @@ class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def steps(self) -> Steps:
         """Unpack the later snapshots. Raises ``ValueError`` if the run has been changed."""
-        return _STEPS.decode(_unpacked(self.packed))
+        return _STEPS.decode(_decompress(self.packed))
 
     def singles(self) -> Iterator[Run]:
-        """Each snapshot as a run of its own."""
+        """Split the run into one run for each snapshot."""
         if self.count == 1:
             yield self
             return
@@ -126,12 +130,12 @@ class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
             accumulate(steps.offsets, initial=start.offset),
         )
         name, offsets = (self.group, self.topic, self.epoch), self.first
-        for at, (address, time) in enumerate(
+        for index, (address, time) in enumerate(
             zip(addresses, [self.time, *steps.times], strict=True)
         ):
-            if at:
-                offsets = list(map(add, offsets, steps.moves[(at - 1) * width : at * width]))
-            yield Run(*name, self.revision + at, address, time, offsets, self.sparse)
+            if index:
+                offsets = list(map(add, offsets, steps.moves[(index - 1) * width : index * width]))
+            yield Run(*name, self.revision + index, address, time, offsets, self.sparse)
 
     def record(self) -> cm.ConsumerRecord:
         """The first snapshot, as the decoder of single records returns it."""
@@ -174,23 +178,23 @@ class ConsumerBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def in_file_order(self, runs: Iterable[Run]) -> list[Run | OtherRecord]:
         """The other records, together with each single snapshot of ``runs``."""
-        found: list[Run | OtherRecord] = [single for run in runs for single in run.singles()]
-        found += self.others
-        return sorted(found, key=_ROW)
+        records: list[Run | OtherRecord] = [single for run in runs for single in run.singles()]
+        records += self.others
+        return sorted(records, key=_ROW)
 
 
 _RUNS: Final = msgspec.msgpack.Decoder(list[Run])
 _STEPS: Final = msgspec.msgpack.Decoder(Steps)
 
 
-def _compressed(data: bytes) -> bytes:
-    """Four bytes with the size of ``data`` if it is compressed, or else with 0; then the data."""
+def _compress(data: bytes) -> bytes:
+    """Compress ``data`` if it is large. The first four bytes are its original size, or 0."""
     if len(data) < _COMPRESSED_FROM:
         return bytes(4) + data
     return len(data).to_bytes(4, "big") + bytes(cramjam.zstd.compress(data, 1))
 
 
-def _unpacked(packed: bytes) -> bytes | bytearray:
+def _decompress(packed: bytes) -> bytes | bytearray:
     size = int.from_bytes(packed[:4], "big")
     if not size:
         return packed[4:]
@@ -204,8 +208,8 @@ def _unpacked(packed: bytes) -> bytes | bytearray:
     return data
 
 
-def exactly_encoded(value: object) -> bytes:
-    """Encode a value for keeping. The copy has none of the spare capacity of the encoder."""
+def encode_compactly(value: object) -> bytes:
+    """Encode a value as MessagePack, in a buffer without the encoder's spare capacity."""
     return bytes(memoryview(msgspec.msgpack.encode(value)))
 
 
@@ -213,12 +217,12 @@ def _differences(values: list[int]) -> list[int]:
     return list(map(sub, values[1:], values))
 
 
-def _ascend(values: Sequence[int]) -> bool:
+def _is_ascending(values: Sequence[int]) -> bool:
     return all(map(lt, values, islice(values, 1, None)))
 
 
 def _sparse(partitions: list[int]) -> list[int] | None:
-    """``partitions`` must be ascending, and not negative."""
+    """Return ``None`` if the ascending ``partitions`` are 0, 1, 2 and so on, or else the list."""
     return None if partitions[-1] == len(partitions) - 1 else partitions
 
 
@@ -236,21 +240,23 @@ def of_columns(columns: RecordColumns) -> ConsumerBatch:
 def reduce(
     positions: Sequence[int],
     lengths: Sequence[int],
-    log: Sequence[int],
+    log_offsets: Sequence[int],
     keys: Iterable[bytes],
     payloads: Sequence[bytes],
 ) -> ConsumerBatch:
-    """Reduce a batch. Each argument has one value for each record; ``log`` has their offsets."""
+    """Reduce a batch to runs. Each argument has one value for each record."""
     by_key: dict[bytes, list[int]] = defaultdict(list)
     for row, key in enumerate(keys):
         by_key[key].append(row)
-    batch = _Reducer(positions, lengths, log, payloads, _ascend(log))
+    reducer = _Reducer(positions, lengths, log_offsets, payloads, _is_ascending(log_offsets))
     for key, rows in by_key.items():
-        batch.take(key, rows)
-    for found in (batch.runs, batch.others):
-        found.sort(key=_ROW)
-    first, last = (log[0], log[-1]) if log else (0, 0)
-    return ConsumerBatch(exactly_encoded(batch.runs), batch.others, first, last, batch.ascending)
+        reducer.add_key(key, rows)
+    for items in (reducer.runs, reducer.others):
+        items.sort(key=_ROW)
+    first, last = (log_offsets[0], log_offsets[-1]) if log_offsets else (0, 0)
+    return ConsumerBatch(
+        encode_compactly(reducer.runs), reducer.others, first, last, reducer.ascending
+    )
 
 
 @dataclass(slots=True)
@@ -259,51 +265,70 @@ class _Reducer:
 
     positions: Sequence[int]
     lengths: Sequence[int]
-    log: Sequence[int]
+    log_offsets: Sequence[int]
     payloads: Sequence[bytes]
     ascending: bool
     runs: list[Run] = field(default_factory=list)
     others: list[OtherRecord] = field(default_factory=list)
 
-    def take(self, key: bytes, rows: list[int]) -> None:
+    def add_key(self, key: bytes, rows: list[int]) -> None:
         """Add all records with the same key."""
         documents = fast_decoder.read_all([self.payloads[row] for row in rows])
         # Neighbours have equal shapes if their revisions are consecutive and all else is alike.
         shapes = [
-            (it.group, it.topic, it.epoch, it.revision - at, len(it.offsets))
-            if it is not None and it.type == SNAPSHOT and it.revision and not it.partition_count
+            (
+                document.group,
+                document.topic,
+                document.epoch,
+                document.revision - index,
+                len(document.offsets),
+            )
+            if document is not None
+            and document.type == SNAPSHOT
+            and document.revision
+            and not document.partition_count
             else None
-            for at, it in enumerate(documents)
+            for index, document in enumerate(documents)
         ]
         start = 0
         for shape, same in groupby(shapes):
             end = start + len(list(same))
-            if shape is not None and _is_named(key, *shape[:3]) and shape[4]:
-                self._alike(key, rows[start:end], cast("list[Written]", documents[start:end]))
+            if shape is not None and _matches_key(key, *shape[:3]) and shape[4]:
+                self._add_same_shape(
+                    key, rows[start:end], cast("list[Written]", documents[start:end])
+                )
             else:
-                for row, found in zip(rows[start:end], documents[start:end], strict=True):
-                    self._single(key, row, maybe_snapshot=found is None)
+                for row, decoded in zip(rows[start:end], documents[start:end], strict=True):
+                    self._add_single(key, row, maybe_snapshot=decoded is None)
             start = end
 
-    def _alike(self, key: bytes, rows: list[int], documents: list[Written]) -> None:
+    def _add_same_shape(self, key: bytes, rows: list[int], documents: list[Written]) -> None:
         """Add snapshots of one shape. Usually they are one run."""
         width = len(documents[0].offsets)
-        items = list(chain.from_iterable([it.offsets for it in documents]))
-        partitions, offsets = [it.partition for it in items], [it.offset for it in items]
-        times = [it.timestamp for it in documents]
+        items = list(chain.from_iterable([item.offsets for item in documents]))
+        partitions, offsets = [item.partition for item in items], [item.offset for item in items]
+        times = [item.timestamp for item in documents]
         moves = list(map(sub, offsets[width:], offsets))
         # Offsets in the log that go back could overflow the differences in the steps.
-        cuts = _cuts(width, partitions, moves, times) if self.ascending else range(1, len(rows))
-        for start, end in pairwise([0, *cuts, len(rows)]):
+        run_starts = (
+            _find_run_starts(width, partitions, moves, times)
+            if self.ascending
+            else range(1, len(rows))
+        )
+        for start, end in pairwise([0, *run_starts, len(rows)]):
             head, first = documents[start], slice(start * width, (start + 1) * width)
-            own = partitions[first]
-            if not _ascend(own):  # the strict reader sorts or refuses them
+            run_partitions = partitions[first]
+            if not _is_ascending(run_partitions):  # the reference decoder sorts or refuses them
                 for row in rows[start:end]:
-                    self._single(key, row, maybe_snapshot=True)
+                    self._add_single(key, row, maybe_snapshot=True)
                 continue
             name = (head.group, head.topic, head.epoch, head.revision)
             run = Run(
-                *name, self._address(rows[start]), head.timestamp, offsets[first], _sparse(own)
+                *name,
+                self._address(rows[start]),
+                head.timestamp,
+                offsets[first],
+                _sparse(run_partitions),
             )
             if end - start > 1:
                 later = moves[start * width : (end - 1) * width]
@@ -313,39 +338,46 @@ class _Reducer:
                     last_offsets=offsets[(end - 1) * width : end * width],
                     last_position=self.positions[rows[end - 1]],
                     last_time=times[end - 1],
-                    packed=self._packed(rows[start:end], times[start + 1 : end], later),
+                    packed=self._pack_steps(rows[start:end], times[start + 1 : end], later),
                 )
             self.runs.append(run)
 
-    def _packed(self, rows: list[int], times: list[str], moves: list[int]) -> bytes:
+    def _pack_steps(self, rows: list[int], times: list[str], moves: list[int]) -> bytes:
         steps = Steps(
             _differences(rows),
             _differences([self.positions[row] for row in rows]),
             [self.lengths[row] for row in rows[1:]],
-            _differences([self.log[row] for row in rows]),
+            _differences([self.log_offsets[row] for row in rows]),
             times,
             moves,
         )
-        return _compressed(msgspec.msgpack.encode(steps))
+        return _compress(msgspec.msgpack.encode(steps))
 
-    def _single(self, key: bytes, row: int, *, maybe_snapshot: bool) -> None:
+    def _add_single(self, key: bytes, row: int, *, maybe_snapshot: bool) -> None:
+        """Add one record: as a run if it is a valid snapshot, and otherwise to ``others``."""
         address, payload = self._address(row), self.payloads[row]
-        if maybe_snapshot and (run := _oddly_spelled(address, key, payload)) is not None:
+        if maybe_snapshot and (run := _decode_slowly(address, key, payload)) is not None:
             self.runs.append(run)
         else:
             self.others.append(OtherRecord(address, key, payload))
 
     def _address(self, row: int) -> Address:
-        return Address(row, self.positions[row], self.lengths[row], self.log[row])
+        return Address(row, self.positions[row], self.lengths[row], self.log_offsets[row])
 
 
-def _is_named(key: bytes, group: str, topic: str, epoch: int) -> bool:
+def _matches_key(key: bytes, group: str, topic: str, epoch: int) -> bool:
     """Does a snapshot have a group, a topic and an epoch, and is its key right?"""
     return bool(group and topic and epoch) and key == offset_key(group, topic).encode()
 
 
-def _cuts(width: int, partitions: list[int], moves: list[int], times: list[str]) -> list[int]:
-    """The snapshots that begin a run: their partitions differ, or an offset or time goes back."""
+def _find_run_starts(
+    width: int, partitions: list[int], moves: list[int], times: list[str]
+) -> list[int]:
+    """Return the index of each snapshot that must begin a new run.
+
+    That is so if its partitions differ from those of the previous one, or an offset or the time
+    decreases. ``width`` is the number of partitions in a snapshot.
+    """
     if len(times) == 1:
         return []
     # Without the "Z", times sort like texts, whatever their precision.
@@ -353,16 +385,19 @@ def _cuts(width: int, partitions: list[int], moves: list[int], times: list[str])
     if min(moves) >= 0 and partitions[width:] == partitions[:-width] and clocks == sorted(clocks):
         return []
     return [
-        at
-        for at, place in enumerate(range(0, len(moves), width), 1)
-        if clocks[at] < clocks[at - 1]
-        or min(moves[place : place + width]) < 0
-        or partitions[place : place + width] != partitions[place + width : place + 2 * width]
+        index
+        for index, start in enumerate(range(0, len(moves), width), 1)
+        if clocks[index] < clocks[index - 1]
+        or min(moves[start : start + width]) < 0
+        or partitions[start : start + width] != partitions[start + width : start + 2 * width]
     ]
 
 
-def _oddly_spelled(address: Address, key: bytes, payload: bytes) -> Run | None:
-    """A run of one snapshot, if the strict reader finds a valid snapshot with the right key."""
+def _decode_slowly(address: Address, key: bytes, payload: bytes) -> Run | None:
+    """Decode a record that the fast decoder rejected, with the slower reference decoder.
+
+    Returns a run of one snapshot, or ``None`` unless it is a valid snapshot with the right key.
+    """
     try:
         record = cm.decode(payload)
     except FormatError:

@@ -1,4 +1,10 @@
-"""Recognise the guard of an unfinished ``cursus replace`` (``cursus/backup/guard.py``)."""
+"""Detect a directory in which ``cursus replace`` has not finished.
+
+While that command moves files, it keeps a *guard* in the log directory and in the archive: a
+directory that looks like an undeclared topic with one empty segment, so that no broker starts. A
+file in the guard records the command's arguments. ``cursus/backup/guard.py`` writes the guard, and
+``survey`` calls this module to report it.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +21,7 @@ CODE: Final = "replace_interrupted"
 
 
 def interrupted_replace(evidence: Evidence) -> Finding | None:
-    """The finding for a directory with a guard. Such a directory may hold any part of its files.
+    """Return a finding if the directory has a guard. Any of its files may then be missing.
 
     The details are ``role`` (``log_dir`` or ``archive``), ``log_dir``, ``source``, ``archive`` and
     ``command``, which is quoted for a shell. The last four can be ``None``.
@@ -34,7 +40,7 @@ def interrupted_replace(evidence: Evidence) -> Finding | None:
     text = "`cursus replace` has not finished, so this directory may hold only a part of the data"
     if record is not None and in_archive:
         text = f"this archive of {record.log_dir} is unfinished, so files may be missing"
-    found = finding(
+    item = finding(
         CODE,
         layout.GUARD,
         message=text,
@@ -44,9 +50,9 @@ def interrupted_replace(evidence: Evidence) -> Finding | None:
         archive=record and record.archive,
         command=command,
     )
-    return replace(found, action=f"Finish it with: {command}") if command else found
+    return replace(item, action=f"Finish it with: {command}") if command else item
 
 
-def refusal(found: Finding) -> str:
-    """What a command says if it does not read a directory because of this finding."""
-    return f"{found.message}. {found.action}"
+def refusal(item: Finding) -> str:
+    """Return the error message of a command that rejects a directory because of this finding."""
+    return f"{item.message}. {item.action}"

@@ -1,4 +1,6 @@
-"""Step 1 of startup: read ``__topic_metadata.json``.
+"""Read and check the topic manifest, ``__topic_metadata.json`` (step 1 of the startup check).
+
+The manifest declares every topic with its settings. ``survey`` calls :func:`replay_manifest`.
 
 Source: docs/spec/manifest.md, sections 2.3, 3 and 4.1.
 """
@@ -25,6 +27,7 @@ class ManifestReplay:
 
     ``definitions`` is ``None`` if the manifest cannot be read. ``later`` is set for a valid
     manifest of a later release. This broker refuses it, but its topics are known.
+    ``names_as_evidence`` has the topic names that could be read from a rejected manifest.
     """
 
     present: bool
@@ -58,10 +61,10 @@ def replay_manifest(evidence: Evidence) -> ManifestReplay:
     entry = evidence.get(layout.MANIFEST)
     if entry is None:
         names = persisted_topics(evidence)
-        found: tuple[Finding, ...] = ()
+        findings: tuple[Finding, ...] = ()
         if names:
             shown = ", ".join(names[:5]) + (" …" if len(names) > 5 else "")
-            found = (
+            findings = (
                 finding(
                     "manifest_missing_with_persisted_topics",
                     layout.MANIFEST,
@@ -70,15 +73,15 @@ def replay_manifest(evidence: Evidence) -> ManifestReplay:
                     topics=names,
                 ),
             )
-        return ManifestReplay(False, None, (), (), found)
+        return ManifestReplay(False, None, (), (), findings)
     if entry.type != "file":
         # A broker follows a link, but this program never does. So the effect of a link is unknown.
-        link = entry.type == "symlink"
+        is_link = entry.type == "symlink"
         problem = finding(
             "manifest_not_regular_file",
             layout.MANIFEST,
             message=not_a_file("the topic manifest", entry.type),
-            effect="unknown" if link else "refuses",
+            effect="unknown" if is_link else "refuses",
         )
         return ManifestReplay(True, None, None, (), (problem,))
     try:
@@ -97,15 +100,15 @@ def _decode(data: bytes) -> ManifestReplay:
         if later := topic_manifest.later_format(data):
             problem = replace(problem, detail={**problem.detail, "later_format": later})
             try:
-                known = later_manifest.decode(data)
+                later_content = later_manifest.decode(data)
             except FormatError as other:
                 text = f"{problem.message}. Its topics are unknown: {other.message}"
                 problem = replace(problem, message=text)
             else:
-                definitions = tuple(topic.definition for topic in known.topics.values())
-                return ManifestReplay(True, version, definitions, names, (problem,), known)
+                definitions = tuple(topic.definition for topic in later_content.topics.values())
+                return ManifestReplay(True, version, definitions, names, (problem,), later_content)
         return ManifestReplay(True, version, None, names, (problem,))
-    found: list[Finding] = []
+    findings: list[Finding] = []
     for definition in manifest.definitions:
         try:
             topic_manifest.check_internal_contract(definition)
@@ -113,7 +116,7 @@ def _decode(data: bytes) -> ManifestReplay:
             # The broker ignores a wrong policy, but refuses to start if the mode is wrong
             # (docs/spec/manifest.md, section 2.3).
             wrong_mode = bool(error.detail.get("mode"))
-            found.append(
+            findings.append(
                 finding(
                     error.code,
                     layout.MANIFEST,
@@ -127,10 +130,10 @@ def _decode(data: bytes) -> ManifestReplay:
         try:
             topic_manifest.check_compaction(definition)
         except FormatError as error:
-            found.append(
+            findings.append(
                 finding(error.code, layout.MANIFEST, message=error.message, topic=definition.name)
             )
-    return ManifestReplay(True, topic_manifest.VERSION, manifest.definitions, (), tuple(found))
+    return ManifestReplay(True, topic_manifest.VERSION, manifest.definitions, (), tuple(findings))
 
 
 def _manifest_finding(error: FormatError, size: int) -> Finding:

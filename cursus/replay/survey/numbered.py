@@ -1,7 +1,8 @@
-"""Recognise the logs of the first releases, and find the offset at which each of them begins.
+"""Recognise the logs of the first upstream releases, and find the base offset of each segment.
 
-Their names have a segment number instead of a base offset, and layout A does not store offsets. So
-the survey counts the records of each file. After that, the segments can be scanned in any order,
+These segments are *numbered*: their file names have a serial number instead of a base offset. Their
+records have the layout A, which stores no offsets, or the layout B, which does. So the survey of a
+log directory counts the records of each file. After that, the segments can be scanned in any order,
 like all others.
 
 Source: docs/spec/older-generations.md.
@@ -24,15 +25,15 @@ from cursus.replay.interfaces import Entry, Evidence, SegmentRef, SegmentScan
 #: The size at which those releases began a new segment.
 _ROLL_BYTES: Final = 1 << 20
 _Refs = tuple[SegmentRef, ...]
-_COUNTED: Final[WeakKeyDictionary[Evidence, dict[_Refs, _Refs]]] = WeakKeyDictionary()
+_BASES_CACHE: Final[WeakKeyDictionary[Evidence, dict[_Refs, _Refs]]] = WeakKeyDictionary()
 
 
 def segment_number(entry: Entry) -> int | None:
     """Return the segment number in the name of a regular file, or ``None``."""
     if entry.kind is not FileKind.NONCANONICAL_LOG or entry.type != "file":
         return None
-    found = layout.numbered_segment(entry.path)
-    return found[1] if found else None
+    numbers = layout.numbered_segment(entry.path)
+    return numbers[1] if numbers else None
 
 
 def older_names(evidence: Evidence) -> dict[str, str]:
@@ -49,25 +50,28 @@ def older_names(evidence: Evidence) -> dict[str, str]:
     ]
     earliest = [entry for entry in logs if layout.is_earliest_log(entry.path)]
     numbered = [entry for entry in logs if segment_number(entry) is not None]
-    heads = {entry.path: _head(evidence, entry) for entry in (*earliest, *numbered)}
+    heads = {entry.path: _read_first_bytes(evidence, entry) for entry in (*earliest, *numbered)}
     renamed = {path for path, head in heads.items() if head[4:7] == MAGIC[:3]}
-    kept = [entry for entry in numbered if entry.path not in renamed]
-    proven = any(evidence.scan(_alone(entry)).layouts for entry in kept if entry.size)
+    candidates = [entry for entry in numbered if entry.path not in renamed]
+    proven = any(
+        evidence.scan(_make_trial_ref(entry)).layouts for entry in candidates if entry.size
+    )
     if not proven and (renamed or evidence.get(layout.MANIFEST) is not None):
         return {}
-    readable = proven or not any(entry.size for entry in kept)
-    found = {entry.path: "undecoded" for entry in earliest if entry.path not in renamed}
-    return found | {entry.path: "numbered" if readable else "undecoded" for entry in kept}
+    readable = proven or not any(entry.size for entry in candidates)
+    names = {entry.path: "undecoded" for entry in earliest if entry.path not in renamed}
+    return names | {entry.path: "numbered" if readable else "undecoded" for entry in candidates}
 
 
-def _head(evidence: Evidence, entry: Entry) -> bytes:
+def _read_first_bytes(evidence: Evidence, entry: Entry) -> bytes:
     try:
         return evidence.read(entry.path, 8)
     except OSError:  # the scan reports this
         return b""
 
 
-def _alone(entry: Entry) -> SegmentRef:
+def _make_trial_ref(entry: Entry) -> SegmentRef:
+    """Describe a file for a trial scan, without regard to the other segments of its log."""
     return SegmentRef(
         entry.path,
         entry.topic or "",
@@ -98,12 +102,12 @@ def ends_early(refs: Sequence[SegmentRef]) -> set[str]:
     }
 
 
-def counted_once(evidence: Evidence, refs: _Refs) -> _Refs:
-    """Like :func:`with_bases`. A command can survey the same listing several times."""
-    known = _COUNTED.setdefault(evidence, {})
-    if refs not in known:
-        known[refs] = tuple(with_bases(refs, evidence.scan))
-    return known[refs]
+def with_cached_bases(evidence: Evidence, refs: _Refs) -> _Refs:
+    """Call :func:`with_bases` and cache the result, since a command can survey several times."""
+    cache = _BASES_CACHE.setdefault(evidence, {})
+    if refs not in cache:
+        cache[refs] = tuple(with_bases(refs, evidence.scan))
+    return cache[refs]
 
 
 def with_bases(
@@ -117,10 +121,10 @@ def with_bases(
     """
     short = ends_early(refs)
     base, estimated, expected = 0, False, 0
-    for at, ref in enumerate(refs):
+    for index, ref in enumerate(refs):
         if ref.number is None:
             yield replace(ref, base=base, estimated=estimated) if not ref.base else ref
-            yield from refs[at + 1 :]
+            yield from refs[index + 1 :]
             return
         if ref.number != expected:
             base, estimated = base + 1, True

@@ -1,4 +1,6 @@
-"""Classify the files of one partition by their names.
+"""Classify the files of one partition by their names, and list its segments for the scan.
+
+``survey`` calls :func:`survey_partition` before any segment is checked.
 
 This module also decides which closed segments can have gaps between their offsets. These segments
 need a compaction marker with the current size of the segment and the correct content.
@@ -20,7 +22,7 @@ from cursus.formats.segment import compaction_marker
 from cursus.layout import FileKind
 from cursus.replay.finding_limits import not_a_file
 from cursus.replay.interfaces import Entry, Evidence, SegmentRef, UnreadableError
-from cursus.replay.survey.numbered import counted_once, segment_number
+from cursus.replay.survey.numbered import segment_number, with_cached_bases
 
 _TEMP: Final = FileKind.COMPACTION_TEMP
 
@@ -80,20 +82,20 @@ def survey_partition(
     aggregates: bool = False,
 ) -> SurveyedPartition:
     """Classify the files of a partition. Only compaction markers are read."""
-    found = list(_leftovers(files, internal))
-    proven, about_markers = _markers(evidence, files, 3 if internal else 2)
-    found.extend(about_markers)
+    findings = list(_report_leftovers(files, internal))
+    compacted, marker_findings = _check_markers(evidence, files, 3 if internal else 2)
+    findings.extend(marker_findings)
     refs = []
     for number, entry in enumerate(files.logs):
         active = number == len(files.logs) - 1
         following = None if active or entry.base is None else files.logs[number + 1].base
-        gaps = entry.path in proven and not active
+        gaps = entry.path in compacted and not active
         ref = segment_ref(
             evidence, entry, active=active, gaps=gaps, following=following, later_formats=True
         )
         refs.append(ref)
     if refs and refs[0].number is not None:
-        refs = list(counted_once(evidence, tuple(refs)))
+        refs = list(with_cached_bases(evidence, tuple(refs)))
     segments = [
         SegmentFiles(ref, None if entry.base is None else files.indexes.get(entry.base), aggregates)
         for ref, entry in zip(refs, files.logs, strict=True)
@@ -102,7 +104,7 @@ def survey_partition(
         ref = segment_ref(evidence, entry, active=False, gaps=False, later_formats=True)
         segments.append(SegmentFiles(ref, None, aggregates))
     return SurveyedPartition(
-        topic, partition, internal, live, aggregates, files, tuple(segments), tuple(found)
+        topic, partition, internal, live, aggregates, files, tuple(segments), tuple(findings)
     )
 
 
@@ -133,10 +135,11 @@ def segment_ref(
     )
 
 
-def _leftovers(files: PartitionListing, internal: bool) -> Iterable[Finding]:
+def _report_leftovers(files: PartitionListing, internal: bool) -> Iterable[Finding]:
+    """Report temporary files of compaction, and segments that retention has renamed."""
     for entry in files.leftovers:
         if entry.type == "directory" and not (internal and entry.kind is not _TEMP):
-            yield _not_ours(entry)
+            yield _report_unknown_directory(entry)
         elif entry.kind is _TEMP:
             yield finding("compaction_temp_leftover", entry.path, step=3 if internal else 2)
         elif internal:
@@ -145,32 +148,32 @@ def _leftovers(files: PartitionListing, internal: bool) -> Iterable[Finding]:
             yield finding("deleted_segment_leftover", entry.path)
 
 
-def _not_ours(entry: Entry) -> Finding:
+def _report_unknown_directory(entry: Entry) -> Finding:
     """Report a directory that has the name of a temporary file. No broker removes or uses it."""
     text = "this is a directory with the name of a leftover file; the broker does not remove it"
     return finding("unknown_file", entry.path, message=text)
 
 
-def _markers(
+def _check_markers(
     evidence: Evidence, files: PartitionListing, step: Step
 ) -> tuple[set[str], list[Finding]]:
     """Return the paths of the logs that can have gaps, and findings about invalid markers."""
     logs = {entry.base: entry for entry in files.logs if entry.base is not None}
-    proven: set[str] = set()
-    found: list[Finding] = []
+    compacted: set[str] = set()
+    findings: list[Finding] = []
     for marker in files.markers:
         if layout.is_misspelt_marker(marker.path):
-            found.append(_misspelt(evidence, files, marker, step))
+            findings.append(_report_misspelt_marker(evidence, files, marker, step))
             continue
         log = None if marker.base is None else logs.get(marker.base)
         if log is None or log.size != marker.number:
             if marker.type == "directory":
-                found.append(_not_ours(marker))
+                findings.append(_report_unknown_directory(marker))
                 continue
             reason = "its log is gone"
             if log is not None:
                 reason = f"its log has {counted(log.size, 'byte')} now, not {marker.number:,}"
-            found.append(
+            findings.append(
                 finding(
                     "compaction_marker_stale",
                     marker.path,
@@ -181,17 +184,19 @@ def _markers(
             continue
         problem = _marker_problem(evidence, marker)
         if problem is None:
-            proven.add(log.path)
+            compacted.add(log.path)
         elif isinstance(problem, Finding):
-            found.append(problem)
+            findings.append(problem)
         else:
-            found.append(
+            findings.append(
                 finding("compaction_marker_invalid", marker.path, message=problem, step=step)
             )
-    return proven, found
+    return compacted, findings
 
 
-def _misspelt(evidence: Evidence, files: PartitionListing, marker: Entry, step: Step) -> Finding:
+def _report_misspelt_marker(
+    evidence: Evidence, files: PartitionListing, marker: Entry, step: Step
+) -> Finding:
     """Report a marker with an unusual name. Give its correct name if only the name is wrong."""
     text = "the number in its name has an unusual form, which another build may accept"
     item = finding("compaction_marker_invalid", marker.path, message=text, step=step)
@@ -208,6 +213,7 @@ def _misspelt(evidence: Evidence, files: PartitionListing, marker: Entry, step: 
 
 
 def _marker_problem(evidence: Evidence, marker: Entry) -> Finding | str | None:
+    """Return why a compaction marker is invalid, as a text or a finding, or ``None``."""
     if marker.type != "file":
         return not_a_file("the compaction marker", marker.type)
     try:

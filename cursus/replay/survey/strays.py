@@ -1,4 +1,8 @@
-"""Find data, and traces of data, that a broker passes over without refusing to start."""
+"""Find signs of data that a broker would ignore at startup.
+
+``topics`` calls these checks. They report partitions of undeclared topics whose logs have vanished,
+and logs in subdirectories that no broker reads.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +19,13 @@ from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.survey.manifest import ManifestReplay
 from cursus.replay.survey.partition_files import PartitionListing
 
-#: Maximum number of folders with logs that are reported.
-_MOST_FOLDERS: Final = 100
+#: Maximum number of directories with logs that are reported.
+_MAX_DIRECTORIES: Final = 100
 #: The first entries of an index are enough to show that its log had records.
 _INDEX_BYTES: Final = 1 << 16
 
 
-def vanished_log(
+def report_vanished_log(
     evidence: Evidence,
     manifest: ManifestReplay,
     topic: str,
@@ -58,29 +62,31 @@ def vanished_log(
         )
 
 
-def nested_logs(evidence: Evidence, manifest: ManifestReplay) -> Iterator[Finding]:
+def report_nested_logs(evidence: Evidence, manifest: ManifestReplay) -> Iterator[Finding]:
     """Report topic logs that lie too deep, as after a start on the parent of a log directory."""
     declared = manifest.by_name.keys()
     has_topics = bool(declared - {layout.INTERNAL_TOPIC})
-    found: dict[str, str] = {}
+    descriptions: dict[str, str] = {}
     for entry in evidence.entries:
         if entry.kind is not FileKind.UNKNOWN or not _is_nested_log(entry):
             continue
-        *above, topic, _ = entry.path.split("/")
-        # Beside topics, snapshots of the volume are normal. What fsck has found is not.
-        litter = layout.is_litter(above[0], directory=True) and above[0] != "lost+found"
-        if topic == layout.INTERNAL_TOPIC or (litter and has_topics):
+        *parents, topic, _ = entry.path.split("/")
+        # Volume snapshots beside real topics are normal, but logs in lost+found are not.
+        is_ignorable = layout.is_litter(parents[0], directory=True) and parents[0] != "lost+found"
+        if topic == layout.INTERNAL_TOPIC or (is_ignorable and has_topics):
             continue
-        folder = "/".join(above)
-        if layout.is_topic_name(topic) and folder not in declared:
-            found[folder] = "is a log directory"
+        directory = "/".join(parents)
+        if layout.is_topic_name(topic) and directory not in declared:
+            descriptions[directory] = "is a log directory"
         else:
-            found[f"{folder}/{topic}"] = "holds the logs of a topic"
-        if len(found) == _MOST_FOLDERS:
+            descriptions[f"{directory}/{topic}"] = "holds the logs of a topic"
+        if len(descriptions) == _MAX_DIRECTORIES:
             break
-    for folder, what in found.items():
-        text = f"the folder {folder}/ {what}, but a broker that starts here does not read it"
-        yield finding("nested_log_directory", folder, message=text)
+    for directory, description in descriptions.items():
+        text = (
+            f"the folder {directory}/ {description}, but a broker that starts here does not read it"
+        )
+        yield finding("nested_log_directory", directory, message=text)
 
 
 def _is_nested_log(entry: Entry) -> bool:

@@ -1,5 +1,8 @@
 """List the topics, partitions and segments in a log directory, before any log is read.
 
+This *survey* is the first phase of the startup check. It tells the next phase which segments to
+scan.
+
 Source: docs/spec/manifest.md, sections 3 and 4; docs/spec/README.md, decisions 22 and 33.
 """
 
@@ -40,16 +43,18 @@ def survey(evidence: Evidence) -> Survey:
     manifest = replay_manifest(evidence)
     topics = judge_topics(evidence, manifest)
     if (guard := interrupted_replace(evidence)) and layout.GUARD not in manifest.by_name:
-        # The guard explains whatever else is wrong, so it is the first cause.
+        # An unfinished `cursus replace` explains whatever else is wrong, so it is reported first.
         manifest = replace(manifest, findings=(guard, *manifest.findings))
-        others = (it for it in topics.findings if it.path.partition("/")[0] != layout.GUARD)
+        others = (
+            problem for problem in topics.findings if problem.path.partition("/")[0] != layout.GUARD
+        )
         topics = replace(topics, findings=tuple(others))
     ordered = sorted(topics.topics.values(), key=lambda item: item.name == layout.INTERNAL_TOPIC)
-    found = [item for topic in ordered for item in _partitions(evidence, topic)]
-    return Survey(manifest, topics, tuple(found))
+    partitions = [item for topic in ordered for item in _survey_topic(evidence, topic)]
+    return Survey(manifest, topics, tuple(partitions))
 
 
-def _partitions(evidence: Evidence, topic: TopicStorage) -> Iterator[SurveyedPartition]:
+def _survey_topic(evidence: Evidence, topic: TopicStorage) -> Iterator[SurveyedPartition]:
     declared = topic.definition.partitions if topic.definition else None
     for partition, files in sorted(topic.partitions.items()):
         yield survey_partition(

@@ -1,8 +1,11 @@
-"""Step 2 of startup: compare the manifest with the topic directories.
+"""Compare the topic manifest with the topic directories (step 2 of the startup check).
 
 This step reports undeclared directories with logs, declared topics without files, missing and
 additional partitions, invalid file names, and wrong lifecycle markers.
-``cursus.replay.checks.segments`` checks the contents of segments.
+``survey`` calls it, and ``cursus.replay.checks.segments`` checks the contents of segments.
+
+Each truncation of a topic raises its *lifecycle epoch*: first in the manifest, and when the records
+are gone, also in the *lifecycle marker*, a hidden file in the topic directory.
 
 A broker checks undeclared directories first and then declared topics, both in order of their names.
 It stops at the first problem, but the inspector reports all problems.
@@ -29,7 +32,7 @@ from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.survey.manifest import ManifestReplay, persisted_topics
 from cursus.replay.survey.numbered import older_names, segment_number
 from cursus.replay.survey.partition_files import PartitionListing
-from cursus.replay.survey.strays import nested_logs, vanished_log
+from cursus.replay.survey.strays import report_nested_logs, report_vanished_log
 
 #: Maximum number of missing partitions to report for one topic. After :data:`MAX_MISSING_IN_ALL`
 #: findings, only the lowest missing partition of each topic is reported.
@@ -84,7 +87,7 @@ class TopicsReplay:
     undeclared: tuple[str, ...]
 
     def advised(self, item: Finding) -> Finding:
-        """Return a finding with the advice for an orphan, if it is about a file of one.
+        """Replace the advice of a finding that is about a file of an undeclared topic.
 
         The usual advice is for declared topics.
         """
@@ -99,16 +102,16 @@ class TopicsReplay:
 
 def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
     """Compare the manifest with the topic directories (docs/spec/manifest.md, section 4)."""
-    found: list[Finding] = []
+    findings: list[Finding] = []
     topics: dict[str, TopicStorage] = {}
     declared = manifest.by_name
     readable = manifest.present and manifest.definitions is not None
     persisted = set(persisted_topics(evidence))
     # If the directory has neither a manifest nor topic logs, no topics are declared.
-    known = readable or (not manifest.present and not persisted)
+    declarations_known = readable or (not manifest.present and not persisted)
     undeclared = tuple(sorted(persisted - set(declared))) if readable else ()
     for name in undeclared:
-        found.append(
+        findings.append(
             finding(
                 "undeclared_persisted_topic",
                 name,
@@ -121,32 +124,32 @@ def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
     for entry in evidence.children(""):
         if entry.type == "symlink" and layout.is_topic_name(entry.path):
             if entry.path not in declared and entry.kind is FileKind.UNKNOWN:
-                found.append(finding("topic_entry_symlink", entry.path))
+                findings.append(finding("topic_entry_symlink", entry.path))
             continue
         if entry.type != "directory" or not layout.is_topic_name(entry.path):
             continue
         name = entry.path
-        state = "undeclared" if known and name not in declared else "live"
+        state = "undeclared" if declarations_known and name not in declared else "live"
         topic = TopicStorage(name, declared.get(name), True, state)
-        _collect(evidence, topic, older)
+        _collect_files(evidence, topic, older)
         if name in declared or topic.partitions or topic.older_names:
             topics[name] = topic
     unlisted = unreadable_entries(evidence)
     for name in sorted(declared):
-        budget = MAX_MISSING if len(found) < MAX_MISSING_IN_ALL else 1
-        judge = _Declared(evidence, declared[name], topics, name not in unlisted, budget)
-        found.extend(judge.findings())
+        budget = MAX_MISSING if len(findings) < MAX_MISSING_IN_ALL else 1
+        check = _DeclaredTopicCheck(evidence, declared[name], topics, name not in unlisted, budget)
+        findings.extend(check.findings())
     for name in sorted(set(topics) - set(declared)):
         _note_marker(evidence, topics[name])
-        told = _judge_names(evidence, topics[name])
+        problems = _check_file_names(evidence, topics[name])
         if topics[name].state == "undeclared":
-            told = [downgrade(item, "undeclared") for item in told]
+            problems = [downgrade(item, "undeclared") for item in problems]
             for partition, files in sorted(topics[name].partitions.items()):
                 if name not in unlisted:
-                    told += vanished_log(evidence, manifest, name, partition, files)
-        found.extend(told)
-    found.extend(nested_logs(evidence, manifest))
-    return TopicsReplay(dict(sorted(topics.items())), tuple(found), undeclared)
+                    problems += report_vanished_log(evidence, manifest, name, partition, files)
+        findings.extend(problems)
+    findings.extend(report_nested_logs(evidence, manifest))
+    return TopicsReplay(dict(sorted(topics.items())), tuple(findings), undeclared)
 
 
 def unreadable_entries(evidence: Evidence) -> dict[str, str]:
@@ -154,13 +157,13 @@ def unreadable_entries(evidence: Evidence) -> dict[str, str]:
 
     A directory also counts if only the names in it could be read, as with mode 444.
     """
-    found = {}
+    reasons = {}
     for item in evidence.walk_findings:
         if item.code == "file_unreadable":
-            found[item.path] = item.message
+            reasons[item.path] = item.message
             if evidence.get(item.path) is None and "/" in item.path:
-                found.setdefault(item.path.rpartition("/")[0], item.message)
-    return found
+                reasons.setdefault(item.path.rpartition("/")[0], item.message)
+    return reasons
 
 
 def is_leftover(kind: FileKind, type: str, inside: Iterable[FileKind] = ()) -> bool:
@@ -185,18 +188,18 @@ def leftovers(
 
     ``partitions`` contains the new partitions, or is ``None`` if the topic itself is new.
     """
-    here = evidence.get(name)
-    if here is not None and here.type != "directory":
-        return [], here
-    found = []
-    for item in evidence.children(name) if here is not None else ():
+    directory = evidence.get(name)
+    if directory is not None and directory.type != "directory":
+        return [], directory
+    removable = []
+    for item in evidence.children(name) if directory is not None else ():
         if partitions is not None and item.partition not in partitions:
             continue
         inside = (each.kind for each in evidence.children(item.path))
         if not is_leftover(item.kind, item.type, inside):
             return [], item
-        found.append(item)
-    return found, None
+        removable.append(item)
+    return removable, None
 
 
 def in_the_way(evidence: Evidence, name: str, partitions: range | None = None) -> Iterable[Finding]:
@@ -231,9 +234,10 @@ def downgrade(item: Finding, reason: str) -> Finding:
     return item
 
 
-def _collect(evidence: Evidence, topic: TopicStorage, older: Mapping[str, str]) -> None:
-    named = [entry for entry in evidence.children(topic.name) if entry.path in older]
-    for entry in sorted(named, key=lambda item: segment_number(item) or 0):
+def _collect_files(evidence: Evidence, topic: TopicStorage, older: Mapping[str, str]) -> None:
+    """Sort the files of a topic directory into ``topic.partitions``."""
+    older_logs = [entry for entry in evidence.children(topic.name) if entry.path in older]
+    for entry in sorted(older_logs, key=lambda item: segment_number(item) or 0):
         topic.older_names[entry.path] = older[entry.path]
         if older[entry.path] == "numbered":
             topic.partitions.setdefault(entry.partition or 0, PartitionListing()).logs.append(entry)
@@ -259,7 +263,7 @@ def _collect(evidence: Evidence, topic: TopicStorage, older: Mapping[str, str]) 
 
 
 @dataclass(frozen=True, slots=True)
-class _Declared:
+class _DeclaredTopicCheck:
     """Compares a declared topic with its directory.
 
     ``listed`` is False if the directory could not be listed. Missing files are then not reported.
@@ -280,11 +284,11 @@ class _Declared:
         if topic is None:
             topic = self.topics[name] = TopicStorage(name, definition, False, "live")
         if definition.lifecycle_epoch >= 2 and self.listed:
-            yield from _judge_marker(self.evidence, definition, topic)
+            yield from _check_marker(self.evidence, definition, topic)
             if topic.state == "resumable" or (topic.state == "reset_pending" and entry is None):
                 return
         elif self.listed:
-            yield from _judge_unexpected_marker(self.evidence, topic)
+            yield from _check_unexpected_marker(self.evidence, topic)
         if entry is None:
             yield finding(
                 "declared_topic_storage_missing",
@@ -302,17 +306,19 @@ class _Declared:
                 topic=name,
             )
             return
-        yield from _judge_names(self.evidence, topic)
+        yield from _check_file_names(self.evidence, topic)
         present = {
             partition
             for partition, files in topic.partitions.items()
             if files.logs and partition < definition.partitions
         }
         if len(present) < definition.partitions and self.listed:
-            yield from _missing_partitions(name, definition.partitions, present, self.budget)
+            yield from _report_missing_partitions(name, definition.partitions, present, self.budget)
 
 
-def _missing_partitions(name: str, count: int, present: set[int], budget: int) -> Iterable[Finding]:
+def _report_missing_partitions(
+    name: str, count: int, present: set[int], budget: int
+) -> Iterable[Finding]:
     """Report the lowest missing partitions.
 
     The loop is limited, because a manifest can declare up to 2^63-1 partitions
@@ -332,7 +338,7 @@ def _missing_partitions(name: str, count: int, present: set[int], budget: int) -
         )
 
 
-def _judge_names(evidence: Evidence, topic: TopicStorage) -> Iterable[Finding]:
+def _check_file_names(evidence: Evidence, topic: TopicStorage) -> Iterable[Finding]:
     """Check the names and types of the files in a topic directory, in order of their names.
 
     Source: docs/spec/manifest.md, section 4.2, item 4.
@@ -363,7 +369,7 @@ def _judge_names(evidence: Evidence, topic: TopicStorage) -> Iterable[Finding]:
                 topic=topic.name,
             )
         elif entry.kind in {FileKind.SEGMENT_LOG, FileKind.DELETED_LOG}:
-            for item in _judge_log(entry, topic.name, limit):
+            for item in _check_log_file(entry, topic.name, limit):
                 if item.code == "segment_id_out_of_range":
                     at_open.append(item)
                 else:
@@ -379,7 +385,8 @@ def _judge_names(evidence: Evidence, topic: TopicStorage) -> Iterable[Finding]:
     yield from at_open
 
 
-def _judge_log(entry: Entry, topic: str, limit: int | None) -> Iterable[Finding]:
+def _check_log_file(entry: Entry, topic: str, limit: int | None) -> Iterable[Finding]:
+    """Report a log file that has the wrong type, or a number that is out of range."""
     deleted = entry.kind is FileKind.DELETED_LOG
     partition = entry.partition if entry.partition is not None else 0
     facts: dict[str, object] = {"topic": topic, "partition": partition}
@@ -420,7 +427,7 @@ def _note_marker(evidence: Evidence, topic: TopicStorage) -> None:
     topic.marker_epoch, _ = _read_epoch(evidence, path)
 
 
-def _judge_unexpected_marker(evidence: Evidence, topic: TopicStorage) -> Iterable[Finding]:
+def _check_unexpected_marker(evidence: Evidence, topic: TopicStorage) -> Iterable[Finding]:
     """Report a truncation of a topic that, according to the manifest, was never truncated.
 
     The marker of such a topic never prevents startup (docs/spec/manifest.md, section 5.4). But it
@@ -446,38 +453,39 @@ def _judge_unexpected_marker(evidence: Evidence, topic: TopicStorage) -> Iterabl
         )
 
 
-def _judge_marker(
+def _check_marker(
     evidence: Evidence, definition: TopicDefinition, topic: TopicStorage
 ) -> Iterable[Finding]:
     """Check the lifecycle marker, and set the state of ``topic`` if a truncation is unfinished."""
     name, epoch = definition.name, definition.lifecycle_epoch
-    found, problem = _read_epoch(evidence, layout.topic_file(name, layout.LIFECYCLE_EPOCH))
+    marker_epoch, problem = _read_epoch(evidence, layout.topic_file(name, layout.LIFECYCLE_EPOCH))
     if problem is not None:
         yield problem
         return
-    topic.marker_epoch = found
-    if found == epoch:
+    topic.marker_epoch = marker_epoch
+    if marker_epoch == epoch:
         return
-    facts: dict[str, object] = {"topic": name, "epoch": epoch, "found": found}
-    if found is not None and found > epoch:
+    facts: dict[str, object] = {"topic": name, "epoch": epoch, "found": marker_epoch}
+    if marker_epoch is not None and marker_epoch > epoch:
         yield finding(
             "lifecycle_marker_ahead",
             layout.topic_file(name, layout.LIFECYCLE_EPOCH),
-            message=f"the lifecycle marker says epoch {found}, but the manifest says {epoch}",
+            message=f"the lifecycle marker says epoch {marker_epoch}, "
+            f"but the manifest says {epoch}",
             **facts,  # type: ignore[arg-type]
         )
         return
-    told = f"says epoch {found}" if found is not None else "is missing"
+    marker_text = f"says epoch {marker_epoch}" if marker_epoch is not None else "is missing"
     # The broker writes and syncs the temporary marker before the manifest. So the temporary marker
     # proves that the broker had decided to truncate the topic.
-    decided, hidden = _proves_decision(evidence, definition)
+    decided, no_permission = _proves_decision(evidence, definition)
     if decided and definition.revision > 1:
         topic.state = "resumable"
         yield finding(
             "truncation_resumable",
             name,
             message=f"the truncation to lifecycle epoch {epoch} is unfinished: the lifecycle "
-            f"marker {told}",
+            f"marker {marker_text}",
             **facts,  # type: ignore[arg-type]
         )
         return
@@ -495,8 +503,8 @@ def _judge_marker(
         "lifecycle_reset_pending",
         name,
         message=f"the manifest says lifecycle epoch {epoch}, but the lifecycle marker "
-        f"{name}/{layout.LIFECYCLE_EPOCH} {told}",
-        effect="unknown" if hidden else None,
+        f"{name}/{layout.LIFECYCLE_EPOCH} {marker_text}",
+        effect="unknown" if no_permission else None,
         **facts,  # type: ignore[arg-type]
     )
 
@@ -523,6 +531,7 @@ def _proves_decision(evidence: Evidence, definition: TopicDefinition) -> tuple[b
 
 
 def _read_epoch(evidence: Evidence, path: str) -> tuple[int | None, Finding | None]:
+    """Return the epoch in a lifecycle marker, or a finding. Both are ``None`` if it is absent."""
     entry = evidence.get(path)
     if entry is None:
         return None, None

@@ -98,7 +98,7 @@ def test_a_lost_partition_of_the_offsets_is_missing_and_not_older(logs):  # noqa
 
 @pytest.mark.parametrize("damage", [False, True])
 def test_a_committed_offset_proves_no_lower_bound(logs, history, damage):  # noqa: F811
-    """The offset may be from an earlier life of the topic."""
+    """The offset may be from an earlier epoch of the topic."""
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.commit_offsets("notify", "rides", {0: 30})
     swap(logs, history, "rides")  # it has 20 records
@@ -106,7 +106,7 @@ def test_a_committed_offset_proves_no_lower_bound(logs, history, damage):  # noq
         zero(logs / "rides" / layout.segment_log(0, 0), 2, 2)
     found = figures(assessed(logs))
     about_rides = {bound for (name, _), bound in found.items() if name == "rides"}
-    assert about_rides == {("unknown", None), *[("at_most", 11)] * damage}
+    assert about_rides == {("unknown", None), *[("at_least", 1)] * damage}  # the zeroed record
 
 
 @pytest.mark.parametrize("name", CONVERTED)

@@ -52,7 +52,7 @@ GENERATIONS: Final = {
     "undecoded": Generation("a build from before 15 December 2025", (_DELETIONS,)),
     "numbered": Generation("a build from before 20 January 2026", (_DELETIONS,)),
     "A": Generation(
-        "the original's 0.1.0 of December 2025, or a build of that time", (_DELETIONS,)
+        "upstream release 0.1.0 of December 2025, or a build of that time", (_DELETIONS,)
     ),
     "B": Generation("a build of January 2026", (_DELETIONS, _KEYS)),
     "unversioned 0": Generation("a build of January to April 2026", (_DELETIONS, _KEYS)),

@@ -64,6 +64,8 @@ nav:
           - docs/queries.md
           - docs/findings.md
           - docs/verdict-json.md
+          - docs/browser-reference.md
+          - case.json reference: docs/case-reference.md
       - Recovery:
           - docs/recovery-contract.md
           - docs/salvage-reference.md
@@ -74,6 +76,7 @@ nav:
           - docs/protocol.md
           - docs/embedding.md
           - SECURITY.md
+      - docs/client-reference.md
       - Versions:
           - docs/compatibility.md
           - docs/older-releases.md

@@ -7,13 +7,17 @@ from typing import Final
 
 from cursus import restore
 from cursus.console.terminal import counted, spanned
+from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.recovery.positions import UNPROVEN_NAME, UNPROVEN_RISK
 from cursus.formats.recovery.salvage_report import Difference, Report, Salvaged, SavedGroup
 from cursus.replay.finding_limits import listed
 from inspect_db.check.scrub_result import describe_choice
 from inspect_db.recovery.result import Missing, Topic
 
-_NO_TRACE: Final = "Other groups may be lost, and would read from the beginning"
+_NO_TRACE: Final = (
+    "The list of consumer groups could not be verified. A group that is not in the report will "
+    "read from the beginning"
+)
 
 
 def missing(
@@ -24,14 +28,14 @@ def missing(
     if sent.left_out:
         yield _left_out(report, sent, topics)
     if unknown:
-        text = f"It lacks the settings of {counted(len(unknown), 'topic')}"
+        text = f"The settings of {counted(len(unknown), 'topic')} could not be recovered"
         yield Missing("settings", len(unknown), text, tuple(unknown))
     yield from _groups(report, sent)
     if report.later_release:
-        text = "It lacks what only a later release stores, so keep the old directory"
+        text = "Keep the old directory: it has data that only a later upstream release can store"
         yield Missing("later_release", None, text, report.later_release)
     if report.unknown:
-        text = "Check that it has all topics and records that you expect"
+        text = "Check that the new directory has all topics and records that you expect"
         yield Missing("unknowable", None, text, report.unknown)
 
 
@@ -41,16 +45,19 @@ def _records(report: Report) -> Iterator[Missing]:
     if gaps := [(item, gap) for item in parts for gap in item.lost]:
         count = sum(gap.last - gap.first + 1 for _, gap in gaps)
         places = [f"{_name(it)}, {spanned('old offset', gap.first, gap.last)}" for it, gap in gaps]
-        text = f"It lacks the records of {counted(count, 'offset')}, so later ones move down"
+        text = (
+            f"The records at {counted(count, 'offset')} could not be recovered. Later records now "
+            "have lower offsets"
+        )
         yield Missing("lost", count, text, tuple(places))
     if signs := tuple(dict.fromkeys(text for it in parts for text in _signs(it, report))):
-        text = f"It may lack {'more ' * bool(gaps)}records"
+        text = f"{'More records' if gaps else 'Records'} may be missing"
         if count := sum(item.unresolved for item in parts):
-            text += f", such as {count:,} in the salvage's folder undecided"
+            text += f", such as {count:,} whose transaction is undecided (saved in undecided/)"
         yield Missing("possibly_lost", None, text, signs)
     if count := sum(item.doubtful + item.conflicting for item in parts):
         files = (path for it in parts for path in (it.doubtful_file, it.conflicting_file) if path)
-        text = f"Only the salvage has {counted(count, 'record')} that may be wrong"
+        text = f"Left out {counted(count, 'possibly corrupt record')}, which the salvage keeps"
         yield Missing("doubtful", count, text, tuple(files))
     others = {(it.topic, it.partition): it.differing_file for it in parts}
     if kept := [
@@ -58,7 +65,7 @@ def _records(report: Report) -> Iterator[Missing]:
         for it in report.differences
         if not it.replaced
     ]:
-        text = f"It has {counted(len(kept), 'record')} that may be wrong, because a backup differs"
+        text = f"{counted(len(kept), 'record')} may be wrong, because a backup has another version"
         yield Missing("differing", len(kept), text, tuple(kept))
 
 
@@ -71,9 +78,9 @@ def _left_out(report: Report, sent: restore.Plan, topics: Sequence[Topic]) -> Mi
         "group": len({it.group for it in report.groups} - {it.group for it in sent.groups}),
     }
     what = " and ".join(counted(n, noun) for noun, n in lacking.items() if n) or "some data"
-    text = f"It leaves out {what}, which the salvage keeps"
+    text = f"Left out {what}, which the salvage keeps"
     if lacking["record"]:
-        text += " (repeat with a backup in --fill-from to close the gap before them)"
+        text += ". A backup in --fill-from may have the missing records before them"
     return Missing("left_out", sum(lacking.values()), text, tuple(sent.left_out))
 
 
@@ -85,7 +92,7 @@ def _groups(report: Report, sent: restore.Plan) -> Iterator[Missing]:
         earlier = {item.group for item in sent.dated}
         text = _about_offsets([item.group for item in inexact], earlier)
         if sent.unproven:
-            text += f" ({UNPROVEN_NAME} repeats less, but {UNPROVEN_RISK})"
+            text += f". With {UNPROVEN_NAME}, groups reprocess less, but it {UNPROVEN_RISK}"
         yield Missing("positions", len(inexact), text, tuple(_reasons(inexact)))
     if report.groups_missing or not (inexact or report.has_all_positions):
         why = {report.groups_missing} - {item.doubt for item in inexact}
@@ -94,15 +101,19 @@ def _groups(report: Report, sent: restore.Plan) -> Iterator[Missing]:
 
 def _about_offsets(inexact: Sequence[str], earlier: Collection[str]) -> str:
     """``earlier`` of the ``inexact`` groups can continue from an earlier commit."""
+    unknown = [name for name in inexact if name not in earlier]
     fates = {
-        "may repeat records": [name for name in inexact if name in earlier],
-        "must read everything again": [name for name in inexact if name not in earlier],
+        "may reprocess records": [name for name in inexact if name in earlier],
+        "will read from the beginning": [name for name in unknown if name != DEFAULT_GROUP],
     }
-    return ", and ".join(
+    named = ", and ".join(
         f"{counted(len(names), 'group')} {fate} ({listed(names)})"
         for fate, names in fates.items()
         if names
     )
+    # The broker creates this group itself, so most applications have never heard of it.
+    built_in = f'If a consumer uses the built-in "{DEFAULT_GROUP}", it will read from the beginning'
+    return ". ".join(filter(None, (named, built_in * (DEFAULT_GROUP in unknown))))
 
 
 def _reasons(groups: Sequence[SavedGroup]) -> Iterator[str]:

@@ -175,7 +175,7 @@ class PrivateBroker:
         place = os.path.dirname(os.path.dirname(self._workshop.log_dir))
         return Failure(
             f"the private broker {what}: {cause}. The recovery was working in {place}, and has "
-            "changed nothing. Correct the cause, or choose another place with -o, and repeat it"
+            "changed nothing. Correct the cause, or choose another path with -o, and rerun it"
         )
 
     def client(self) -> Client:

@@ -70,7 +70,7 @@ class Request:
             raise Failure(
                 f"{parent} has {mib(room.free)} free, but the recovery needs about {mib(size)}, "
                 f"and it runs a broker there, which keeps {mib(reserve)} free "
-                "(storage_min_free_bytes and storage_min_free_percent). Free some space, or name "
+                "(storage_min_free_bytes and storage_min_free_percent). Free some space, or choose "
                 "another disk with -o"
             )
 
@@ -78,7 +78,7 @@ class Request:
 def require_outside(path: str, evidence: str) -> None:
     """Raise :class:`Failure` if ``path`` is in the directory ``evidence``."""
     if is_inside(path, evidence):
-        raise Failure(f"nothing may be written in {evidence}; name a place outside it with -o")
+        raise Failure(f"nothing may be written in {evidence}; choose a path outside it with -o")
 
 
 def size_needed(source: sources.Source) -> int:

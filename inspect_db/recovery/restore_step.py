@@ -42,8 +42,8 @@ async def fill(
         raise Failure("; ".join(error.args)) from error
     except CursusError as error:
         raise Failure(
-            f"the private broker refused: {error.message}. If a limit is the cause, --config gives "
-            "it the limits of your broker"
+            f"the private broker rejected a request: {error.message}. If a limit is the cause, "
+            "--config gives it the limits of your broker"
         ) from error
     finally:
         # The folder will be removed, so the work need not tidy up on the broker.

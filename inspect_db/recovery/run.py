@@ -37,6 +37,7 @@ from inspect_db.recovery.result import Result
 from inspect_db.recovery.summary import EXAMPLE, screen
 from inspect_db.recovery.work_dir import Workshop, taken, workshop, write
 from inspect_db.salvage import salvage_with_report
+from inspect_db.salvage.backfill import MAY_HAVE_EXPIRED
 
 
 def recover(request: Request) -> Result:
@@ -209,13 +210,18 @@ def _again(request: Request, expect: str | None) -> str:
 def _notes(report: Report, sent: restore.Plan) -> Iterator[str]:
     """The warnings of the salvage come first, because the screen shows only a few notes."""
     if report.about_manifest:
-        yield "without the manifest, a lost topic that no copy has would leave no trace"
+        yield (
+            "the manifest is unreadable, so the list of topics comes from the files and the "
+            "backups. Check that it is complete"
+        )
     # The result says these things in other members.
     said = {*report.borrowed, *report.about_groups, *sent.lacks}
     yield from (text for text in reversed(report.notes) if text not in said)
     for item in report.partitions:
         name = f"{item.topic} partition {item.partition}"
-        yield from (f"{name}: {text}" for text in item.unfilled)
+        # Expired records are no loss, so an unused backup of them is worth no note.
+        unfilled = (it for it in item.unfilled if item.lost or not it.endswith(MAY_HAVE_EXPIRED))
+        yield from (f"{name}: {text}" for text in unfilled)
         yield from (f"{name}: {text}" for text in describe_repairs(item))
         for part in item.filled:
             yield f"{name}: {spanned('offset', part.first, part.last)} came from {part.origin}"
@@ -236,10 +242,12 @@ def _steps(
     in_use: bool,
 ) -> Iterator[Step]:
     if source.kind == "topic":
-        yield Step("This is only one topic, so it must not replace a log directory.")
+        yield Step("Do not replace a log directory with this one. It has only one topic.")
         return
     if in_use:
-        text = "A broker was using the source, so this was only a rehearsal. Recover again."
+        text = (
+            "Run the recovery again. A broker was using the source, so this was only a rehearsal."
+        )
         yield from (cutover.STOP, Step(text, _again(request, request.expect)))
         return
     steps = cutover.list_steps(

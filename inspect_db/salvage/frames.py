@@ -400,7 +400,7 @@ def _has_surplus(scan: SegmentScan) -> bool:
 
 
 def _changed(ref: SegmentRef) -> Failure:
-    return Failure(f"{ref.path} changed while it was being read; stop the broker, or use a copy")
+    return Failure(f"{ref.path} changed while it was being read; stop the broker, or use a backup")
 
 
 def _holes(frames: Stretches, size: int) -> Iterator[tuple[int, int, int]]:

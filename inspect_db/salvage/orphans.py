@@ -200,7 +200,7 @@ def _caveat(plan: Plan, folder: str, topic: str) -> str | None:
     if storage is None or storage.state == "undeclared":
         return f'They belong to "{topic}", which the manifest does not declare.'
     if not storage.directory:
-        return f'The topic "{topic}" has no folder, so this one was probably renamed.'
+        return f'The topic "{topic}" has no directory, so this one was probably renamed.'
     if storage.state != "live":
         return f'A truncation of "{topic}" is unfinished.'
     if topic in names(in_doubt(select_faults(plan.findings), plan)):

@@ -360,7 +360,7 @@ class PartitionSalvage:
         if count := self._decisions.unresolved:
             self._problem(f"neither a marker nor the journal decides {counted(count, 'record')}")
         if self._decisions.lacks_records():
-            self._problem("the log lacks records of a commit that the journal has decided")
+            self._problem("the log is missing records of a commit that the journal has decided")
         if count := int(self._log.good["size"][self._log.good["estimated"]].sum()):
             self._problem(
                 f"an unknown number of records are lost, so {counted(count, 'later record')} can "
@@ -374,18 +374,20 @@ class PartitionSalvage:
         if end > self._log.end:
             self._problem(f"the log ends at offset {self._log.end}, but {source} implies {end}")
         elif not any(gap.is_loss for gap in self._log.gaps) and (ahead := self._producers_ahead()):
-            self._problem(f"the log lacks the last records of the producers {listed(ahead)}")
+            self._problem(f"the log is missing the last records of the producers {listed(ahead)}")
 
     def _check_lost_keys(self) -> None:
         log = self._log
         for item in log.lost_keys:
             if not item.restored:
-                self._problem(f"it lacks {describe_loss(item)}, because {item.reason}")
+                self._problem(f"the log is missing {describe_loss(item)}, because {item.reason}")
         # The loss may also have hit values that no backup has, and compaction hides that.
         if log.lost_keys and any(
             gap.reason == "compacted" and gap.last >= log.witnessed_end for gap in log.gaps
         ):
-            self._problem("it has lost keys, so it may also lack values newer than the backup")
+            self._problem(
+                "the log has lost keys, so it may also be missing values newer than the backup"
+            )
 
     def _producers_ahead(self) -> list[str]:
         checkpoint = self._checked.producers.checkpoint if self._checked else None

@@ -36,7 +36,7 @@ _TEXT_FIELDS: Final = ("payload", "key", "event_type", "metadata", "producer_id"
 _INTERNAL: Final = layout.INTERNAL_TOPIC
 _UNLESS_DOUBTFUL: Final = (
     " (but if the transaction journal contradicts this record, consumers do not get it, and only "
-    "the salvage's folder doubtful has it)"
+    "doubtful/ in the salvage has it)"
 )
 _OTHER_HISTORY: Final = "the directory may have been restored or recovered since the backup"
 

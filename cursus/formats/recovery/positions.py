@@ -35,7 +35,7 @@ ALL_NAME: Final = "positions-all.json"
 #: Commits that may be from an earlier life of their topic, and the sentence that must go with them.
 UNPROVEN_NAME: Final = "unproven-positions.json"
 UNPROVEN_RISK: Final = (
-    "skips records for good if the topic was truncated or created again since, or if its files "
+    "skips records permanently if the topic was truncated or created again since, or if its files "
     "are from before a truncation"
 )
 
@@ -83,7 +83,7 @@ def warn_of_new_records(
     which = "it" if len(topics) == 1 else "one of them"
     return (
         f"Groups had read beyond the end of {listed(topics)}. If producers may have written to "
-        f"{which} since the loss, these offsets skip the new records. Then {remedy}"
+        f"{which} since the loss, these offsets skip the new records. In that case, {remedy}"
     )
 
 

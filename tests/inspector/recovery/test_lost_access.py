@@ -194,10 +194,10 @@ def test_a_result_that_is_too_long_ends_with_the_access_and_the_lost_records():
         **dict.fromkeys(("topics", "groups", "open_topics", "notes"), ()),
         complete=False,
         records=1,
-        missing=(Missing("lost", 7, "It lacks the records of 7 offsets"),),
+        missing=(Missing("lost", 7, "7 offsets could not be recovered"),),
         steps=(Step("Wait."),) * 30,
         access=(Risk("pay", "wider_access", True, ("the backup",)),),
     )
     first, *_, repeated, last = screen(result)
     assert first == repeated == 'ACCESS WIDENS: "pay" will admit clients that the backup denies.'
-    assert last == "RECOVERED, BUT SOMETHING IS MISSING. It lacks the records of 7 offsets."
+    assert last == "RECOVERED, BUT SOMETHING IS MISSING. 7 offsets could not be recovered."

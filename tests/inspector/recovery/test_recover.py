@@ -145,15 +145,16 @@ def test_a_damaged_directory_is_recovered_whatever_the_environment_says(
             decoy.accept()
 
     assert (status, errors) == (3, "")
-    # Whether the screen has room for the details depends on the length of the paths.
     assert said.startswith(
         f"RECOVERED, BUT SOMETHING IS MISSING: {out}/new\n"
-        "It has 41 records, 1 snapshot, 4 topics and 4 groups.\n"
-        "It lacks the records of 3 offsets, so later ones move down"
+        "Recovered 41 application records, 1 snapshot, 4 topics and 4 groups.\n"
+        "The records at 3 offsets could not be recovered. Later records now have lower offsets.\n"
+        "  orders partition 0, old offsets 10 to 12\n"
     )
     missing = json.loads((out / "new-report.json").read_bytes())["missing"]
     assert missing[0]["details"] == ["orders partition 0, old offsets 10 to 12"]
-    assert "Producer and transactional IDs begin anew" in said
+    assert "Producer sequence numbers and transaction epochs restart" in said
+    assert "5. Restore the consumer offsets before you start any consumer.\n   Check" in said
     assert f"cursus replace --log-dir {source} --with {out}/new --archive" in said
     assert f"reset --broker 127.0.0.1:7001 --from {out}/new-salvage/positions.json" in said
     assert "--token-file" in said
@@ -281,9 +282,10 @@ def test_a_backup_from_before_a_recovery_does_not_open_a_topic(recover, source, 
 def test_the_offsets_of_a_backup_get_a_step(recover, source, original, out):
     shutil.rmtree(source / layout.INTERNAL_TOPIC)
     said = recover("--fill-from", original)[1]
-    assert '1 group may repeat records ("mail")' in said
+    assert said.startswith("RECOVERED, BUT CHECK THE CONSUMER OFFSETS")
+    assert 'No lost records detected.\n1 group may reprocess records ("mail")' in said
     assert "backup. If you have since deleted a group, first remove it from the file." in said
-    assert "1-2. Done, if applications and broker are stopped.\n3. Archive and replace" in said
+    assert "are stopped. Continue with step 3.\n3. Archive and replace" in said
     steps = json.loads((out / "new-report.json").read_bytes())["steps"]
     (words,) = (shlex.split(step["command"]) for step in steps if step["owner"])
     saved = json.loads(Path(words[words.index("--from") + 1]).read_bytes())["positions"]
@@ -296,8 +298,8 @@ def test_events_after_a_lost_one_are_counted_as_missing(recover, source):
     data = log.read_bytes()
     log.write_bytes(bytes(len(data) // 2) + data[len(data) // 2 :])
     status, said, _ = recover()
-    assert (status, "It has 42 records, 4 topics" in said) == (3, True)
-    assert "leaves out 1 record and 1 snapshot, which the salvage keeps" in said
+    assert (status, "Recovered 42 application records, 4 topics" in said) == (3, True)
+    assert "Left out 1 record and 1 snapshot, which the salvage keeps" in said
 
 
 @pytest.mark.full_size
@@ -330,7 +332,7 @@ def test_storage_of_an_older_release(name, recover, out):
 @pytest.mark.full_size
 def test_what_must_not_replace_a_directory_gets_no_such_step(recover, source, out):
     said = recover(of=source / "orders", to=out / "one")[1]
-    assert ("It has 40 records" in said, "cursus replace" in said) == (True, False)
+    assert ("Recovered 40 app" in said, "cursus replace" in said) == (True, False)
     with RunningBroker(source):
         status, said, _ = recover()
     assert (status, "only a rehearsal" in said, "cursus replace" in said) == (3, True, False)
@@ -471,7 +473,7 @@ def test_an_interrupted_run_leaves_no_broker_and_is_repeated(moment, how, recove
     )
     assert ended.returncode == (-how if how == signal.SIGKILL else 128 + how)
     assert "Traceback" not in ended.stderr
-    assert how != signal.SIGINT or "repeat the command" in ended.stderr
+    assert how != signal.SIGINT or "rerun the command" in ended.stderr
     assert (out / "new").exists() == (moment[1] == "empty")
     assert how == signal.SIGKILL or not os.listdir(out)
     until = time.monotonic() + 120

@@ -334,8 +334,8 @@ def test_a_group_without_its_last_commit_is_named(ledger, logs, capsys):
     assert run(["salvage", str(logs), "-o", f"{logs}-out"]) == 0
     *said, last = capsys.readouterr().err.splitlines()
     assert "complete" not in last
-    assert "not the positions of" in last
-    assert any("no positions are saved" in line and "map" in line for line in said)
+    assert "not the consumer offsets of" in last
+    assert any("no consumer offsets are saved" in line and "map" in line for line in said)
     report, _ = save(logs)
     assert (positions(report).get("map"), positions(report)["billing"]) == (None, 31)
     assert positions(save(logs, ledger.root / "logs")[0]) == ledger.read

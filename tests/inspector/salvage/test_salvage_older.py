@@ -44,7 +44,7 @@ def test_the_salvage_equals_the_ledger(name, tmp_path, capsys):
 
     assert any(it.startswith("an older release wrote this storage") for it in said.splitlines()[:2])
     assert status == (0 if name in WITH_MANIFEST else 3)
-    assert said.splitlines()[-1].startswith("complete" if not status else "no sign of loss")
+    assert said.splitlines()[-1].startswith("complete" if not status else "no data loss detected")
     assert ("the old release kept no" in said) == bool(status)
     assert ("never stored: the keys" in said) == (name in WITHOUT_KEYS | {"mar-up-to-aug18"})
     assert not report.losses
@@ -188,7 +188,7 @@ def test_a_missing_segment_is_a_loss(name, gone, partition, tmp_path, capsys):
     logs = unpacked(name, tmp_path)
     (logs / gone).unlink()
     assert run(["salvage", str(logs), "-o", str(tmp_path / "saved")]) == 3
-    assert "no sign of loss" not in capsys.readouterr().err
+    assert "no data loss detected" not in capsys.readouterr().err
     report = salvage_report.decode((tmp_path / "saved/salvage.json").read_bytes())
     assert [(item.topic, item.partition) for item in report.losses] == [partition]
 

@@ -364,8 +364,8 @@ def test_a_recovery_says_what_it_has_chosen(logs, monday, tmp_path, capsys):
     assert run(words) == 3
     text = " ".join(capsys.readouterr().out.split())
     assert "RECOVERED, BUT RECORDS MAY BE WRONG" in text
-    assert "replaced 1 damaged record" in text
-    assert "brought back 2 lost keys" in text
+    assert "Replaced 1 damaged record" in text
+    assert "Restored 2 keys" in text
     (kept,) = json.loads((tmp_path / "new-report.json").read_text())["missing"]
     assert (kept["kind"], kept["count"]) == ("differing", 1)
     assert "old offset 109 differs" in kept["details"][0]

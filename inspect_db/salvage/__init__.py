@@ -1,12 +1,13 @@
-"""Save every readable record as a line that ``cursus restore`` can send again.
+"""Save every readable record of a log directory as JSON lines that ``cursus restore`` can send.
 
-A salvage holds what a recovered broker would serve, and also records that no broker reads: those
-after a damaged part of a file, in deleted segments and in older formats. It is complete only if
-nothing in the directory shows a loss. Nothing is written to the log directory.
+The ``salvage`` and ``recover`` commands write such a *salvage*, and ``verdict`` previews one. It
+holds what a recovered broker would serve, and also records that no broker reads: those after a
+damaged part of a file, in deleted segments and in older formats. It is complete only if nothing in
+the directory shows a loss. Nothing is written to the log directory.
 
 Start with ``directory``. For each partition, ``log`` finds the records and gaps, ``backfill`` fills
-gaps from backups, and ``partition`` writes the lines. ``positions`` decides which consumer offsets
-are provably exact.
+gaps from backups, ``scrub`` compares the records with the backups, and ``partition`` writes the
+lines. ``positions`` decides which consumer offsets are provably exact.
 
 Source: docs/spec/runbook.md, "Clean bootstrap", step 4; docs/spec/segments.md, section 13.
 """

@@ -1,7 +1,9 @@
-"""Turn a stretch of ordinary records into lines, without a Python call for each record.
+"""Read long runs of records as NumPy columns, without a Python call for each record.
 
-``frames.read`` and ``PartitionSalvage`` define the result, one record at a time. They also handle
-every stretch that this module declines: short ones, and those in later formats.
+This is the fast path of ``partition``, which writes a salvage's JSON lines. It works on *extents*:
+byte ranges of a segment that hold consecutive offsets (see ``extents``). ``frames.read`` and
+``PartitionSalvage`` define the result, one record at a time. They also handle every extent that
+this module declines: short ones, and those in later formats.
 """
 
 from __future__ import annotations
@@ -26,19 +28,19 @@ from cursus.formats.segment.columns import (
     record_prefix,
 )
 from cursus.formats.segment.text_column import Mask, TextColumn
-from inspect_db.salvage.extents import Stretch, Stretches
+from inspect_db.salvage.extents import Extent, Extents
 from inspect_db.salvage.frames import Segment
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.transactions import Entry
 
 #: Below this number of records, columns are slower than single records.
-FEWEST: Final = 64
-#: Number of short stretches between two reports of progress.
-_PART: Final = 1000
+MIN_COLUMN_RECORDS: Final = 64
+#: Number of short extents between two reports of progress.
+_EXTENTS_PER_GROUP: Final = 1000
 
 
-def columns_of(segment: Segment, row: Stretch) -> RecordColumns | None:
-    """The records of a stretch, ordered by offset, or ``None`` if they must be read one by one."""
+def read_sorted_columns(segment: Segment, row: Extent) -> RecordColumns | None:
+    """The records of an extent, ordered by offset, or ``None`` if they must be read one by one."""
     if (columns := decode_columns(segment, row)) is None:
         return None
     wanted = np.arange(row.size, dtype=np.uint64) + np.uint64(row.offset)
@@ -47,55 +49,69 @@ def columns_of(segment: Segment, row: Stretch) -> RecordColumns | None:
     return columns if np.array_equal(columns.offset, wanted) else None
 
 
-def decode_columns(segment: Segment, row: Stretch) -> RecordColumns | None:
-    """Like :func:`columns_of`, but in the order of the file, and with any offsets."""
+def decode_columns(segment: Segment, row: Extent) -> RecordColumns | None:
+    """Like :func:`read_sorted_columns`, but in the order of the file, and with any offsets."""
     with segment.evidence.open(segment.ref.path) as source:
         buffer = bytearray(source.pread(row.length, row.position))
     filled, topic, partition = len(buffer), os.fsencode(segment.ref.topic), segment.ref.partition
-    layout, prefix, least = None, record_prefix(topic, partition), MIN_RECORD_BYTES
+    layout, prefix, min_frame_bytes = None, record_prefix(topic, partition), MIN_RECORD_BYTES
     if buffer[4:8] != MAGIC:
         layouts = (
             older_records.UNVERSIONED if segment.ref.number is None else older_records.NUMBERED
         )
         first = bytes(buffer[4 : 4 + int.from_bytes(buffer[:4])])
-        if (found := older_records.decode(first, topic, partition, layouts)) is None:
+        if (decoded := older_records.decode(first, topic, partition, layouts)) is None:
             return None
-        layout, prefix, least = found[0], prefix[4:], older_records.MIN_OLDER_BYTES
+        layout, prefix, min_frame_bytes = decoded[0], prefix[4:], older_records.MIN_OLDER_BYTES
     buffer += bytes(SLACK)
-    data, usual = np.frombuffer(buffer, np.uint8), row.length // row.size
-    walked = walk(buffer, data, filled, record_prefix=prefix, frame_bytes=usual, least=least)
+    data, mean_frame_bytes = np.frombuffer(buffer, np.uint8), row.length // row.size
+    walked = walk(
+        buffer,
+        data,
+        filled,
+        record_prefix=prefix,
+        frame_bytes=mean_frame_bytes,
+        least=min_frame_bytes,
+    )
     starts = walked.starts
     if len(starts) != row.size or walked.stop != row.length:
         return None
-    place = (data, starts, np.diff(starts, append=walked.stop), starts + row.position)
+    frame_arguments = (data, starts, np.diff(starts, append=walked.stop), starts + row.position)
     if layout is None:
-        columns, alike = decode_frames(*place, prefix)
+        columns, is_uniform = decode_frames(*frame_arguments, prefix)
     else:
-        columns, alike = decode_older(*place, prefix, layout, row.offset), True
-    return columns if alike else None
+        columns, is_uniform = decode_older(*frame_arguments, prefix, layout, row.offset), True
+    return columns if is_uniform else None
 
 
-def parts(rows: Stretches) -> Iterator[tuple[Stretches, Stretch | None]]:
-    """Divide the good stretches of a log. A long one is a whole part, and also the second item.
+def group_extents(rows: Extents) -> Iterator[tuple[Extents, Extent | None]]:
+    """Split the extents of a log into groups, and yield ``(group, long_extent)``.
 
-    A long stretch shares no offset with another one.
+    A long extent is a group by itself, and shares no offset with another extent. For a group of
+    short extents, ``long_extent`` is ``None``.
     """
-    long = np.flatnonzero(rows["size"] >= FEWEST)
+    long = np.flatnonzero(rows["size"] >= MIN_COLUMN_RECORDS)
     # Copies of one offset must stay in one part. The other cuts only serve the progress bar.
     new = np.flatnonzero(rows["offset"][1:] != rows["offset"][:-1]) + 1
-    for part in np.split(rows, np.unique(np.r_[long, long + 1, new[_PART::_PART]])):
-        is_long = len(part) == 1 and part["size"][0] >= FEWEST
-        yield part, Stretch._make(part[0].tolist()) if is_long else None
+    for part in np.split(
+        rows, np.unique(np.r_[long, long + 1, new[_EXTENTS_PER_GROUP::_EXTENTS_PER_GROUP]])
+    ):
+        is_long = len(part) == 1 and part["size"][0] >= MIN_COLUMN_RECORDS
+        yield part, Extent._make(part[0].tolist()) if is_long else None
 
 
-def last_of_keys(log: Log) -> Iterator[tuple[Record, int]]:
+def read_last_of_keys(log: Log) -> Iterator[tuple[Record, int]]:
     """The good records, each with the number of records of its key that it stands for.
 
-    A long stretch gives only the last record of each key, in the order in which the keys appear.
+    A long extent gives only the last record of each key, in the order in which the keys appear.
     """
-    for rows, row in parts(log.good):
-        plain = row and not row.transactional
-        if not (row and plain and (columns := columns_of(log.segments[row.segment], row))):
+    for rows, row in group_extents(log.good):
+        is_non_transactional = row and not row.transactional
+        if not (
+            row
+            and is_non_transactional
+            and (columns := read_sorted_columns(log.segments[row.segment], row))
+        ):
             yield from ((record, 1) for _, record in log.records(rows))
             continue
         _, codes = columns.key.distinct()
@@ -109,8 +125,8 @@ def transaction_entries(log: Log) -> Iterator[Entry]:
 
     The first record of a run may stand for the others, because the same marker follows them all.
     """
-    for rows, row in parts(log.good[log.good["transactional"]]):
-        if row and (columns := columns_of(log.segments[row.segment], row)):
+    for rows, row in group_extents(log.good[log.good["transactional"]]):
+        if row and (columns := read_sorted_columns(log.segments[row.segment], row)):
             chosen = np.flatnonzero(in_transactions(columns) | columns.transaction_marker.present)
             heads, keys = columns.transaction_runs(chosen)
             kinds, codes = columns.transaction_marker.rows(chosen[heads]).distinct()
@@ -126,39 +142,40 @@ def transaction_entries(log: Log) -> Iterator[Entry]:
 
 
 def in_transactions(columns: RecordColumns) -> Mask:
-    """Which records need a decision?"""
+    """Mark the records that belong to a transaction."""
     return columns.transactional_id.present | columns.transaction_state.present
 
 
-def marker_offsets(log: Log, rows: Stretches) -> NDArray[np.uint64]:
-    """The offsets of the markers in ``rows``, which are some of the good stretches."""
-    found = [np.empty(0, np.uint64)]
-    for part, row in parts(rows[rows["markers"] > 0]):
-        if row and (columns := columns_of(log.segments[row.segment], row)):
-            found.append(columns.offset[columns.transaction_marker.present])
+def marker_offsets(log: Log, rows: Extents) -> NDArray[np.uint64]:
+    """The offsets of the markers in ``rows``, which are some of the good extents."""
+    arrays = [np.empty(0, np.uint64)]
+    for part, row in group_extents(rows[rows["markers"] > 0]):
+        if row and (columns := read_sorted_columns(log.segments[row.segment], row)):
+            arrays.append(columns.offset[columns.transaction_marker.present])
         else:
             offsets = (it.offset for _, it in log.records(part) if it.transaction_marker)
-            found.append(np.fromiter(offsets, np.uint64))
-    return np.concatenate(found)
+            arrays.append(np.fromiter(offsets, np.uint64))
+    return np.concatenate(arrays)
 
 
-def lines(columns: RecordColumns, topic: str, partition: int, *, offsets: bool) -> bytes:
-    """The lines of all records. Without ``offsets``, they have no offset."""
+def encode_lines(columns: RecordColumns, topic: str, partition: int, *, offsets: bool) -> bytes:
+    """Encode all records as JSON lines. If ``offsets`` is false, the lines have no offset."""
     fields = (
-        _data(columns.payload),
+        _to_json_values(columns.payload),
         repeat(topic),
         repeat(partition),
         columns.offset.tolist() if offsets else repeat(None),
-        _data(columns.key),
-        _data(columns.event_type),
+        _to_json_values(columns.key),
+        _to_json_values(columns.event_type),
         columns.schema_version.tolist(),
         columns.aggregate_version.tolist(),
-        _data(columns.metadata),
+        _to_json_values(columns.metadata),
     )
     return jsonl.encode_all(list(map(jsonl.RecordLine, *fields)))
 
 
-def _data(column: TextColumn) -> list[jsonl.Data]:
+def _to_json_values(column: TextColumn) -> list[jsonl.Data]:
+    """Convert a column to JSON values: text, or Base64 for bytes that are not UTF-8."""
     if column.all_empty:
         return [""] * len(column)
     values = column.values()
@@ -168,7 +185,7 @@ def _data(column: TextColumn) -> list[jsonl.Data]:
         return list(map(jsonl.data, values))
 
 
-def highest(
+def find_highest_by_name(
     names: TextColumn, *numbers: NDArray[np.uint64] | NDArray[np.int64]
 ) -> Iterator[tuple[bytes, tuple[int, ...]]]:
     """For each name, the highest tuple of ``numbers`` whose last number is not 0."""

@@ -1,4 +1,8 @@
-"""The copies from which a salvage can take what its directory has lost."""
+"""Open the backups from which a salvage or a verdict can take what a log directory has lost.
+
+Most are passed with ``--fill-from``. Two kinds lie inside the log directory itself: files that a
+log rotation tool has renamed, and a topic directory that somebody has copied under another name.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +33,10 @@ from inspect_db.salvage.log import Log
 class Copy:
     """A backup of the log directory, or of one of its topics. ``name`` is its absolute path.
 
-    Without a ``source``, it is inside the directory. It is then the left-over ``folder`` under the
-    name ``topic`` that its records have, or else the directory itself with rotated files in the
-    place of their logs.
+    ``evidence`` reads its files, and ``plan`` is the result of the startup check on them. A backup
+    without a ``source`` is inside the log directory. It is then the subdirectory ``folder``, read
+    under the name ``topic`` that its records have, or else the log directory itself with rotated
+    files in place of their logs.
     """
 
     name: str
@@ -43,25 +48,27 @@ class Copy:
 
     @property
     def is_rotated(self) -> bool:
-        """Did the broker itself write these files? Then they cannot have another history."""
+        """Is this a view of rotated files? The broker wrote them, so they share its history."""
         return self.source is None and self.folder is None
 
     def log(self, key: PartitionKey) -> Log:
-        """The first pass over one of its partitions."""
+        """Locate the records of one of the backup's partitions."""
         return Log(self.evidence, self.plan, key, self.plan.manifest.by_name.get(key[0]))
 
     @cached_property
     def changed_ns(self) -> int:
-        """The time of the last change to a file. Reading a copy can create its locks."""
+        """The time of the last change to a file. Reading a backup can create its locks."""
         files = (item for item in self.evidence.entries if item.type == "file")
         data = (item for item in files if layout.file_class(item.kind) is not layout.FileClass.LOCK)
         return max((item.mtime_ns for item in data), default=0)
 
     @property
     def date(self) -> str:
-        """The day of that change in UTC, such as ``2026-12-20``."""
-        moment = timestamps.from_unix_ns(self.changed_ns)
-        return timestamps.canonical(moment)[:10] if timestamps.is_writable(moment) else "undated"
+        """The day of the last change in UTC, such as ``2026-12-20``."""
+        timestamp = timestamps.from_unix_ns(self.changed_ns)
+        return (
+            timestamps.canonical(timestamp)[:10] if timestamps.is_writable(timestamp) else "undated"
+        )
 
     @property
     def label(self) -> str:
@@ -73,43 +80,55 @@ class Copy:
 def opened_copies(
     paths: Sequence[str], evidence: Evidence, plan: Plan
 ) -> Iterator[tuple[Copy, ...]]:
-    """Open the rotated files, the named copies and the copied folders. Raises :class:`Failure`."""
+    """Open rotated files, the backups at ``paths``, and copied topic directories.
+
+    Raises :class:`Failure`.
+    """
     with ExitStack() as stack:
-        found = [Copy(*item) for item in stack.enter_context(rotated(evidence, plan))]
+        backups = [Copy(*item) for item in stack.enter_context(rotated(evidence, plan))]
         for path in dict.fromkeys(paths):
             source = stack.enter_context(sources.opened(path))
-            found.append(Copy(source.name, *stack.enter_context(examined(source.files())), source))
-            require_whole(source.name, found[-1].plan)
-        yield (*found, *copied_folders(evidence, plan))
+            backups.append(
+                Copy(source.name, *stack.enter_context(examined(source.files())), source)
+            )
+            reject_interrupted_replace(source.name, backups[-1].plan)
+        yield (*backups, *copied_folders(evidence, plan))
 
 
 def copied_folders(evidence: Evidence, plan: Plan) -> Iterator[Copy]:
-    """The undeclared folders whose records name another topic, as after ``cp -a a a.bak``.
+    """The undeclared directories whose records name another topic, as after ``cp -a a a.bak``.
 
     Each is read without the directory's manifest, which would pass for a proof about the copy.
     """
-    named = find_foreign_folders(plan)
-    for (folder, _), found in plan.partitions.items():
-        # After damage, a scan looks only for records with the name of the folder.
-        if found.log.damaged and folder in plan.topics.undeclared and folder not in named:
-            named[folder] = topic_in(evidence, folder) or folder
-    declared = declared_topics(evidence, plan) if named else None
-    for folder, topic in sorted(named.items()):
+    topic_by_folder = find_foreign_folders(plan)
+    for (folder, _), partition in plan.partitions.items():
+        # After damage, a scan looks only for records with the name of the directory.
+        if (
+            partition.log.damaged
+            and folder in plan.topics.undeclared
+            and folder not in topic_by_folder
+        ):
+            topic_by_folder[folder] = topic_in(evidence, folder) or folder
+    declared = declared_topics(evidence, plan) if topic_by_folder else None
+    for folder, topic in sorted(topic_by_folder.items()):
         if folder in {topic, layout.INTERNAL_TOPIC, *(declared or ())}:
             continue
-        # Without a manifest, only the original beside it shows that a folder is a spare one.
-        has_original = topic in plan.topics.topics and topic not in named
+        # Without a manifest, only the original beside it shows that a directory is a spare one.
+        has_original = topic in plan.topics.topics and topic not in topic_by_folder
         if not layout.is_topic_name(topic) or (declared is None and not has_original):
             continue
         view = alone(evidence, Rename(folder, topic))
-        theirs = startup.plan(view, None, plan.as_of)
+        view_plan = startup.plan(view, None, plan.as_of)
         # A damaged name in a few records does not make a copy.
-        if all(it.detail.get("found_topic") != folder for it in theirs.findings):
-            yield Copy(os.path.join(evidence.log_dir, folder), view, theirs, None, folder, topic)
+        if all(it.detail.get("found_topic") != folder for it in view_plan.findings):
+            yield Copy(os.path.join(evidence.log_dir, folder), view, view_plan, None, folder, topic)
 
 
-def require_whole(name: str, plan: Plan) -> None:
-    """The remains of an interrupted replacement would pass for all that is left of the data."""
+def reject_interrupted_replace(name: str, plan: Plan) -> None:
+    """Raise :class:`Failure` if an interrupted ``cursus replace`` has left this directory.
+
+    Its remains would otherwise pass for all that is left of the data.
+    """
     for item in plan.manifest.findings:
         if item.code == guard.CODE:
             raise Failure(f"{name}: {guard.refusal(item)}")

@@ -1,7 +1,9 @@
-"""Has retention removed the segments that a copy has before the start of a log?
+"""Decide whether retention has removed the segments that a backup has before a log's start.
+
+The salvage and the verdict ask this, so that they never bring back expired records.
 
 Retention removes a closed segment if its file is too old or the log is too large, and it never
-removes the active one. A copy that has not kept the times of its files looks younger than it is.
+removes the active one. A backup that has not kept the times of its files looks younger than it is.
 
 Source: docs/spec/segments.md, section 12.
 """
@@ -35,8 +37,8 @@ class Expiry(NamedTuple):
     by_age: bool = False
 
 
-class _Limits(NamedTuple):
-    """The strictest limits since the copy was made. 0 means none.
+class _RetentionLimits(NamedTuple):
+    """The strictest limits since the backup was made. 0 means none.
 
     They are not ``known`` if they rest on the defaults, because the broker may have had others.
     """
@@ -55,51 +57,60 @@ def expiry(
     start: int | None,
     size: int,
 ) -> Expiry:
-    """``start`` and ``size`` are the first base offset and the bytes of what is left of the log.
+    """Return which offsets of the backup's partition have expired in the log directory.
 
+    ``start`` and ``size`` are the first base offset and the bytes of what is left of the log.
     ``settings`` are those of the broker's configuration file, or ``None`` if they are unknown.
     """
     if keeps_head(definition, internal=key[0] == layout.INTERNAL_TOPIC):
         return Expiry(0, 0)
-    theirs = copy.plan.partitions[key].log
+    backup_log = copy.plan.partitions[key].log
     stop = layout.MAX_OFFSET if start is None else start
-    expired = min(theirs.log_start, stop)
-    limits = _limits(copy.plan.manifest.by_name.get(key[0]), definition, settings)
+    expired = min(backup_log.log_start, stop)
+    limits = _find_limits(copy.plan.manifest.by_name.get(key[0]), definition, settings)
     if limits is None:
         return Expiry(expired, stop)
     # Retention never removes the active segment, so only a later one shows that it may have run.
     may_have_run = start is not None
     kept = stop if limits.size or (may_have_run and not limits.known) else 0
-    before = [item.segment for item in theirs.segments if item.segment.base < stop]
-    total = size + sum(segment.size for segment in before)
-    for segment in before:
+    earlier_segments = [item.segment for item in backup_log.segments if item.segment.base < stop]
+    total = size + sum(segment.size for segment in earlier_segments)
+    for segment in earlier_segments:
         end = min(segment.following or stop, stop)
-        old = _is_older(copy, segment.path, limits.hours)
-        if old:
+        is_too_old = _is_older(copy, segment.path, limits.hours)
+        if is_too_old:
             kept = max(kept, end)
-        # Even if the broker has appended to the copy's active segment, these records are too old.
-        if may_have_run and (old or 0 < limits.size < total):
+        # Even if the broker has appended to the backup's active segment, these records are too old.
+        if may_have_run and (is_too_old or 0 < limits.size < total):
             expired = end
         total -= segment.size
-    timed, sizeless = bool(limits.hours), limits.known and not limits.size
-    return Expiry(expired, max(kept, expired), sizeless and not timed, sizeless and timed)
+    has_age_limit, has_no_size_limit = bool(limits.hours), limits.known and not limits.size
+    return Expiry(
+        expired,
+        max(kept, expired),
+        has_no_size_limit and not has_age_limit,
+        has_no_size_limit and has_age_limit,
+    )
 
 
-def _limits(
+def _find_limits(
     earlier: TopicDefinition | None, now: TopicDefinition | None, settings: Mapping[str, Any] | None
-) -> _Limits | None:
-    """The result is ``None`` if the topic may have had a policy that nobody knows any more."""
+) -> _RetentionLimits | None:
+    """Return the strictest retention limits of a topic's ``earlier`` and present definitions.
+
+    The result is ``None`` if the topic may have had a policy in between that nobody knows any more.
+    """
     if earlier is None or now is None or abs(now.revision - earlier.revision) > 1:
         return None
     policies = [it.policy for it in (earlier, now) if "delete" in it.policy.cleanup_policy]
-    given = settings or {}
-    hours = given.get("log_retention_hours", DEFAULTS.log_retention_hours)
-    size = given.get("log_retention_bytes", DEFAULTS.log_retention_bytes)
-    stated = all(item.retention_hours and item.retention_bytes for item in policies)
-    return _Limits(
+    broker_settings = settings or {}
+    hours = broker_settings.get("log_retention_hours", DEFAULTS.log_retention_hours)
+    size = broker_settings.get("log_retention_bytes", DEFAULTS.log_retention_bytes)
+    is_set_by_topic = all(item.retention_hours and item.retention_bytes for item in policies)
+    return _RetentionLimits(
         _strictest(item.retention_hours or hours for item in policies),
         _strictest(item.retention_bytes or size for item in policies),
-        known=stated or settings is not None,
+        known=is_set_by_topic or settings is not None,
     )
 
 

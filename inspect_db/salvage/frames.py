@@ -1,11 +1,14 @@
-"""Find the records of one segment, and decide which of them may be wrong.
+"""Find the records of one segment file, and decide which of them may be corrupt.
+
+``log`` creates a :class:`Segment` for each file of a partition. A *frame* is a record with its
+length field, and an *extent* is a byte range of frames with consecutive offsets.
 
 A record with a wrong checksum is never found. Most formats have no checksum, so only their
 surroundings can show a change. A record is doubtful if
 
 * it names another topic or partition than its file,
 * its offset fits neither the record before it nor the record after it (for older releases, see
-  ``stretches.astray``),
+  ``extents.find_suspect_offsets``),
 * it is unversioned, and has bytes after its last field,
 * it ends with zeros that continue into a damaged part of the file, or
 * it lies inside a damaged frame, so that it may be a part of another record's value.
@@ -49,12 +52,12 @@ from cursus.replay.interfaces import ByteSource, Evidence, RecordBatch, SegmentR
 from cursus.replay.rows.records import ScannedRecord
 from inspect_db.failure import Failure
 from inspect_db.salvage import extents
-from inspect_db.salvage.extents import NO_STRETCHES, STRETCH, Stretch, Stretches
+from inspect_db.salvage.extents import EXTENT_DTYPE, NO_EXTENTS, Extent, Extents
 
-_KNOWN: Final = frozenset({MAGIC, *LAYOUTS})
+_KNOWN_MAGICS: Final = frozenset({MAGIC, *LAYOUTS})
 _ROWS_AT_ONCE: Final = 1 << 12
 _OFFSET: Final = attrgetter("offset")
-_OF_TRANSACTIONS: Final = (
+_TRANSACTION_FIELDS: Final = (
     "transactional_id",
     "transaction_state",
     "transaction_marker",
@@ -76,7 +79,7 @@ class Hole(NamedTuple):
 
 
 class Segment:
-    """The stretches of one segment, in file order.
+    """The extents of one segment, in file order.
 
     ``repaired`` has the offsets of records with a wrong length field. ``undecoded`` counts the
     records in an unknown format, and ``unread_bytes`` the bytes that belong to no record.
@@ -102,19 +105,19 @@ class Segment:
         self._number = number
         self._topic = os.fsencode(ref.topic)
         self._layouts = older_records.UNVERSIONED if ref.number is None else older_records.NUMBERED
-        self._found: list[Stretches] = []
-        self.frames = NO_STRETCHES
+        self._pending: list[Extents] = []
+        self.frames = NO_EXTENTS
         self.scan = self._scan(known)
-        self._add_found()
+        self._merge_pending()
         if self.scan.end in {"torn", "damaged"}:
             try:
                 with evidence.open(ref.path) as source:
                     self._examine_holes(Window(source, ref.size))
             except (FormatError, ShortReadError) as error:
-                raise _changed(ref) from error
+                raise _changed_file_error(ref) from error
         if self.scan.findings:
             self._doubt_offsets(hwm)
-        self.frames = extents.joined(self.frames, older=older)
+        self.frames = extents.merge_adjacent(self.frames, older=older)
         unread = ref.size - int(self.frames["length"].sum()) - self._undecoded_bytes
         self.unread_bytes = 0 if self.scan.end == "in_progress" else unread
 
@@ -122,13 +125,13 @@ class Segment:
         """The parts of the file between its good records."""
         good = self.frames[~self.frames["doubtful"]]
         last = extents.last_offsets(good)
-        for row, position, end in _holes(good, self.ref.size):
+        for row, position, end in _find_holes(good, self.ref.size):
             start = int(last[row - 1]) + 1 if row else self.ref.base
             stop = int(good["offset"][row]) if row < len(good) else MAX_OFFSET + 1
             yield Hole(start, stop, end in self._later_holes, position, end - position)
 
-    def frames_of(self, source: ByteSource, row: Stretch) -> Iterator[tuple[int, int, Record]]:
-        """The position, length and record of each frame of a stretch, in file order."""
+    def frames_of(self, source: ByteSource, row: Extent) -> Iterator[tuple[int, int, Record]]:
+        """The position, length and record of each frame of an extent, in file order."""
         data, start = source.pread(row.length, row.position), 0
         for offset in range(row.offset, row.offset + row.size):
             length = row.length if row.repaired else 4 + int.from_bytes(data[start : start + 4])
@@ -138,49 +141,54 @@ class Segment:
                 with suppress(FormatError):  # this decoder ignores bytes after the last field
                     record = decode_any(body, self._topic, self.ref.partition).record
             if record is None:
-                raise _changed(self.ref)
+                raise _changed_file_error(self.ref)
             yield row.position + start, length, record
             start += length
 
-    def _decode(self, data: bytes, counted: int = 0) -> Record | None:
-        """``counted`` is the offset of a record that does not store one."""
-        if data[:4] in _KNOWN:
+    def _decode(self, data: bytes, implied_offset: int = 0) -> Record | None:
+        """Decode a record, or return ``None``. ``implied_offset`` serves formats without one."""
+        if data[:4] in _KNOWN_MAGICS:
             try:
                 return decode(data)
             except FormatError:
                 return None
-        found = older_records.decode(data, self._topic, self.ref.partition, self._layouts, counted)
-        if found is None:
+        decoded = older_records.decode(
+            data, self._topic, self.ref.partition, self._layouts, implied_offset
+        )
+        if decoded is None:
             return None
-        if found[0] is not self._layouts[0] and self.ref.number is None:
+        if decoded[0] is not self._layouts[0] and self.ref.number is None:
             # The next record will have the same layout, and no record fits two of these.
-            self._layouts = (found[0], *older_records.UNVERSIONED)
-        return found[1]
+            self._layouts = (decoded[0], *older_records.UNVERSIONED)
+        return decoded[1]
 
     def _scan(self, known: SegmentScan | None) -> SegmentScan:
         """Find the records. The startup check has already searched a damaged segment for them."""
-        if known is not None and known.end == "damaged" and not _has_surplus(known):
+        if known is not None and known.end == "damaged" and not _may_have_trailing_bytes(known):
             with suppress(OSError), self.evidence.open(self.ref.path) as source:
-                if revisit(source, known, self._visit) and not self._may_hide_strays():
+                if revisit(source, known, self._visit) and not self._has_repeated_offsets():
                     return known
-            self._found = []
+            self._pending = []
         return self.evidence.scan(self.ref, self._visit)
 
-    def _may_hide_strays(self) -> bool:
-        """If an older log repeats an offset, ``stretches.astray`` needs its single records."""
-        rows = np.concatenate([NO_STRETCHES, *self._found])
+    def _has_repeated_offsets(self) -> bool:
+        """Does an older log repeat an offset? Then its records must be checked one by one."""
+        rows = np.concatenate([NO_EXTENTS, *self._pending])
         return self._older and bool(extents.overlapping(rows[np.argsort(rows["offset"])]).any())
 
     def _visit(self, batch: RecordBatch) -> None:
+        """Add the extents of a batch of records that the scan has found."""
         columns = batch.columns()
-        rows = np.zeros(len(columns), STRETCH)
+        rows = np.zeros(len(columns), EXTENT_DTYPE)
         rows["size"], rows["estimated"] = 1, batch.estimated
         rows["offset"], rows["segment"] = columns.offset, self._number
         rows["position"], rows["length"] = columns.position, columns.length
         rows["markers"] = columns.transaction_marker.present
-        ours = columns.topic.equals(self._topic) & (columns.partition == self.ref.partition)
-        rows["doubtful"] = ~ours
-        present = (columns.text(name).present for name in _OF_TRANSACTIONS)
+        is_own_partition = columns.topic.equals(self._topic) & (
+            columns.partition == self.ref.partition
+        )
+        rows["doubtful"] = ~is_own_partition
+        present = (columns.text(name).present for name in _TRANSACTION_FIELDS)
         rows["transactional"] = reduce(np.logical_or, present)
         rows["special"] = (
             (columns.aggregate_version != 0)
@@ -189,15 +197,15 @@ class Segment:
         )
         if batch.reachable:
             # The examination of a hole needs the record before it.
-            rows = np.concatenate([extents.joined(rows[:-1], older=self._older), rows[-1:]])
-        self._found.append(rows)
+            rows = np.concatenate([extents.merge_adjacent(rows[:-1], older=self._older), rows[-1:]])
+        self._pending.append(rows)
 
-    def _add_found(self) -> None:
+    def _merge_pending(self) -> None:
         """Move new records to ``frames``, and drop frames that are a part of another's value."""
         if self.repaired:
-            for row in map(Stretch._make, np.concatenate(self._found).tolist()):
+            for row in map(Extent._make, np.concatenate(self._pending).tolist()):
                 self._separate(row.position, row.position + row.length)
-        frames, self._found = np.concatenate([self.frames, *self._found]), []
+        frames, self._pending = np.concatenate([self.frames, *self._pending]), []
         if self.repaired:
             frames = frames[np.argsort(frames["position"], kind="stable")]
             covered = np.maximum.accumulate(frames["position"] + frames["length"])
@@ -205,42 +213,43 @@ class Segment:
         self.frames = frames
 
     def _separate(self, start: int, stop: int) -> None:
-        """Give each record from the byte ``start`` up to ``stop`` a stretch of its own."""
+        """Give each record from the byte ``start`` up to ``stop`` an extent of its own."""
         position = self.frames["position"]
         chosen = (position < stop) & (position + self.frames["length"] > start)
         chosen &= self.frames["size"] > 1
         if chosen.any():
-            singles = apart({self._number: self}, self.frames[chosen])
+            singles = split_into_records({self._number: self}, self.frames[chosen])
             frames = np.concatenate([self.frames[~chosen], singles])
             self.frames = frames[np.argsort(frames["position"])]
 
     def _examine_holes(self, window: Window) -> None:
+        """Recover records from the unreadable parts, and mark their suspect neighbours."""
         later = any(map(release.is_unknown_record, self.scan.findings))
-        for _, start, stop in _holes(self.frames, window.size):
+        for _, start, stop in _find_holes(self.frames, window.size):
             if later:
                 self._count_undecoded(window, start, stop)
             self._repair_lengths(window, start, stop)
             self._repair_older(window, start, stop)
-        self._add_found()
-        self._doubt_surplus(window)
+        self._merge_pending()
+        self._doubt_trailing_bytes(window)
         self._doubt_before_zeros(window)
         self._doubt_inside_frames(window)
 
     def _doubt_inside_frames(self, window: Window) -> None:
         """Doubt the records that end before the length field of a damaged frame says it ends."""
         prefix = record_prefix(self._topic, self.ref.partition)
-        for _, start, stop in _holes(self.frames, window.size):
+        for _, start, stop in _find_holes(self.frames, window.size):
             head = window.probe(start, min(4 + len(prefix), stop - start))
-            if head.startswith(prefix[4:], 8 if head[4:8] in _KNOWN else 4):
+            if head.startswith(prefix[4:], 8 if head[4:8] in _KNOWN_MAGICS else 4):
                 claimed = start + 4 + int.from_bytes(head[:4], "big")
                 if claimed > stop:
                     self._separate(stop, claimed)
                     position, length = self.frames["position"], self.frames["length"]
                     self.frames["doubtful"] |= (position >= stop) & (position + length < claimed)
 
-    def _doubt_surplus(self, window: Window) -> None:
+    def _doubt_trailing_bytes(self, window: Window) -> None:
         """Doubt unversioned records with bytes after their last field, which old builds ignored."""
-        if not _has_surplus(self.scan):
+        if not _may_have_trailing_bytes(self.scan):
             return
         for row, (position, length) in enumerate(self.frames[["position", "length"]].tolist()):
             if position >= self.scan.end_position:
@@ -248,9 +257,9 @@ class Segment:
                 self.frames["doubtful"][row] |= self._decode(data) is None
 
     def _doubt_before_zeros(self, window: Window) -> None:
-        """Zeros in a length field may have begun in the record before it."""
+        """Mark records as doubtful if the zeros in the next length field may begin in them."""
         frames = self.frames
-        unread = (start for _, start, _ in _holes(frames, window.size))
+        unread = (start for _, start, _ in _find_holes(frames, window.size))
         for start in (*unread, *frames["position"][frames["repaired"]].tolist()):
             row = int(np.searchsorted(frames["position"], start)) - 1
             zeros = not any(window.probe(start, min(4, window.size - start)))
@@ -259,19 +268,19 @@ class Segment:
             data = window.probe(int(frames["position"][row]) + 4, int(frames["length"][row]) - 4)
             record = self._decode(data)
             if record is None:
-                raise _changed(self.ref)
-            frames["doubtful"][row] |= _may_be_zeroed(record) or self._is_odd(data)
+                raise _changed_file_error(self.ref)
+            frames["doubtful"][row] |= _may_be_zeroed(record) or self._has_unconfirmed_layout(data)
 
-    def _is_odd(self, data: bytes) -> bool:
+    def _has_unconfirmed_layout(self, data: bytes) -> bool:
         """Does an older record have a layout that no other record of the segment confirms?
 
         The last fields are optional. So zeros in place of a key read as further, empty fields, and
         a record that was cut before its key is still valid.
         """
-        found = older_records.decode(data, self._topic, self.ref.partition, self._layouts)
-        if found is None or found[1].key or self.ref.number is not None:
+        decoded = older_records.decode(data, self._topic, self.ref.partition, self._layouts)
+        if decoded is None or decoded[1].key or self.ref.number is not None:
             return False
-        return tuple(self.scan.layouts) != found[:1] or self.scan.record_count < 2
+        return tuple(self.scan.layouts) != decoded[:1] or self.scan.record_count < 2
 
     def _repair_lengths(self, window: Window, start: int, stop: int) -> None:
         """Take the records at the start of a hole whose fields show their true length."""
@@ -283,7 +292,7 @@ class Segment:
             wrong_bits = (int.from_bytes(window.probe(start, 4), "big") ^ length).bit_count()
             end = start + 4 + length
             # Zeros in a record read as empty fields, so its own length needs a second proof.
-            if end != stop and not (wrong_bits <= 1 and _is_border(window, end)):
+            if end != stop and not (wrong_bits <= 1 and _is_frame_boundary(window, end)):
                 return
             try:
                 record = decode(window.probe(start + 4, length))
@@ -292,29 +301,30 @@ class Segment:
             self._add_repaired(ScannedRecord(start, 4 + length, record))
             # The same holds for a file that was cut among such zeros.
             if end == window.size and wrong_bits > 1 and _may_be_zeroed(record):
-                self._found[-1]["doubtful"] = True
+                self._pending[-1]["doubtful"] = True
             start = end
 
     def _repair_older(self, window: Window, start: int, stop: int) -> None:
         """Take an older record that fills a hole. Only its neighbours show where it ends."""
-        begins = older_records.address(self._topic, self.ref.partition)
-        if not 4 + len(begins) < stop - start <= 4 + MAX_RECORD_BYTES:
+        prefix = older_records.address(self._topic, self.ref.partition)
+        if not 4 + len(prefix) < stop - start <= 4 + MAX_RECORD_BYTES:
             return
-        if window.probe(start + 4, len(begins)) != begins:
+        if window.probe(start + 4, len(prefix)) != prefix:
             return
         data = window.probe(start + 4, stop - start - 4)
-        found = older_records.decode(data, self._topic, self.ref.partition, self._layouts)
+        decoded = older_records.decode(data, self._topic, self.ref.partition, self._layouts)
         # A record of layout A has no offset, and the scan has not counted it.
-        if found is None or found[0] == older_records.A or self._is_odd(data):
+        if decoded is None or decoded[0] == older_records.A or self._has_unconfirmed_layout(data):
             return
-        self._add_repaired(ScannedRecord(start, stop - start, found[1]))
+        self._add_repaired(ScannedRecord(start, stop - start, decoded[1]))
 
-    def _add_repaired(self, found: ScannedRecord) -> None:
-        self._visit(Batch(self.ref, [found], reachable=False))
-        self._found[-1]["repaired"] = True
-        self.repaired.append(found.record.offset)
+    def _add_repaired(self, scanned: ScannedRecord) -> None:
+        self._visit(Batch(self.ref, [scanned], reachable=False))
+        self._pending[-1]["repaired"] = True
+        self.repaired.append(scanned.record.offset)
 
     def _count_undecoded(self, window: Window, start: int, stop: int) -> None:
+        """Count the records of a later release between two byte positions."""
         prefix = record_prefix(self._topic, self.ref.partition)
         address = prefix[4:].lstrip(b"\0")
         before = 4 + len(prefix) - len(address)
@@ -323,12 +333,12 @@ class Segment:
             head = window.get(start, 8)
             length = 4 + int.from_bytes(head[:4], "big")
             later = b"CDM5" <= head[4:] <= b"CDM9" and 8 <= length <= min(stop - start, budget)
-            if later and head[4:] in _KNOWN:
+            if later and head[4:] in _KNOWN_MAGICS:
                 later = checksum_matches(window.probe(start + 4, length - 4))
                 budget -= 0 if later else length
             if not later:
-                found = window.find(address, start + before + 1)
-                start = stop if found is None else found - before
+                match_position = window.find(address, start + before + 1)
+                start = stop if match_position is None else match_position - before
                 continue
             self.undecoded += 1
             self._undecoded_bytes += length
@@ -353,14 +363,14 @@ class Segment:
         frames["doubtful"] |= ~fits
 
 
-def read(segments: Sequence[Segment], rows: Stretches) -> Iterator[tuple[Stretch, list[Record]]]:
-    """Read the records of each stretch, ordered by offset.
+def read(segments: Sequence[Segment], rows: Extents) -> Iterator[tuple[Extent, list[Record]]]:
+    """Read the records of each extent, ordered by offset.
 
     Raises :class:`Failure` if a file has changed. Only one file is open at a time, because a
     partition can have thousands of segments.
     """
     for start in range(0, len(rows), _ROWS_AT_ONCE):
-        part = map(Stretch._make, rows[start : start + _ROWS_AT_ONCE].tolist())
+        part = map(Extent._make, rows[start : start + _ROWS_AT_ONCE].tolist())
         for number, run in groupby(part, attrgetter("segment")):
             segment = segments[number]
             with segment.evidence.open(segment.ref.path) as source:
@@ -370,14 +380,16 @@ def read(segments: Sequence[Segment], rows: Stretches) -> Iterator[tuple[Stretch
                     if list(map(_OFFSET, records)) != list(
                         range(row.offset, row.offset + row.size)
                     ):
-                        raise _changed(segment.ref)
+                        raise _changed_file_error(segment.ref)
                     yield row, records
 
 
-def apart(segments: Sequence[Segment] | Mapping[int, Segment], rows: Stretches) -> Stretches:
-    """Replace each stretch with one stretch for each of its records."""
-    found = [NO_STRETCHES]
-    for row in map(Stretch._make, rows.tolist()):
+def split_into_records(
+    segments: Sequence[Segment] | Mapping[int, Segment], rows: Extents
+) -> Extents:
+    """Replace each extent with one extent for each of its records."""
+    arrays = [NO_EXTENTS]
+    for row in map(Extent._make, rows.tolist()):
         segment = segments[row.segment]
         with segment.evidence.open(segment.ref.path) as source:
             singles = [
@@ -390,20 +402,20 @@ def apart(segments: Sequence[Segment] | Mapping[int, Segment], rows: Stretches) 
                 )
                 for position, length, record in segment.frames_of(source, row)
             ]
-        found.append(np.array(singles, STRETCH))
-    return np.concatenate(found)
+        arrays.append(np.array(singles, EXTENT_DTYPE))
+    return np.concatenate(arrays)
 
 
-def _has_surplus(scan: SegmentScan) -> bool:
+def _may_have_trailing_bytes(scan: SegmentScan) -> bool:
     """Can the scan have accepted unversioned records with bytes after their last field?"""
     return any(it.lost and it.detail.get("reason") == "unversioned_record" for it in scan.findings)
 
 
-def _changed(ref: SegmentRef) -> Failure:
+def _changed_file_error(ref: SegmentRef) -> Failure:
     return Failure(f"{ref.path} changed while it was being read; stop the broker, or use a backup")
 
 
-def _holes(frames: Stretches, size: int) -> Iterator[tuple[int, int, int]]:
+def _find_holes(frames: Extents, size: int) -> Iterator[tuple[int, int, int]]:
     """For each hole: the row of the record after it, its first byte, and the byte after it."""
     starts = np.append(0, frames["position"] + frames["length"])
     stops = np.append(frames["position"], size)
@@ -411,10 +423,10 @@ def _holes(frames: Stretches, size: int) -> Iterator[tuple[int, int, int]]:
         yield row, int(starts[row]), int(stops[row])
 
 
-def _is_border(window: Window, position: int) -> bool:
+def _is_frame_boundary(window: Window, position: int) -> bool:
     """Does the file end here, or does another record begin here?"""
     left = window.size - position
-    return not left or (left >= 8 and window.probe(position + 4, 4) in _KNOWN)
+    return not left or (left >= 8 and window.probe(position + 4, 4) in _KNOWN_MAGICS)
 
 
 def _may_be_zeroed(record: Record) -> bool:

@@ -1,4 +1,9 @@
-"""The settings, groups and positions that a salvage takes from copies. The newest copy wins."""
+"""Choose the topic settings, groups and consumer offsets that a salvage takes from backups.
+
+``directory`` and ``last_commits`` call this if the log directory has lost its own. The newest
+backup wins. ``plan`` is the result of the startup check on the directory, and each ``Comparison``
+relates the directory to one backup, its ``copy``.
+"""
 
 from __future__ import annotations
 
@@ -23,54 +28,56 @@ from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.copies import Copy
 
 
-class Borrowed(NamedTuple):
+class BackupDefinition(NamedTuple):
     """The settings of a topic, and where they come from."""
 
     definition: TopicDefinition
     copy: Copy
 
 
-def newer_definitions(
+def find_newer_definitions(
     plan: Plan,
     own: Mapping[str, TopicDefinition],
-    named: Sequence[Comparison],
+    comparisons: Sequence[Comparison],
     staged: Iterable[PartitionKey] = (),
-) -> Iterator[tuple[str, Borrowed]]:
-    """The topics of the directory for which a copy has the only settings, or a higher revision.
+) -> Iterator[tuple[str, BackupDefinition]]:
+    """The topics of the directory for which a backup has the only settings, or a higher revision.
 
     The journal has records of the partitions in ``staged``, so they count even without a file.
     """
-    keys = sorted({*plan.partitions, *staged}) if named else ()
+    keys = sorted({*plan.partitions, *staged}) if comparisons else ()
     counts = {topic: partition + 1 for topic, partition in keys}
     copies = [
-        each
-        for each in newest_first(named)
-        if not has_changed(each.copy.plan.findings, layout.MANIFEST)
+        comparison
+        for comparison in newest_first(comparisons)
+        if not has_changed(comparison.copy.plan.findings, layout.MANIFEST)
     ]
-    for topic in sorted({*counts, *own} - {layout.INTERNAL_TOPIC}) if named else ():
-        having = [each for each in copies if topic in each.copy.plan.manifest.by_name]
+    for topic in sorted({*counts, *own} - {layout.INTERNAL_TOPIC}) if comparisons else ():
+        candidates = [
+            comparison for comparison in copies if topic in comparison.copy.plan.manifest.by_name
+        ]
         if topic in own:
-            same = [each.copy for each in having if _is_same_log(each, topic)]
+            same = [comparison.copy for comparison in candidates if _is_same_log(comparison, topic)]
             newer = [copy for copy in same if _revision(copy, topic) > own[topic].revision]
             best = max(newer, key=partial(_revision, topic=topic), default=None)
         else:
-            best = _best_substitute(having, topic)
+            best = _pick_substitute(candidates, topic)
         if best is not None:
-            theirs = best.plan.manifest.by_name[topic]
-            count = max(theirs.partitions, counts.get(topic, 0))
-            yield topic, Borrowed(replace(theirs, partitions=count), best)
+            definition = best.plan.manifest.by_name[topic]
+            count = max(definition.partitions, counts.get(topic, 0))
+            yield topic, BackupDefinition(replace(definition, partitions=count), best)
 
 
-def _best_substitute(having: Sequence[Comparison], topic: str) -> Copy | None:
-    """The copy with the latest settings of a topic that has lost its own.
+def _pick_substitute(candidates: Sequence[Comparison], topic: str) -> Copy | None:
+    """The backup with the latest settings of a topic that has lost its own.
 
-    ``having`` are the copies with this topic, the newest first. Even the settings of an earlier
-    life are better than the defaults, which are open to all.
+    ``candidates`` are the backups with this topic, the newest first. Even the settings of an
+    earlier epoch are better than the defaults, which are open to all.
     """
-    if not having:
+    if not candidates:
         return None
     # The history comes before the times of the files, because ``cp -r`` resets them.
-    best, *others = (it.copy for it in sorted(having, key=partial(_is_foreign, topic=topic)))
+    best, *others = (it.copy for it in sorted(candidates, key=partial(_is_foreign, topic=topic)))
     for copy in others:
         is_higher = _revision(copy, topic) > _revision(best, topic)
         if is_higher and _is_same_log(Comparison(best.evidence, best.plan, copy), topic):
@@ -82,89 +89,97 @@ def _revision(copy: Copy, topic: str) -> int:
     return copy.plan.manifest.by_name[topic].revision
 
 
-def _is_foreign(each: Comparison, topic: str) -> bool:
-    """A recovery keeps the records of a topic, but it writes new records about the groups."""
-    histories = {each.relation(topic), each.relation(layout.INTERNAL_TOPIC)}
+def _is_foreign(comparison: Comparison, topic: str) -> bool:
+    """Is the backup's topic from another history, or from before a truncation?
+
+    A recovery keeps a topic's records, so only ``__consumer_offsets`` shows that one has happened.
+    """
+    histories = {comparison.relation(topic), comparison.relation(layout.INTERNAL_TOPIC)}
     return bool(histories & {"other", "diverged", "truncated"})
 
 
-def _is_same_log(each: Comparison, topic: str) -> bool:
+def _is_same_log(comparison: Comparison, topic: str) -> bool:
     """May revisions be compared? They begin again after a recovery and after a deletion."""
-    if each.relation(topic) != "same" or _is_foreign(each, topic):
+    if comparison.relation(topic) != "same" or _is_foreign(comparison, topic):
         return False
-    partitions = each.copy.plan.partitions
-    has_records = any(partitions[key].log.record_count for key in each.keys.get(topic, ()))
+    partitions = comparison.copy.plan.partitions
+    has_records = any(partitions[key].log.record_count for key in comparison.keys.get(topic, ()))
     # An empty topic in an earlier state of the broker may have been deleted since.
-    return has_records or not each.is_past
+    return has_records or not comparison.is_past
 
 
 def unknown_groups(
-    plan: Plan, own: Sequence[SavedGroup], topics: Collection[str], named: Sequence[Comparison]
+    plan: Plan,
+    own: Sequence[SavedGroup],
+    topics: Collection[str],
+    comparisons: Sequence[Comparison],
 ) -> Iterator[tuple[Copy, SavedGroup]]:
-    """The groups that read one of ``topics`` in a copy, unless a deletion is known."""
+    """The groups that read one of ``topics`` in a backup, unless a deletion is known."""
     seen = {DEFAULT_GROUP, *(item.group for item in own)}
     # A tombstone after damage is not replayed.
     readable = (row.decoded for row in plan.consumers.others if row.decoded is not None)
     deleted = {
         it.group: it.epoch for it in readable if it.type == TOMBSTONE
     } | plan.consumers.deleted
-    for each in newest_first(named):
-        theirs = each.copy.plan.consumers
-        for group in definitions.replayed_groups(each.copy.plan):
-            alive = theirs.groups[group.group].epoch > deleted.get(group.group, 0)
+    for comparison in newest_first(comparisons):
+        backup_consumers = comparison.copy.plan.consumers
+        for group in definitions.replayed_groups(comparison.copy.plan):
+            alive = backup_consumers.groups[group.group].epoch > deleted.get(group.group, 0)
             reads = any(topic_matches(group.topic, topic) for topic in topics)
             if group.group not in seen and alive and reads:
-                yield each.copy, group
-        seen.update(theirs.groups, theirs.deleted)
+                yield comparison.copy, group
+        seen.update(backup_consumers.groups, backup_consumers.deleted)
 
 
-def dated_positions(
-    plan: Plan, doubted: Collection[str], named: Sequence[Comparison]
+def find_backup_offsets(
+    plan: Plan, doubted: Collection[str], comparisons: Sequence[Comparison]
 ) -> DatedPositions | None:
-    """The versioned offsets in the same logs, for the groups in ``doubted``."""
+    """Return offsets for the ``doubted`` groups from the newest backup of the same logs."""
     epochs = plan.consumers.highest_epochs
-    for each in newest_first(named) if doubted else ():
-        theirs, found = each.copy.plan, []
-        if theirs.release.age != "current" or definitions.doubt_about_offsets(theirs):
+    for comparison in newest_first(comparisons) if doubted else ():
+        backup_plan, groups = comparison.copy.plan, []
+        if backup_plan.release.age != "current" or definitions.doubt_about_offsets(backup_plan):
             continue
-        for group in definitions.replayed_groups(theirs):
+        for group in definitions.replayed_groups(backup_plan):
             name = group.group
-            if name in doubted and theirs.consumers.groups[name].epoch >= epochs.get(name, 0):
+            if name in doubted and backup_plan.consumers.groups[name].epoch >= epochs.get(name, 0):
                 offsets = {
-                    topic: at
-                    for topic, at in _raised(
-                        plan, group, theirs.consumers.groups[name].epoch
+                    topic: by_partition
+                    for topic, by_partition in _apply_journal_commits(
+                        plan, group, backup_plan.consumers.groups[name].epoch
                     ).items()
-                    if any(at.values()) and topic in each.keys and each.relation(topic) == "same"
+                    if any(by_partition.values())
+                    and topic in comparison.keys
+                    and comparison.relation(topic) == "same"
                 }
-                found += [structs.replace(group, offsets=offsets)] * bool(offsets)
-        if found:
-            return DatedPositions(each.copy.name, each.copy.date, tuple(found))
+                groups += [structs.replace(group, offsets=offsets)] * bool(offsets)
+        if groups:
+            return DatedPositions(comparison.copy.name, comparison.copy.date, tuple(groups))
     return None
 
 
-def _raised(plan: Plan, group: SavedGroup, epoch: int) -> dict[str, dict[int, int]]:
-    """The offsets of a copy, or the higher ones that the journal proves for this registration."""
-    found = {topic: dict(at) for topic, at in group.offsets.items()}
+def _apply_journal_commits(plan: Plan, group: SavedGroup, epoch: int) -> dict[str, dict[int, int]]:
+    """The offsets of a backup, or the higher ones that the journal proves for this registration."""
+    offsets = {topic: dict(by_partition) for topic, by_partition in group.offsets.items()}
     commits = plan.journal.commits.get(group.group)
     if commits is None or epoch_of_commit(commits.epoch) != epoch:
-        return found
+        return offsets
     for key, offset in commits.offsets.items():
         if key in plan.partitions and offset <= plan.partitions[key].log.log_end:
-            at = found.setdefault(key[0], {})
-            at[key[1]] = max(offset, at.get(key[1], 0))
-    return found
+            by_partition = offsets.setdefault(key[0], {})
+            by_partition[key[1]] = max(offset, by_partition.get(key[1], 0))
+    return offsets
 
 
-def newest_first(named: Sequence[Comparison]) -> list[Comparison]:
-    """The copy with the longest ``__consumer_offsets``, or between histories the latest one."""
-    return sorted(named, key=cmp_to_key(_lead), reverse=True)
+def newest_first(comparisons: Sequence[Comparison]) -> list[Comparison]:
+    """Sort backups by age: by the length of ``__consumer_offsets``, or else by file times."""
+    return sorted(comparisons, key=cmp_to_key(_compare_age), reverse=True)
 
 
-def _lead(first: Comparison, second: Comparison) -> int:
-    """Positive if the first copy is newer. Times come last, because ``cp -r`` resets them."""
+def _compare_age(first: Comparison, second: Comparison) -> int:
+    """Positive if the first backup is newer. Times come last, because ``cp -r`` resets them."""
     one, other = first.copy, second.copy
-    ours, theirs = (
+    first_length, second_length = (
         sum(
             it.log.next_offset
             for (topic, _), it in copy.plan.partitions.items()
@@ -173,5 +188,5 @@ def _lead(first: Comparison, second: Comparison) -> int:
         for copy in (one, other)
     )
     relation = Comparison(one.evidence, one.plan, other).relation(layout.INTERNAL_TOPIC)
-    same = relation == "same" and ours != theirs
-    return ours - theirs if same else one.changed_ns - other.changed_ns
+    same = relation == "same" and first_length != second_length
+    return first_length - second_length if same else one.changed_ns - other.changed_ns

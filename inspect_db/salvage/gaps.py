@@ -1,4 +1,6 @@
-"""Explain the offsets of a partition that have no record.
+"""Explain the offsets of a partition that have no record: expired, compacted, damaged or missing.
+
+``log`` calls this with the *extents* of a partition, which are its runs of readable records.
 
 Retention and compaction explain a gap only if no file contradicts them.
 
@@ -17,11 +19,11 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.salvage_report import Gap, Reason
 from cursus.replay.losses import keeps_head
 from cursus.replay.survey.partition_files import PartitionListing
-from inspect_db.salvage.extents import Stretches, last_offsets
+from inspect_db.salvage.extents import Extents, last_offsets
 from inspect_db.salvage.frames import Segment
 
 
-class Gaps:
+class GapClassifier:
     """Finds the reason for a gap from the segment that should hold its offsets.
 
     ``undefined`` is true if the release that wrote the log stored no definitions of topics. With
@@ -54,32 +56,32 @@ class Gaps:
         self.vanished = {*files.indexes, *marked} - {it.base for it in files.logs + files.deleted}
         self.bases = sorted({*self._live, *self.vanished})
 
-    def among(self, rows: Stretches, end: int) -> Iterator[Gap]:
+    def find_gaps(self, rows: Extents, end: int) -> Iterator[Gap]:
         """The gaps from 0 up to ``end``. ``rows`` are ordered by offset.
 
         After estimated offsets, nobody knows which offsets the lost records had.
         """
         if not len(rows):
-            yield from self._explained(0, end)
+            yield from self._explain_range(0, end)
             return
         first, last, known = rows["offset"], last_offsets(rows), ~rows["estimated"]
-        yield from self._explained(0, int(first[0]))
-        for at in np.flatnonzero((first[1:] - last[:-1] > 1) & known[:-1]).tolist():
-            yield from self._explained(int(last[at]) + 1, int(first[at + 1]))
+        yield from self._explain_range(0, int(first[0]))
+        for row in np.flatnonzero((first[1:] - last[:-1] > 1) & known[:-1]).tolist():
+            yield from self._explain_range(int(last[row]) + 1, int(first[row + 1]))
         if known[-1]:
-            yield from self._explained(int(last[-1]) + 1, end)
+            yield from self._explain_range(int(last[-1]) + 1, end)
 
-    def _explained(self, start: int, stop: int) -> Iterator[Gap]:
+    def _explain_range(self, start: int, stop: int) -> Iterator[Gap]:
         while start < stop:
             after = bisect_right(self.bases, start)
             border = min([stop, *self.bases[after : after + 1]])
             reason: Reason = "expired" if self._expires else "missing"
             if after:
-                reason = self._reason(self.bases[after - 1], start)
+                reason = self._find_reason(self.bases[after - 1], start)
             yield Gap(start, border - 1, reason)
             start = border
 
-    def _reason(self, base: int, offset: int) -> Reason:
+    def _find_reason(self, base: int, offset: int) -> Reason:
         segment = self._live.get(base)
         if segment is None:
             return "missing"

@@ -1,4 +1,6 @@
-"""What a salvage must know about the storage of a later release.
+"""Decide what storage from a later release of upstream Cursus means for a salvage's completeness.
+
+``problems``, ``definitions`` and ``directory`` call this.
 
 A format that is known does not make a salvage incomplete. Everything that the specification leaves
 open does, because it may hold records.
@@ -25,7 +27,7 @@ _CLUSTER: Final = frozenset({FileKind.RAFT_FILE, FileKind.RAFT_FORMAT})
 
 
 def is_decoded(item: Finding, plan: Plan) -> bool:
-    """Does this finding only say that this broker refuses something that the salvage can read?"""
+    """Is this finding only about a format that this broker rejects, but a salvage can read?"""
     if release.later_format(item) is None:
         return release.is_of_format(item) and item.detail.get("older_name") != "undecoded"
     if item.path == layout.MANIFEST:
@@ -35,11 +37,11 @@ def is_decoded(item: Finding, plan: Plan) -> bool:
     return not release.is_unknown_record(item)
 
 
-def unknowns(evidence: Evidence) -> Iterator[tuple[str, str | None, int | None]]:
-    """Each reason why records may be elsewhere, with its topic and partition if it has one."""
-    strange, cluster = [], False
+def list_unknowns(evidence: Evidence) -> Iterator[tuple[str, str | None, int | None]]:
+    """Yield each reason why records may be elsewhere, with its topic and partition if any."""
+    unknown_paths, is_cluster = [], False
     for entry in evidence.entries:
-        cluster |= entry.kind in _CLUSTER
+        is_cluster |= entry.kind in _CLUSTER
         if entry.kind is FileKind.BOOTSTRAP_PENDING:
             text = f"{entry.path}: the replacement of this replica is unfinished"
             yield text, entry.topic, entry.partition
@@ -47,19 +49,19 @@ def unknowns(evidence: Evidence) -> Iterator[tuple[str, str | None, int | None]]
             yield f"{entry.path}: a compaction is unfinished", entry.topic, entry.partition
         elif entry.kind is FileKind.UNKNOWN and entry.type != "directory":
             first, name = entry.path.partition("/")[0], entry.path.rpartition("/")[2]
-            litter = layout.is_litter(first, directory=True)
-            if not (litter or layout.is_litter(name, directory=False)) and entry.size:
-                strange.append(entry.path)
+            is_ignored = layout.is_litter(first, directory=True)
+            if not (is_ignored or layout.is_litter(name, directory=False)) and entry.size:
+                unknown_paths.append(entry.path)
         elif entry.kind is FileKind.BOOTSTRAP and layout.is_log_name(entry.path) and entry.size:
             text = f"{entry.path} belongs to the replacement of a replica, and was not read"
             yield text, entry.topic, entry.partition
-    if cluster:
+    if is_cluster:
         yield "this is one node of a cluster, so other nodes may have more records", None, None
-    if strange:
-        yield f"it is unknown what a later release stores in {listed(strange)}", None, None
+    if unknown_paths:
+        yield f"it is unknown what a later release stores in {listed(unknown_paths)}", None, None
 
 
-def reservations(plan: Plan) -> Iterator[str]:
+def describe_reservations(plan: Plan) -> Iterator[str]:
     """A note about the groups whose offsets an undecided transaction may still raise."""
     rows = plan.consumers.later if isinstance(plan.consumers, LaterResult) else ()
     records = (row.record for row in rows if row.current and row.record is not None)

@@ -1,4 +1,8 @@
-"""What a named copy has that the directory lacks, and that a salvage does not take."""
+"""Describe *leftovers*: data that a backup has, and that neither the directory nor a salvage has.
+
+Examples are a deleted topic, or records from before a truncation. ``directory`` lists them in the
+report of a salvage, and the verdict offers optional steps that get them back.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,10 @@ _REASONS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Leftover:
-    """``text`` continues the words "COPY has". If it is ``deliberate``, nothing is lost."""
+    """One thing that only the backup ``copy`` has. ``text`` continues the words "BACKUP has".
+
+    ``deliberate`` means that a deletion, a truncation or retention explains it, so nothing is lost.
+    """
 
     kind: Kind
     copy: Copy
@@ -39,41 +46,45 @@ class Leftover:
     deliberate: bool
     records: int | None = None
     group: str | None = None
-    #: The copy has records before the start of a log of this topic.
+    #: The backup has records before the start of a log of this topic.
     may_have_expired: bool = False
-    #: The logs share no record, because those of the directory begin after the end of the copy's.
+    #: The logs share no record, because those of the directory begin after the end of the backup's.
     precedes_log: bool = False
 
     def __str__(self) -> str:
         return f"{self.copy.label} has {self.text}"
 
 
-def of_topic(
+def describe_topic(
     comparison: Comparison,
     topic: str,
-    unused: Callable[[PartitionKey], int] | None,
-    named: Sequence[Comparison],
+    count_unused: Callable[[PartitionKey], int] | None,
+    comparisons: Sequence[Comparison],
 ) -> Iterator[Leftover]:
-    """``unused`` counts what is left in one partition. It is ``None`` if the topic is absent.
+    """Yield the leftover records of one topic of a backup, if it has any.
 
-    Another of the ``named`` copies can show that the topic is the same log.
+    ``count_unused`` counts the records of a partition that a salvage does not take. It is ``None``
+    if the directory does not have the topic. Another of the ``comparisons`` can show that the topic
+    is the same log.
     """
     copy, keys = comparison.copy, comparison.keys[topic]
     storage = copy.plan.topics.topics.get(topic)
     if topic == layout.INTERNAL_TOPIC or (storage and storage.state != "live"):
         return
-    if unused is None:
+    if count_unused is None:
         count = readable_records(copy.plan, keys)
         text = f'the topic "{topic}" with {counted(count, "record")}, which the directory lacks'
         yield Leftover("absent", copy, topic, text, comparison.is_past, count)
         return
     relation = comparison.relation(topic)
-    if relation == "unproven" and any(_links(it, copy, topic) for it in named):
+    if relation == "unproven" and any(_continues_backup(it, copy, topic) for it in comparisons):
         relation = "same"
-    count = sum(map(unused, keys)) if relation == "same" else readable_records(copy.plan, keys)
+    count = (
+        sum(map(count_unused, keys)) if relation == "same" else readable_records(copy.plan, keys)
+    )
     if count:
         text = f'{counted(count, "record")} of "{topic}", {_REASONS[relation]}'
-        # A longer copy is a problem of its partition, and an undecided expiry only a note.
+        # A longer backup is a problem of its partition, and an undecided expiry only a note.
         deliberate = relation == "same" or comparison.is_past
         kind, expired = _KINDS.get(relation, "other_history"), comparison.begins_earlier(topic)
         precedes = expired and relation == "unproven" and comparison.has_moved_past(topic)
@@ -81,23 +92,27 @@ def of_topic(
         yield Leftover(kind, copy, topic, text, deliberate, count, None, expired, precedes)
 
 
-def _links(newer: Comparison, older: Copy, topic: str) -> bool:
+def _continues_backup(newer: Comparison, older: Copy, topic: str) -> bool:
     """Is a topic of ``newer`` the directory's log, and does it continue that of ``older``?"""
     if newer.copy is older or topic not in newer.keys or newer.relation(topic) != "same":
         return False
     link = Comparison(newer.copy.evidence, newer.copy.plan, older)
-    ours, theirs = newer.copy.plan.partitions, older.plan.partitions
+    newer_partitions, older_partitions = newer.copy.plan.partitions, older.plan.partitions
     keys = link.keys[topic]
-    behind = all(it in ours and theirs[it].log.log_end <= ours[it].log.log_end for it in keys)
+    behind = all(
+        it in newer_partitions
+        and older_partitions[it].log.log_end <= newer_partitions[it].log.log_end
+        for it in keys
+    )
     return behind and link.relation(topic) == "same" and link.shares_records(topic)
 
 
-def of_settings(copy: Copy, topic: str) -> Leftover:
-    """Settings with a higher revision than those of the directory."""
+def describe_settings(copy: Copy, topic: str) -> Leftover:
+    """Describe topic settings with a higher revision than those of the directory."""
     return Leftover("settings", copy, topic, f'newer settings of "{topic}"', deliberate=False)
 
 
-def of_group(copy: Copy, group: SavedGroup) -> Leftover:
-    """A group of which the directory knows nothing, not even a deletion."""
+def describe_group(copy: Copy, group: SavedGroup) -> Leftover:
+    """Describe a group of which the directory knows nothing, not even a deletion."""
     text = f'the group "{group.group}", which the directory lacks'
     return Leftover("group", copy, group.topic, text, deliberate=False, group=group.group)

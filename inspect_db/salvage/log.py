@@ -1,4 +1,10 @@
-"""The first pass over a partition: where its records are, and which offsets have none."""
+"""Locate the records of one partition, and the offsets that have none.
+
+This is the first pass of a salvage: ``backfill`` then adds records of backups, and ``partition``
+writes them all. Records are not kept in memory. They are described by *extents*, which are byte
+ranges of a segment with consecutive offsets. A *hole* is a byte range without a readable record,
+and a *gap* is a range of offsets without one.
+"""
 
 from __future__ import annotations
 
@@ -19,19 +25,23 @@ from cursus.replay.partial import is_incremental
 from cursus.replay.plan import Plan
 from cursus.replay.survey.partition_files import PartitionListing, survey_partition
 from inspect_db.salvage import extents
-from inspect_db.salvage.extents import NO_STRETCHES, STRETCH, Stretch, Stretches
-from inspect_db.salvage.frames import Hole, Segment, apart, read
-from inspect_db.salvage.gaps import Gaps
-from inspect_db.salvage.problems import KnownEnd, has_no_manifest, known_ends
+from inspect_db.salvage.extents import EXTENT_DTYPE, NO_EXTENTS, Extent, Extents
+from inspect_db.salvage.frames import Hole, Segment, read, split_into_records
+from inspect_db.salvage.gaps import GapClassifier
+from inspect_db.salvage.problems import KnownEnd, has_no_manifest, list_known_ends
 
 
 class Log:
-    """The records of one partition. ``good`` is ordered by offset.
+    """Where the records of one partition are.
 
-    ``own`` are the segments of the directory, and ``segments`` continues with those of copies.
-    ``filled`` has the ranges that come from copies, ``unfilled`` says why a copy was not used, and
-    ``longer`` has the end of each copy that continues after ``end``. ``repaired`` are the holes
-    whose records all come from copies.
+    ``good`` has the extents of trusted records, ordered by offset, and ``doubtful`` those of
+    possibly corrupt records. ``end`` is the log end offset, and ``gaps`` explains each offset below
+    it that has no record. ``older`` means that an older release wrote the log.
+
+    ``own`` are the segments of the directory, and ``segments`` continues with those of backups.
+    ``filled`` has the ranges that come from backups, ``unfilled`` says why a backup was not used,
+    and ``longer`` has the end of each backup that continues after ``end``. ``repaired`` are the
+    holes whose records all come from backups.
     """
 
     def __init__(
@@ -43,7 +53,7 @@ class Log:
         internal = key[0] == layout.INTERNAL_TOPIC
         self.files = survey_partition(evidence, *key, listing, internal=internal)
         self.older = bool(checked and checked.log.layouts)
-        self.hwm = self._high_watermark()
+        self.hwm = self._read_high_watermark()
         scans = (*checked.log.segments, *checked.log.deleted) if checked else ()
         known = {scan.segment: scan for scan in scans}
         self.own = [
@@ -53,14 +63,14 @@ class Log:
             for number, item in enumerate(self.files.segments)
         ]
         self.segments = list(self.own)
-        rows = np.concatenate([self._stretches(deleted=deleted) for deleted in (False, True)])
+        rows = np.concatenate([self._collect_extents(deleted=deleted) for deleted in (False, True)])
         self.doubtful = rows[rows["doubtful"]]
-        self.good = self._in_order(rows[~rows["doubtful"]])
+        self.good = self._sort_by_offset(rows[~rows["doubtful"]])
         self.filled: list[Filled] = []
         self.unfilled: list[str] = []
         self.repaired: set[Hole] = set()
         self.longer: dict[str, int] = {}
-        #: For each copy, the number of its records that are neither taken nor explained.
+        #: For each backup, the number of its records that are neither taken nor explained.
         self.unused: dict[str, int] = {}
         #: What ``scrub`` has found, the records that it has replaced, and those that it has left.
         self.differences: list[Difference] = []
@@ -69,7 +79,7 @@ class Log:
         self.differing: list[Record] = []
         #: The end of the longest log from which lost keys were restored.
         self.witnessed_end = 0
-        self.reasons = Gaps(
+        self.reasons = GapClassifier(
             self.own,
             listing,
             definition,
@@ -77,24 +87,26 @@ class Log:
             partial=is_incremental(plan),
         )
         self._compacted: list[Gap] = []
-        self._unexpired = layout.MAX_OFFSET + 1
+        self._first_unexpired = layout.MAX_OFFSET + 1
         self._expired_in_backup = 0
         self.unread_bytes = sum(item.unread_bytes for item in self.own)
-        self._account()
+        self._update_gaps()
 
-    def records(self, rows: Stretches) -> Iterator[tuple[Stretch, Record]]:
-        """Each record of ``rows``, with its stretch."""
+    def records(self, rows: Extents) -> Iterator[tuple[Extent, Record]]:
+        """Each record of ``rows``, with its extent."""
         for row, records in read(self.segments, rows):
             yield from zip(repeat(row), records)
 
-    def between(self, start: int, stop: int) -> Stretches:
-        """The good stretches, cut to the offsets from ``start`` up to ``stop``."""
+    def between(self, start: int, stop: int) -> Extents:
+        """The good extents, cut to the offsets from ``start`` up to ``stop``."""
         highest = np.uint64(min(max(stop - 1, 0), layout.MAX_OFFSET))  # ``stop`` can exceed 64 bits
         rows = self.good[: np.searchsorted(self.good["offset"], highest, "right")]
         rows = rows[extents.last_offsets(rows) >= start]
         whole = (rows["offset"] >= start) & (extents.last_offsets(rows) < stop)
-        cut = apart(self.segments, rows[~whole])
-        rows = np.concatenate([rows[whole], cut[(cut["offset"] >= start) & (cut["offset"] < stop)]])
+        singles = split_into_records(self.segments, rows[~whole])
+        rows = np.concatenate(
+            [rows[whole], singles[(singles["offset"] >= start) & (singles["offset"] < stop)]]
+        )
         return rows[np.argsort(rows["offset"], kind="stable")]
 
     def find_records(self, offsets: Sequence[int]) -> dict[int, Record]:
@@ -103,17 +115,19 @@ class Log:
         rows = self.good[extents.have_any(self.good, offsets)]
         return {it.offset: it for _, it in self.records(rows[::-1]) if it.offset in wanted}
 
-    def split_at(self, offsets: Sequence[int]) -> tuple[Stretches, Stretches]:
-        """The good records at these offsets, each as a stretch, and the stretches of all others."""
+    def split_at(self, offsets: Sequence[int]) -> tuple[Extents, Extents]:
+        """The good records at these offsets, each as an extent, and the extents of all others."""
         affected = extents.have_any(self.good, offsets)
-        chosen, others = [NO_STRETCHES], [self.good[~affected]]
+        chosen, others = [NO_EXTENTS], [self.good[~affected]]
         for row in np.flatnonzero(affected).tolist():
-            singles = apart(self.segments, self.good[row : row + 1])
+            singles = split_into_records(self.segments, self.good[row : row + 1])
             singles = singles[np.argsort(singles["offset"], kind="stable")]
             mask = extents.have_any(singles, offsets)
             chosen.append(singles[mask])
             others.append(
-                singles[~mask] if self.older else extents.joined(singles[~mask], older=False)
+                singles[~mask]
+                if self.older
+                else extents.merge_adjacent(singles[~mask], older=False)
             )
         return np.concatenate(chosen), np.concatenate(others)
 
@@ -126,7 +140,7 @@ class Log:
         """The offset after the last good record that is not a marker, or 0."""
         rows = extents.with_data(self.good)[-1:]
         if rows["markers"].any():
-            rows = extents.with_data(apart(self.segments, rows))[-1:]
+            rows = extents.with_data(split_into_records(self.segments, rows))[-1:]
         return int(extents.last_offsets(rows).sum()) + len(rows)
 
     def tail(self) -> Hole | None:
@@ -136,41 +150,41 @@ class Log:
 
     def implied_end(self, *, groups: bool = True) -> KnownEnd:
         """The highest end that an index or one of the ``groups`` implies, with its source."""
-        ends = known_ends(self.evidence, self.plan, self.files)
-        counted = (item for item in ends if groups or not item.of_group)
-        return max(counted, key=lambda item: item.offset, default=KnownEnd())
+        ends = list_known_ends(self.evidence, self.plan, self.files)
+        candidates = (item for item in ends if groups or not item.of_group)
+        return max(candidates, key=lambda item: item.offset, default=KnownEnd())
 
-    # -- records of copies -----------------------------------------------------------------
+    # -- records of backups -----------------------------------------------------------------
 
-    def adopt(self, copy: Log, rows: Stretches, compacted: list[Gap]) -> None:
-        """Add stretches of a copy, and the offsets among them that compaction has removed."""
+    def adopt(self, backup: Log, rows: Extents, compacted: list[Gap]) -> None:
+        """Add extents of a backup, and the offsets among them that compaction has removed."""
         rows = rows.copy()
         rows["segment"] += len(self.segments)
-        self.segments += copy.segments
-        self.good = self._in_order(np.concatenate([self.good, rows]))
+        self.segments += backup.segments
+        self.good = self._sort_by_offset(np.concatenate([self.good, rows]))
         self._compacted += compacted
         # Retention removes the oldest records first, and it has not removed these.
         self.rule_out_expiry(int(rows["offset"].min(initial=layout.MAX_OFFSET)))
 
-    def take(self, copy: Log, offsets: Sequence[int]) -> Stretches:
-        """Take the records at these offsets from a copy, in place of any own ones. Returns them."""
-        rows = copy.split_at(offsets)[0]
+    def take(self, backup: Log, offsets: Sequence[int]) -> Extents:
+        """Take the records at these offsets from a backup, in place of any own ones. Returns them."""
+        rows = backup.split_at(offsets)[0]
         self.good = self.split_at(rows["offset"].tolist())[1]
-        self.adopt(copy, rows, [])
+        self.adopt(backup, rows, [])
         return rows
 
     def rule_out_expiry(self, start: int) -> None:
         """Count the offsets without a record as missing from ``start`` on, and not as expired."""
-        self._unexpired = min(self._unexpired, start)
-        self._account()
+        self._first_unexpired = min(self._first_unexpired, start)
+        self._update_gaps()
 
     def accept_expiry(self, stop: int) -> None:
         """Count the missing offsets below ``stop`` as expired, because a backup shows that."""
         self._expired_in_backup = stop
-        self._account()
+        self._update_gaps()
 
     def forget_repaired_damage(self) -> None:
-        """Stop counting the damaged bytes and doubtful records that copies have replaced."""
+        """Stop counting the damaged bytes and doubtful records that backups have replaced."""
         taken = self.good[self.good["segment"] >= len(self.own)]
         lost = [gap for gap in self.gaps if gap.is_loss]
         doubtful = self.doubtful
@@ -194,55 +208,60 @@ class Log:
 
     # -- the directory's own files ---------------------------------------------------------
 
-    def _account(self) -> None:
+    def _update_gaps(self) -> None:
+        """Recompute ``end`` and ``gaps`` from the good extents."""
         self.end = max([self.hwm, *self.reasons.bases, self.after_last])
         rows = self.good
         if self._compacted:
-            removed = np.zeros(len(self._compacted), STRETCH)
+            removed = np.zeros(len(self._compacted), EXTENT_DTYPE)
             removed["offset"] = [gap.first for gap in self._compacted]
             removed["size"] = [gap.last - gap.first + 1 for gap in self._compacted]
             rows = np.concatenate([rows, removed])
             rows = rows[np.argsort(rows["offset"], kind="stable")]
         gaps = [*self._compacted]
-        for gap in self.reasons.among(rows, self.end):
+        for gap in self.reasons.find_gaps(rows, self.end):
             for part in self._with_expiry(gap) if gap.reason == "missing" else [gap]:
                 gaps += self._without_expiry(part) if part.reason == "expired" else [part]
         self.gaps = tuple(sorted(gaps, key=lambda gap: gap.first))
 
     def _with_expiry(self, gap: Gap) -> Iterator[Gap]:
+        """Split a missing gap, and call the part that had expired in a backup expired."""
         if gap.first < self._expired_in_backup:
             yield Gap(gap.first, min(gap.last, self._expired_in_backup - 1), "expired")
         if gap.last >= self._expired_in_backup:
             yield Gap(max(gap.first, self._expired_in_backup), gap.last, "missing")
 
     def _without_expiry(self, gap: Gap) -> Iterator[Gap]:
-        if gap.first < self._unexpired:
-            yield Gap(gap.first, min(gap.last, self._unexpired - 1), "expired")
-        if gap.last >= self._unexpired:
-            yield Gap(max(gap.first, self._unexpired), gap.last, "missing")
+        """Split an expired gap, and call the part that cannot have expired missing."""
+        if gap.first < self._first_unexpired:
+            yield Gap(gap.first, min(gap.last, self._first_unexpired - 1), "expired")
+        if gap.last >= self._first_unexpired:
+            yield Gap(max(gap.first, self._first_unexpired), gap.last, "missing")
 
-    def _stretches(self, *, deleted: bool) -> Stretches:
-        """The stretches of the live or of the deleted segments, in the order of the files."""
+    def _collect_extents(self, *, deleted: bool) -> Extents:
+        """The extents of the live or of the deleted segments, in the order of the files."""
         segments = [item for item in self.own if item.ref.deleted == deleted]
-        rows = np.concatenate([NO_STRETCHES, *(item.frames for item in segments)])
+        rows = np.concatenate([NO_EXTENTS, *(item.frames for item in segments)])
         if self.older and segments:
             sound = ~rows["doubtful"]
             end = max(self.hwm, *(item.ref.base for item in self.own))
-            rows["doubtful"][sound] = extents.astray(rows[sound], segments[0].ref.base, end)
+            rows["doubtful"][sound] = extents.find_suspect_offsets(
+                rows[sound], segments[0].ref.base, end
+            )
             if rows["markers"].any():
-                rows = extents.joined(rows, older=False)
+                rows = extents.merge_adjacent(rows, older=False)
         return rows
 
-    def _in_order(self, rows: Stretches) -> Stretches:
+    def _sort_by_offset(self, rows: Extents) -> Extents:
         """Sort by offset. Among records with the same offset, those of live segments are first."""
         rows = rows[np.argsort(rows["offset"], kind="stable")]
         shared = extents.overlapping(rows) & (rows["size"] > 1)
         if not shared.any():
             return rows
-        rows = np.concatenate([rows[~shared], apart(self.segments, rows[shared])])
+        rows = np.concatenate([rows[~shared], split_into_records(self.segments, rows[shared])])
         return rows[np.lexsort((rows["position"], rows["segment"], rows["offset"]))]
 
-    def _high_watermark(self) -> int:
+    def _read_high_watermark(self) -> int:
         path = layout.topic_file(self.key[0], layout.hwm(self.key[1]))
         if self.evidence.get(path) is None:
             return 0

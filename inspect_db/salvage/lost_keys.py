@@ -1,4 +1,6 @@
-"""Find the records of a backup that a compacted log lacks, although compaction would keep them.
+"""Find the records of a backup that a compacted log has lost, although compaction would keep them.
+
+``scrub`` calls this for each partition and backup.
 
 A compacted segment permits gaps, so the directory alone cannot see that the segment after it is
 gone. But compaction removes only a record outside a transaction whose key has a later value.
@@ -16,11 +18,11 @@ import numpy as np
 from cursus.replay.changes.storage_state import PartitionKey
 from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.log import Log
-from inspect_db.salvage.shared_records import read_parts
+from inspect_db.salvage.shared_records import read_chunks
 
 
 def find_lost_records(
-    each: Comparison, key: PartitionKey, read_filled_log: Callable[[PartitionKey], Log]
+    comparison: Comparison, key: PartitionKey, read_filled_log: Callable[[PartitionKey], Log]
 ) -> dict[int, tuple[bytes, str]]:
     """The key and the backup's file of each lost record, by offset.
 
@@ -28,46 +30,52 @@ def find_lost_records(
     shows as a loss are left to ``backfill``, and so is everything before the start of its log.
     ``read_filled_log`` gives the log after these gaps were filled.
     """
-    ours, shared = each.list_sides(key)[0], each.compare(key)
-    if not shared.unseen_keys or "later" in {each.plan.release.age, each.copy.plan.release.age}:
+    own_side, shared = comparison.list_sides(key)[0], comparison.compare(key)
+    if not shared.unseen_keys or "later" in {
+        comparison.plan.release.age,
+        comparison.copy.plan.release.age,
+    }:
         return {}
-    segments = ours.partition.log.segments
+    segments = own_side.partition.log.segments
     bases = [scan.segment.base for scan in segments]
-    hides = [it.segment.gaps_allowed and it.end == "clean" for it in segments]
-    wanted = {
+    may_hide_loss = [it.segment.gaps_allowed and it.end == "clean" for it in segments]
+    unseen = {
         name: offset
         for name, offset in shared.unseen_keys.items()
-        if offset >= bases[0] and hides[bisect_right(bases, offset) - 1]
+        if offset >= bases[0] and may_hide_loss[bisect_right(bases, offset) - 1]
     }
-    if not wanted:
+    if not unseen:
         return {}
-    offsets = np.array(sorted(wanted.values()), np.uint64)
+    offsets = np.array(sorted(unseen.values()), np.uint64)
     present = np.zeros(len(offsets), np.bool_)  # with another key, which is a difference
     first = bisect_right(bases, int(offsets[0])) - 1
     # The later values are usually in the segments that are newer than the backup.
-    for part in read_parts(ours, reversed(segments[first:])):
+    for part in read_chunks(own_side, reversed(segments[first:])):
         start, end = np.searchsorted(offsets, part.offsets[[0, -1]]).tolist()
         present[start : end + 1] |= np.isin(offsets[start : end + 1], part.offsets)
         later = part.find_last_offsets()
-        for name in later.keys() & wanted.keys():
-            if later[name] >= wanted[name]:
-                del wanted[name]
-        if not wanted:
+        for name in later.keys() & unseen.keys():
+            if later[name] >= unseen[name]:
+                del unseen[name]
+        if not unseen:
             return {}
     absent, log = set(offsets[~present].tolist()), read_filled_log(key)
     for _, record in log.records(log.good[log.good["segment"] >= len(log.own)]):
-        if record.offset >= wanted.get(record.key, record.offset + 1):
-            del wanted[record.key]
-    starts, firsts = [it.segment.base for it in shared.unmatched], [it.first for it in log.gaps]
+        if record.offset >= unseen.get(record.key, record.offset + 1):
+            del unseen[record.key]
+    backup_bases, gap_starts = (
+        [it.segment.base for it in shared.unmatched],
+        [it.first for it in log.gaps],
+    )
     losses = [gap.last for gap in log.gaps if gap.is_loss]
     last_loss = max(losses, default=-1) if log.tail() in {None, *log.repaired} else log.end
-    found = {}
-    for name, offset in wanted.items():
-        gap = log.gaps[bisect_right(firsts, offset) - 1] if log.gaps else None
+    lost_records = {}
+    for name, offset in unseen.items():
+        gap = log.gaps[bisect_right(gap_starts, offset) - 1] if log.gaps else None
         if offset not in absent or not gap or gap.reason != "compacted" or offset > gap.last:
             continue
-        segment = shared.unmatched[bisect_right(starts, offset) - 1].segment
+        segment = shared.unmatched[bisect_right(backup_bases, offset) - 1].segment
         # If the segment is still there, the later value was probably among the known losses.
         if offset > last_loss or segment.base not in bases:
-            found[offset] = name if isinstance(name, bytes) else b"", segment.path
-    return found
+            lost_records[offset] = name if isinstance(name, bytes) else b"", segment.path
+    return lost_records

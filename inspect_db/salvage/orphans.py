@@ -1,4 +1,7 @@
-"""What an orphan has that no live log has.
+"""Compare an *orphan*, a topic directory that the manifest does not declare, with the live log.
+
+The verdict, the salvage and the database loader use the result to say whether the orphan is only a
+copy that may be deleted, or has data that exists nowhere else.
 
 Only equal contents prove a copy: a name, a size and an offset do not. So a record is shared if the
 live log of the topic that it names has the same bytes at the same place, or, since compaction moves
@@ -30,27 +33,27 @@ from cursus.replay.plan import Plan
 from cursus.replay.suspects import in_doubt, names
 from inspect_db.salvage import extents
 from inspect_db.salvage.copies import Copy
-from inspect_db.salvage.extents import Stretches
+from inspect_db.salvage.extents import Extents
 from inspect_db.salvage.log import Log
 
-Answer = Literal["only a copy", "empty", "keep", "unknown"]
+DeletionAdvice = Literal["only a copy", "empty", "keep", "unknown"]
 #: A partition, and a first and last offset in it.
-Place = tuple[int, int, int]
+OffsetRange = tuple[int, int, int]
 #: A reason names at most this many places.
-_PLACES: Final = 4
+_MAX_RANGES: Final = 4
 _CHUNK: Final = 1 << 20
 #: No broker can rebuild these files from a log.
-_PRECIOUS: Final = frozenset({FileClass.CLIENT_DATA, FileClass.FOREIGN})
+_IRREPLACEABLE: Final = frozenset({FileClass.CLIENT_DATA, FileClass.FOREIGN})
 _LOGS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.DELETED_LOG})
 
 
 @dataclass(frozen=True, slots=True)
 class Orphan:
-    """A folder beside the live log of ``topic``, which its records name. Markers are not records.
+    """A directory beside the live log of ``topic``, which its records name. Markers are not records.
 
     ``unshared`` has, for each partition, the records that the live log lacks. ``markers``, the
     ``unread_bytes`` outside sound records, and ``other_files`` than logs also count only what the
-    live folder lacks. ``caveat`` says why no live log can be relied on for the records.
+    live directory lacks. ``caveat`` says why no live log can be relied on for the records.
     ``places`` has the first ranges of offsets with records that the live log lacks.
     """
 
@@ -62,7 +65,7 @@ class Orphan:
     unread_bytes: int
     other_files: int
     caveat: str | None
-    places: tuple[Place, ...]
+    places: tuple[OffsetRange, ...]
 
     @property
     def only_here(self) -> int:
@@ -71,11 +74,11 @@ class Orphan:
 
     @property
     def has_more(self) -> bool:
-        """Has the folder anything that the live folder lacks?"""
+        """Has the directory anything that the live directory lacks?"""
         return bool(self.only_here or self.markers or self.unread_bytes or self.other_files)
 
     @property
-    def answer(self) -> Answer:
+    def answer(self) -> DeletionAdvice:
         """May it be deleted? Only ``only a copy`` and ``empty`` mean yes."""
         if self.only_here or self.markers or self.other_files or (self.records and self.caveat):
             return "keep"
@@ -86,13 +89,13 @@ class Orphan:
     @property
     def whereabouts(self) -> str:
         """A sentence with the offsets that exist only here, or nothing."""
-        said = [
+        ranges = [
             (f"{first:,}" if first == last else f"{first:,} to {last:,}")
             + f" of partition {partition}"
-            for partition, first, last in self.places[:_PLACES]
+            for partition, first, last in self.places[:_MAX_RANGES]
         ]
-        more = ", and more" * (len(self.places) > _PLACES)
-        return f"Offsets only here: {', '.join(said)}{more}." if said else ""
+        more = ", and more" * (len(self.places) > _MAX_RANGES)
+        return f"Offsets only here: {', '.join(ranges)}{more}." if ranges else ""
 
     @property
     def reason(self) -> str:
@@ -101,24 +104,26 @@ class Orphan:
         if self.only_here:
             verb = "exists" if self.only_here == 1 else "exist"
             part = f"{self.only_here:,} of its" if self.only_here < self.records else "Its"
-            said = [f"{part} {records} {verb} only here."]
+            sentences = [f"{part} {records} {verb} only here."]
         elif self.records:
-            said = [f'The live log of "{self.topic}" has its {records} too.']
+            sentences = [f'The live log of "{self.topic}" has its {records} too.']
         else:
-            said = [f"It has no{' readable' * bool(self.unread_bytes)} records."]
+            sentences = [f"It has no{' readable' * bool(self.unread_bytes)} records."]
         if self.records and self.caveat:
-            said.append(self.caveat)
+            sentences.append(self.caveat)
         if self.markers and not self.only_here:
-            said.append(
+            sentences.append(
                 f"It has {counted(self.markers, 'transaction marker')} that no live log has."
             )
         if self.unread_bytes:
             unread = counted(self.unread_bytes, "byte")
-            said.append(f"Its logs have {unread} that cannot be read or compared.")
+            sentences.append(f"Its logs have {unread} that cannot be read or compared.")
         if self.other_files:
             files = counted(self.other_files, "other file")
-            said.append(f"It has {files}, such as snapshots, with contents that exist only here.")
-        return " ".join(said)
+            sentences.append(
+                f"It has {files}, such as snapshots, with contents that exist only here."
+            )
+        return " ".join(sentences)
 
 
 def compare_orphan(
@@ -128,57 +133,68 @@ def compare_orphan(
     copy: Copy | None,
     live_log: Callable[[PartitionKey], Log] | None = None,
 ) -> Orphan:
-    """Read a folder and the live log. Raises ``Failure`` or ``OSError`` if a file changes.
+    """Read a directory and the live log. Raises ``Failure`` or ``OSError`` if a file changes.
 
-    ``copy`` is the folder under the name in its records, or ``None`` if that is its own name.
+    ``copy`` is the directory under the name in its records, or ``None`` if that is its own name.
     ``live_log`` can add the records that a salvage takes from copies.
     """
-    theirs = copy or Copy(folder, evidence, plan)
-    topic = theirs.topic or folder
+    orphan_view = copy or Copy(folder, evidence, plan)
+    topic = orphan_view.topic or folder
     storage = plan.topics.topics.get(topic)
     is_served = copy is not None and storage is not None and storage.state == "live"
     definition = storage.definition if storage else None
 
-    def is_there(path: str, start: int, length: int) -> bool:
-        return is_served and _has_same_bytes(evidence, theirs.evidence, path, start, length)
+    def is_in_live_log(path: str, start: int, length: int) -> bool:
+        return is_served and _has_same_bytes(evidence, orphan_view.evidence, path, start, length)
 
     records, markers, unread, unshared, scanned = 0, 0, 0, {}, set()
-    places: list[Place] = []
-    for key in sorted(key for key in theirs.plan.partitions if key[0] == topic):
-        log = theirs.log(key)
+    offset_ranges: list[OffsetRange] = []
+    for key in sorted(key for key in orphan_view.plan.partitions if key[0] == topic):
+        log = orphan_view.log(key)
         paths = [segment.ref.path for segment in log.own]
         scanned.update(paths)
         spans = log.good[["segment", "position", "length"]].tolist()
-        rest = log.good[np.array([not is_there(paths[n], *span) for n, *span in spans], np.bool_)]
+        unmatched = log.good[
+            np.array([not is_in_live_log(paths[n], *span) for n, *span in spans], np.bool_)
+        ]
         equal: Counter[bool] = Counter()
         shared = array("Q")
-        if len(rest) and is_served:
+        if len(unmatched) and is_served:
             live = live_log(key) if live_log else Log(evidence, plan, key, definition)
-            for record in _equal_records(log, rest, live):
+            for record in _equal_records(log, unmatched, live):
                 equal[bool(record.transaction_marker)] += 1
                 shared.append(record.offset)
         records += int((log.good["size"] - log.good["markers"]).sum())
-        unshared[key[1]] = int((rest["size"] - rest["markers"]).sum()) - equal[False]
+        unshared[key[1]] = int((unmatched["size"] - unmatched["markers"]).sum()) - equal[False]
         if unshared[key[1]]:
-            ranges = islice(_ranges_without(rest, shared), _PLACES + 1 - len(places))
-            places += [(key[1], *it) for it in ranges]
-        markers += int(rest["markers"].sum()) - equal[True]
+            ranges = islice(
+                _ranges_without(unmatched, shared), _MAX_RANGES + 1 - len(offset_ranges)
+            )
+            offset_ranges += [(key[1], *it) for it in ranges]
+        markers += int(unmatched["markers"].sum()) - equal[True]
         holes = ((it.ref.path, hole) for it in log.own for hole in it.holes())
-        unread += sum(it.length for path, it in holes if not is_there(path, it.position, it.length))
-    other = sum(
-        not is_there(it.path, 0, it.size)
-        for it in _precious_files(theirs.evidence, topic)
+        unread += sum(
+            it.length for path, it in holes if not is_in_live_log(path, it.position, it.length)
+        )
+    other_files = sum(
+        not is_in_live_log(it.path, 0, it.size)
+        for it in _list_irreplaceable_files(orphan_view.evidence, topic)
         if it.path not in scanned
     )
-    # A folder that cannot be listed may have anything.
+    # A directory that cannot be listed may have anything.
     hidden = (it.path for it in evidence.walk_findings if it.code == "file_unreadable")
-    other += sum(path.partition("/")[0] == folder for path in hidden)
-    caveat = _caveat(plan, folder, topic)
-    return Orphan(folder, topic, records, unshared, markers, unread, other, caveat, tuple(places))
+    other_files += sum(path.partition("/")[0] == folder for path in hidden)
+    caveat = _find_caveat(plan, folder, topic)
+    return Orphan(
+        folder, topic, records, unshared, markers, unread, other_files, caveat, tuple(offset_ranges)
+    )
 
 
-def _ranges_without(rows: Stretches, shared: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """The offsets of ``rows`` that are not in ``shared``, as ranges. Both are ordered by offset."""
+def _ranges_without(rows: Extents, shared: Sequence[int]) -> Iterator[tuple[int, int]]:
+    """Yield the offsets of ``rows`` that are not in ``shared``, as inclusive ranges.
+
+    Both are ordered by offset.
+    """
     joined: list[list[int]] = []
     for first, size in rows[["offset", "size"]].tolist():
         if joined and first <= joined[-1][1]:
@@ -193,7 +209,8 @@ def _ranges_without(rows: Stretches, shared: Sequence[int]) -> Iterator[tuple[in
             first = offset + 1
 
 
-def _caveat(plan: Plan, folder: str, topic: str) -> str | None:
+def _find_caveat(plan: Plan, folder: str, topic: str) -> str | None:
+    """Return why the live log cannot be relied on for the orphan's records, or ``None``."""
     storage = plan.topics.topics.get(topic)
     if topic == folder:
         return "Somebody has deleted the topic, or the manifest is older than the topic."
@@ -208,45 +225,49 @@ def _caveat(plan: Plan, folder: str, topic: str) -> str | None:
     return None
 
 
-def _precious_files(evidence: Evidence, folder: str) -> Iterator[Entry]:
+def _list_irreplaceable_files(evidence: Evidence, folder: str) -> Iterator[Entry]:
+    """Yield the files below ``folder`` that no broker can rebuild."""
     for entry in evidence.children(folder):
-        is_precious = entry.kind in _LOGS or layout.file_class(entry.kind) in _PRECIOUS
-        is_litter = layout.is_litter(os.path.basename(entry.path), directory=False)
+        is_irreplaceable = entry.kind in _LOGS or layout.file_class(entry.kind) in _IRREPLACEABLE
+        is_ignored = layout.is_litter(os.path.basename(entry.path), directory=False)
         if entry.type == "directory":
-            yield from _precious_files(evidence, entry.path)
-        elif entry.size and is_precious and not is_litter:
+            yield from _list_irreplaceable_files(evidence, entry.path)
+        elif entry.size and is_irreplaceable and not is_ignored:
             yield entry
 
 
-def _has_same_bytes(ours: Evidence, theirs: Evidence, path: str, start: int, length: int) -> bool:
-    """A broker removes a segment that is marked as deleted, so it keeps nothing."""
-    entry = ours.get(path)
+def _has_same_bytes(live: Evidence, orphan: Evidence, path: str, start: int, length: int) -> bool:
+    """Does the live directory have the same bytes as the orphan in this range of a file?
+
+    A segment that is marked as deleted does not count, because a broker removes it.
+    """
+    entry = live.get(path)
     if entry is None or entry.type != "file" or entry.kind is FileKind.DELETED_LOG:
         return False
-    with suppress(OSError), ours.open(path) as one, theirs.open(path) as other:
-        for at in range(start, start + length, _CHUNK):
-            size = min(_CHUNK, start + length - at)
-            if len(data := one.pread(size, at)) < size or data != other.pread(size, at):
+    with suppress(OSError), live.open(path) as one, orphan.open(path) as other:
+        for position in range(start, start + length, _CHUNK):
+            size = min(_CHUNK, start + length - position)
+            if len(data := one.pread(size, position)) < size or data != other.pread(size, position):
                 return False
         return True
     return False
 
 
-def _equal_records(log: Log, rows: Stretches, live: Log) -> Iterator[Record]:
+def _equal_records(log: Log, rows: Extents, live: Log) -> Iterator[Record]:
     """The records in ``rows`` that ``live`` has at the same offset."""
     kept = np.array([not segment.ref.deleted for segment in live.segments], np.bool_)
-    ours = _meeting(live.good[kept[live.good["segment"]]], rows)
-    candidates = (record for _, record in live.records(ours))
+    live_rows = _select_overlapping(live.good[kept[live.good["segment"]]], rows)
+    candidates = (record for _, record in live.records(live_rows))
     candidate = next(candidates, None)
-    for _, record in log.records(_meeting(rows, ours)):
+    for _, record in log.records(_select_overlapping(rows, live_rows)):
         while candidate is not None and candidate.offset < record.offset:
             candidate = next(candidates, None)
         if candidate == record:
             yield record
 
 
-def _meeting(rows: Stretches, others: Stretches) -> Stretches:
-    """The stretches that share an offset with one of ``others``. Both are ordered by offset."""
+def _select_overlapping(rows: Extents, others: Extents) -> Extents:
+    """The extents that share an offset with one of ``others``. Both are ordered by offset."""
     if not len(others):
         return rows[:0]
     after = np.searchsorted(others["offset"], extents.last_offsets(rows), "right")

@@ -1,8 +1,8 @@
-"""Write the files of a salvage.
+"""Write the files of a salvage durably. ``directory`` and ``partition`` call this.
 
 A file gets its final name only when it is complete and on disk. So a file from an interrupted run
-cannot be mistaken for a complete one. The directory has a mark until its report is written, because
-a run can also stop between two files.
+cannot be mistaken for a complete one. The directory has a marker file until its report is written,
+because a run can also stop between two files.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ from inspect_db.failure import Failure
 _DIRECTORY_MODE, _FILE_MODE = 0o700, 0o600
 _LONGEST_NAME: Final = 200
 _UNFINISHED: Final = ".unfinished"
-_MARK: Final = f"salvage{_UNFINISHED}"
+_MARKER_FILE: Final = f"salvage{_UNFINISHED}"
 
 
-def new_directory(output: str, log_dir: str) -> Path:
+def create_directory(output: str, log_dir: str) -> Path:
     """Create the output directory. It must be empty and outside the log directory."""
     target = Path(output).resolve()
     if is_inside(target, log_dir):
         raise Failure(f"{output} is inside the log directory, and nothing may be written there")
     try:
-        made = [path for path in (target, *target.parents) if not path.exists()]
+        created = [path for path in (target, *target.parents) if not path.exists()]
         target.mkdir(_DIRECTORY_MODE, parents=True, exist_ok=True)
-        if (target / _MARK).exists():
+        if (target / _MARKER_FILE).exists():
             raise Failure(f"{output} holds an unfinished salvage; if it has stopped, remove it")
         if any(target.iterdir()):
             raise Failure(f"{output} is not empty")
-        (target / _MARK).touch(_FILE_MODE, exist_ok=False)
-        for path in made:
+        (target / _MARKER_FILE).touch(_FILE_MODE, exist_ok=False)
+        for path in created:
             sync_folder(path.parent)
     except OSError as error:
         raise Failure(f"{output}: {error.strerror}") from error
@@ -49,21 +49,21 @@ def new_directory(output: str, log_dir: str) -> Path:
 
 
 def finish(target: Path, report: bytes) -> None:
-    """Write the report, and remove the mark."""
+    """Write the report, and remove the marker file."""
     write(target, salvage_report.FILE_NAME, [("", report)])
-    (target / _MARK).unlink()
+    (target / _MARKER_FILE).unlink()
 
 
 def abandon(target: Path) -> None:
-    """Remove the mark if nothing else was written, so that the directory can be used again."""
+    """Remove the marker file if nothing else was written, so the directory can be reused."""
     with suppress(OSError):
-        if os.listdir(target) == [_MARK]:
-            (target / _MARK).unlink()
+        if os.listdir(target) == [_MARKER_FILE]:
+            (target / _MARKER_FILE).unlink()
 
 
 def is_unfinished(output: str) -> bool:
     """Has a salvage begun in this directory, and not ended?"""
-    return os.path.exists(os.path.join(output, _MARK))
+    return os.path.exists(os.path.join(output, _MARKER_FILE))
 
 
 def file_name(topic: str, partition: int) -> str:
@@ -80,9 +80,9 @@ def file_name(topic: str, partition: int) -> str:
 def write(
     target: Path, name: str, lines: Iterable[tuple[str, bytes]]
 ) -> tuple[Counter[str], dict[str, str]]:
-    """Write lines, one or many at a time, to the file ``name`` in its folder of ``target``.
+    """Write ``(subdirectory, lines)`` pairs to the files called ``name`` below ``target``.
 
-    Returns the number of lines and the SHA-256 digest of each file, by folder.
+    Returns the number of lines and the SHA-256 digest of each file, by directory.
     """
     counts: Counter[str] = Counter()
     digests = defaultdict[str, "hashlib._Hash"](hashlib.sha256)
@@ -90,7 +90,7 @@ def write(
     with ExitStack() as stack:
         for folder, line in lines:
             if folder not in files:
-                files[folder] = stack.enter_context(_new_file(target / folder, name))
+                files[folder] = stack.enter_context(_create_file(target / folder, name))
             files[folder].write(line)
             digests[folder].update(line)
             counts[folder] += line.count(b"\n")
@@ -103,7 +103,7 @@ def write(
     return counts, {folder: digest.hexdigest() for folder, digest in digests.items()}
 
 
-def _new_file(folder: Path, name: str) -> IO[bytes]:
+def _create_file(folder: Path, name: str) -> IO[bytes]:
     folder.mkdir(_DIRECTORY_MODE, exist_ok=True)
     if (folder / name).exists():
         # The names of two topics can differ only in case. The rename would replace the first file.

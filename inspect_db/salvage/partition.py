@@ -1,6 +1,9 @@
-"""Sort the records and snapshots of one partition into files, and account for every offset.
+"""Write the records and snapshots of one partition to a salvage, and report signs of a loss.
 
-This is the second pass. It reads the stretches of a :class:`Log` in the order of their offsets.
+``directory`` calls this second pass after ``log`` has located the records. It reads their *extents*
+(byte ranges with consecutive offsets) in offset order. Committed records go to the main file, and
+all others to a subdirectory, the ``folder``, such as ``undecided`` or ``doubtful``. Long extents
+are processed as columns (``blocks``), and short ones record by record.
 """
 
 from __future__ import annotations
@@ -29,24 +32,24 @@ from cursus.replay.checks.aggregates import AggregateIndex, SnapshotRow
 from cursus.replay.finding_limits import listed
 from inspect_db.check.scrub_result import describe_loss
 from inspect_db.salvage import blocks, output
-from inspect_db.salvage.extents import Stretch, Stretches
+from inspect_db.salvage.extents import Extent, Extents
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.transactions import Decisions, Journal
 
-#: The folders of a salvage.
-_GOOD, _UNDECIDED, _CONFLICTING, _DOUBTFUL = "", "undecided", "conflicting", "doubtful"
+#: The subdirectories of a salvage. The main files are at the top.
+_MAIN, _UNDECIDED, _CONFLICTING, _DOUBTFUL = "", "undecided", "conflicting", "doubtful"
 _SNAPSHOTS, _DOUBTFUL_SNAPSHOTS = "snapshots", "doubtful-snapshots"
 _REPLACED, _DIFFERING = "replaced", "differing"
-_FOLDERS: Final = {"committed": _GOOD, "undecided": _UNDECIDED, "doubtful": _DOUBTFUL}
-#: The folder, the record and the offset of a line.
+_FOLDERS: Final = {"committed": _MAIN, "undecided": _UNDECIDED, "doubtful": _DOUBTFUL}
+#: The directory, the record and the offset of a line.
 _Line = tuple[str, Record, int | None]
 _Lines = Iterator[_Line]
-#: Receives the parts of each line. The folder of the main file is "".
-See = Callable[[str, Record, int | None], None]
+#: Receives the subdirectory, record and offset of each line. The main file has "".
+LineVisitor = Callable[[str, Record, int | None], None]
 
 
 class _Block(NamedTuple):
-    """The records of a long stretch: those of the main file, and the lines of the other files."""
+    """The records of a long extent: those of the main file, and the lines of the other files."""
 
     good: RecordColumns
     others: list[_Line]
@@ -70,31 +73,33 @@ class PartitionSalvage:
         for number, base in enumerate(log.reasons.bases, 1):
             if base in log.reasons.vanished and number not in filled:
                 name = layout.segment_log(log.key[1], base)
-                self._problem(f"only an index or a compaction marker is left of {name}")
+                self._add_problem(f"only an index or a compaction marker is left of {name}")
 
     def save(self, target: Path, advance: Callable[[int], None]) -> Salvaged:
         """Write the files of this partition. ``advance`` gets the size of each part of the log."""
-        rest = self._encoded(
+        rest = self._encode_lines(
             chain(self._other_records(), self._snapshot_lines(), self._unchosen_records())
         )
-        return self._result(*output.write(target, self._name, chain(self._log_text(advance), rest)))
+        return self._build_result(
+            *output.write(target, self._name, chain(self._log_text(advance), rest))
+        )
 
-    def preview(self, see: See) -> Salvaged:
+    def preview(self, visit: LineVisitor) -> Salvaged:
         """Count what :meth:`save` would write. The result has no digests.
 
-        ``see`` gets at least the records outside the main file, and those with a version.
+        ``visit`` gets at least the records outside the main file, and those with a version.
         """
         counts: Counter[str] = Counter()
-        for folder, record, offset in chain(self._special_lines(counts), self._other_records()):
+        for folder, record, offset in chain(self._preview_lines(counts), self._other_records()):
             counts[folder] += 1
-            see(folder, record, offset)
+            visit(folder, record, offset)
         counts.update(folder for folder, _, _ in self._snapshot_lines())
-        return self._result(counts, {})
+        return self._build_result(counts, {})
 
-    def _result(self, counts: Counter[str], digests: Mapping[str, str]) -> Salvaged:
+    def _build_result(self, counts: Counter[str], digests: Mapping[str, str]) -> Salvaged:
         paths = {folder: f"{folder}/{self._name}" for folder in counts}
         if count := counts[_DOUBTFUL_SNAPSHOTS]:
-            self._problem(
+            self._add_problem(
                 f"{counted(count, 'snapshot')} may be damaged or newer than the saved events: "
                 f"{paths[_DOUBTFUL_SNAPSHOTS]}"
             )
@@ -104,7 +109,7 @@ class PartitionSalvage:
             topic=self._files.topic,
             partition=self._files.partition,
             file=self._name,
-            records=counts[_GOOD],
+            records=counts[_MAIN],
             undecided=counts[_UNDECIDED],
             undecided_file=paths.get(_UNDECIDED),
             markers=self._markers,
@@ -120,7 +125,7 @@ class PartitionSalvage:
             snapshots=counts[_SNAPSHOTS],
             snapshots_file=paths.get(_SNAPSHOTS),
             problems=tuple(self._problems),
-            sha256=digests.get(_GOOD),
+            sha256=digests.get(_MAIN),
             snapshots_sha256=digests.get(_SNAPSHOTS),
             from_deleted=self._from_deleted,
             filled=tuple(self._log.filled),
@@ -134,78 +139,84 @@ class PartitionSalvage:
 
     # -- lines -----------------------------------------------------------------------------
 
-    def _encoded(self, items: Iterable[_Line]) -> Iterator[tuple[str, bytes]]:
-        return ((folder, self._line(record, offset)) for folder, record, offset in items)
+    def _encode_lines(self, items: Iterable[_Line]) -> Iterator[tuple[str, bytes]]:
+        return ((folder, self._encode_line(record, offset)) for folder, record, offset in items)
 
     def _log_text(self, advance: Callable[[int], None]) -> Iterator[tuple[str, bytes]]:
-        """The same as :meth:`_log_lines`."""
-        for rows, row in blocks.parts(self._log.good):
-            if row and (block := self._block(row)):
+        """Yield the encoded lines of :meth:`_log_lines`, using columns where possible."""
+        for rows, row in blocks.group_extents(self._log.good):
+            if row and (block := self._read_block(row)):
                 if len(block.good):
-                    yield _GOOD, blocks.lines(block.good, *self._log.key, offsets=not row.estimated)
-                yield from self._encoded(block.others)
+                    yield (
+                        _MAIN,
+                        blocks.encode_lines(block.good, *self._log.key, offsets=not row.estimated),
+                    )
+                yield from self._encode_lines(block.others)
             else:
-                yield from self._encoded(self._log_lines(rows))
+                yield from self._encode_lines(self._log_lines(rows))
             advance(int(rows["length"].sum()))
 
-    def _special_lines(self, counts: Counter[str]) -> _Lines:
-        """Like :meth:`_log_lines`, but only count the long stretches of ordinary records."""
+    def _preview_lines(self, counts: Counter[str]) -> _Lines:
+        """Like :meth:`_log_lines`, but only count the long extents of ordinary records."""
         # Such records are needed only for :meth:`_producers_ahead`, which a loss makes pointless.
         lossy = any(gap.is_loss for gap in self._log.gaps)
-        for rows, row in blocks.parts(self._log.good):
+        for rows, row in blocks.group_extents(self._log.good):
             if row and lossy and self._is_ordinary(row):
                 self._markers += row.markers
                 self._from_deleted += (row.size - row.markers) * self._is_deleted(row)
-                counts[_GOOD] += row.size - row.markers
-            elif row and (block := self._block(row)):
+                counts[_MAIN] += row.size - row.markers
+            elif row and (block := self._read_block(row)):
                 events = block.good.rows(block.good.aggregate_version != 0)
-                counts[_GOOD] += len(block.good) - len(events)
+                counts[_MAIN] += len(block.good) - len(events)
                 for record in events.records():
-                    yield _GOOD, record, None if row.estimated else record.offset
+                    yield _MAIN, record, None if row.estimated else record.offset
                 yield from block.others
             else:
                 yield from self._log_lines(rows)
 
-    def _is_ordinary(self, row: Stretch) -> bool:
-        """Has a stretch only markers, and records without a version for the main file?"""
+    def _is_ordinary(self, row: Extent) -> bool:
+        """Has an extent only markers, and records without a version for the main file?"""
         settled = self._decisions.is_settled(row.offset, row.offset + row.size)
         return self._trusted and settled and not row.special
 
-    def _block(self, row: Stretch) -> _Block | None:
-        """Read, note and sort the records of a long stretch, if columns can do this."""
+    def _read_block(self, row: Extent) -> _Block | None:
+        """Read a long extent as columns and classify its records, or return ``None``."""
         segment = self._log.segments[row.segment]
-        if not self._trusted or (columns := blocks.columns_of(segment, row)) is None:
+        if not self._trusted or (columns := blocks.read_sorted_columns(segment, row)) is None:
             return None
-        for name, now in blocks.highest(columns.producer_id, columns.epoch, columns.sequence):
-            self._producers[name] = max((now[0], now[1]), self._producers.get(name, (0, 0)))
-        for key, (version,) in blocks.highest(columns.key, columns.aggregate_version):
+        for name, latest in blocks.find_highest_by_name(
+            columns.producer_id, columns.epoch, columns.sequence
+        ):
+            self._producers[name] = max((latest[0], latest[1]), self._producers.get(name, (0, 0)))
+        for key, (version,) in blocks.find_highest_by_name(columns.key, columns.aggregate_version):
             self._versions[key] = max(version, self._versions.get(key, 0))
         block = self._decide_block(columns, row) if row.transactional else _Block(columns, [])
         self._from_deleted += len(block.good) * self._is_deleted(row)
         return block
 
-    def _decide_block(self, columns: RecordColumns, row: Stretch) -> _Block:
+    def _decide_block(self, columns: RecordColumns, row: Extent) -> _Block:
         """Leave out the markers, and ask for the outcome of the records that may not be good."""
         good = ~(columns.control_type.present | columns.transaction_marker.present)
         self._markers += row.size - int(good.sum())
         rows = np.flatnonzero(good & blocks.in_transactions(columns))
-        asked = columns.has_transaction_key(rows, self._decisions.unsettled)
-        rows = rows[asked | columns.transaction_state.rows(rows).equals(b"aborted")]
+        needs_decision = columns.has_transaction_key(rows, self._decisions.unsettled)
+        rows = rows[needs_decision | columns.transaction_state.rows(rows).equals(b"aborted")]
         others: list[_Line] = []
-        for at, record in zip(rows.tolist(), columns.rows(rows).records(), strict=True):
-            if (folder := _FOLDERS[self._decisions.outcome(record)]) != _GOOD:
-                good[at] = False
+        for index, record in zip(rows.tolist(), columns.rows(rows).records(), strict=True):
+            if (folder := _FOLDERS[self._decisions.outcome(record)]) != _MAIN:
+                good[index] = False
                 others.append((folder, record, None if row.estimated else record.offset))
         return _Block(columns.rows(good), others)
 
-    def _is_deleted(self, row: Stretch) -> bool:
+    def _is_deleted(self, row: Extent) -> bool:
         segment = self._log.segments[row.segment]
         return segment.ref.deleted and segment.evidence is self._evidence
 
     def _other_records(self) -> _Lines:
+        """Yield the possibly corrupt records, and those that only the journal has."""
         for row, record in self._log.records(self._log.doubtful):
             if record.is_control:
-                self._problem("a transaction marker may be damaged")
+                self._add_problem("a transaction marker may be damaged")
             else:
                 yield _DOUBTFUL, record, None if row.estimated else record.offset
         yield from self._journal_lines()
@@ -215,7 +226,7 @@ class PartitionSalvage:
         for folder, records in ((_REPLACED, self._log.replaced), (_DIFFERING, self._log.differing)):
             yield from ((folder, it, it.offset) for it in sorted(records, key=attrgetter("offset")))
 
-    def _log_lines(self, rows: Stretches) -> _Lines:
+    def _log_lines(self, rows: Extents) -> _Lines:
         """The records of the log. Of several identical copies, only one is included."""
         first, others = Record(offset=-1), set[Record]()
         for row, record in self._log.records(rows):
@@ -227,9 +238,9 @@ class PartitionSalvage:
             else:
                 others.add(record)
                 if not self._is_deleted(row):
-                    self._problem("the log has different records with the same offset")
-            folder = _GOOD
-            self._note(record)
+                    self._add_problem("the log has different records with the same offset")
+            folder = _MAIN
+            self._track_sequences(record)
             if record.is_control:
                 self._markers += 1
                 continue
@@ -239,25 +250,26 @@ class PartitionSalvage:
                 folder = _DOUBTFUL
             elif record.transactional_id or record.transaction_state:
                 folder = _FOLDERS[self._decisions.outcome(record)]
-            if self._is_deleted(row) and folder == _GOOD:
+            if self._is_deleted(row) and folder == _MAIN:
                 self._from_deleted += 1
             yield folder, record, None if row.estimated else record.offset
 
     def _journal_lines(self) -> _Lines:
+        """Yield the committed records that the journal has and the log does not."""
         lossy = self._trusted and any(gap.is_loss for gap in self._log.gaps)
         overtaken = self._decisions.take_overtaken() if lossy else []
-        for record in self._decisions.due(self._log.end):
-            self._note(record)
+        for record in self._decisions.list_pending_appends(self._log.end):
+            self._track_sequences(record)
             if not record.is_control:
                 self._from_journal += 1
-                yield _GOOD, record, record.offset
+                yield _MAIN, record, record.offset
         if lossy or (self._trusted and not self._log.gaps):
             # Their place in the log is unknown. At its end, they could replace newer values.
-            for record in (*overtaken, *self._decisions.gone()):
-                self._problem("the journal has committed records that the log has lost")
+            for record in (*overtaken, *self._decisions.list_lost_records()):
+                self._add_problem("the journal has committed records that the log has lost")
                 yield _DOUBTFUL, record, None
-        for record in self._decisions.unwritten():
-            self._problem("it is unknown where a later release would write a decided commit")
+        for record in self._decisions.list_unwritten():
+            self._add_problem("it is unknown where a later release would write a decided commit")
             yield _DOUBTFUL, record, None
 
     def _snapshot_lines(self) -> _Lines:
@@ -265,22 +277,24 @@ class PartitionSalvage:
         key, checked = (self._files.topic, self._files.partition), self._checked
         if checked is None:
             return
-        found = checked.aggregates
+        aggregates = checked.aggregates
         if not checked.live:
-            found = AggregateIndex(*key).finish(self._evidence, checked.log, openable=False)
+            aggregates = AggregateIndex(*key).finish(self._evidence, checked.log, openable=False)
         path = layout.aggregate_path(*key, FileKind.AGGREGATE_SNAPSHOTS)
-        yield from self._plain_snapshots(path, [it for it in found.snapshots if not it.later_path])
+        yield from self._current_format_snapshots(
+            path, [it for it in aggregates.snapshots if not it.later_path]
+        )
         for path in layout.later_snapshot_paths(*key):
-            rows = [row for row in found.snapshots if row.later_path == path]
+            rows = [row for row in aggregates.snapshots if row.later_path == path]
             yield from self._later_snapshots(path, rows)
 
     def _later_snapshots(self, path: str, rows: Sequence[SnapshotRow]) -> _Lines:
-        """``rows`` are the snapshots with a right checksum."""
+        """Yield the snapshots in a later release's file. ``rows`` have valid checksums."""
         entry = self._evidence.get(path)
         if entry is None or not entry.size:
             return
         if unread := entry.size - len(later_snapshots.MAGIC) - sum(row.length for row in rows):
-            self._problem(
+            self._add_problem(
                 f"no valid snapshot can be read from {counted(abs(unread), 'byte')} of {path}"
             )
         if not rows:
@@ -291,23 +305,23 @@ class PartitionSalvage:
                 payload = data[
                     row.payload_position - row.position : -later_snapshots.CHECKSUM_BYTES
                 ]
-                yield self._snapshot(row, payload, sound=checksum_matches(data))
+                yield self._classify_snapshot(row, payload, sound=checksum_matches(data))
 
-    def _plain_snapshots(self, path: str, rows: Sequence[SnapshotRow]) -> _Lines:
+    def _current_format_snapshots(self, path: str, rows: Sequence[SnapshotRow]) -> _Lines:
         entry = self._evidence.get(path)
         if entry is None:
             return
         sound = sum(row.length for row in rows if row.sound)
         if sound != entry.size:
-            self._problem(f"the snapshots in {path} cannot be read from byte {sound} on")
+            self._add_problem(f"the snapshots in {path} cannot be read from byte {sound} on")
         if not rows:
             return
         with self._evidence.open(path) as source:
             for row in (row for row in rows if row.key):
                 payload = source.pread(row.payload_bytes, row.payload_position)
-                yield self._snapshot(row, payload, sound=row.sound)
+                yield self._classify_snapshot(row, payload, sound=row.sound)
 
-    def _snapshot(self, row: SnapshotRow, payload: bytes, *, sound: bool) -> _Line:
+    def _classify_snapshot(self, row: SnapshotRow, payload: bytes, *, sound: bool) -> _Line:
         # The first releases with aggregates stored neither the key nor the version of an event.
         unstored = self._log.older and not self._versions
         ahead = row.version > self._versions.get(row.key, self._log.end if unstored else 0)
@@ -315,7 +329,7 @@ class PartitionSalvage:
         record = Record(key=row.key, aggregate_version=row.version, payload=payload)
         return _SNAPSHOTS if good else _DOUBTFUL_SNAPSHOTS, record, None
 
-    def _line(self, record: Record, offset: int | None) -> bytes:
+    def _encode_line(self, record: Record, offset: int | None) -> bytes:
         line = jsonl.RecordLine(
             jsonl.data(record.payload),
             self._files.topic,
@@ -339,14 +353,15 @@ class PartitionSalvage:
 
     # -- signs of a loss -------------------------------------------------------------------
 
-    def _problem(self, text: str) -> None:
+    def _add_problem(self, text: str) -> None:
         self._problems[f"{self._files.topic} partition {self._files.partition}: {text}"] = None
 
-    def _note(self, record: Record) -> None:
+    def _track_sequences(self, record: Record) -> None:
+        """Track the highest sequence of each producer, and version of each aggregate."""
         if record.sequence:
-            now = (record.epoch, record.sequence)
-            if now > self._producers.get(record.producer_id, (0, 0)):
-                self._producers[record.producer_id] = now
+            latest = (record.epoch, record.sequence)
+            if latest > self._producers.get(record.producer_id, (0, 0)):
+                self._producers[record.producer_id] = latest
         if record.aggregate_version and record.aggregate_version > self._versions.get(
             record.key, 0
         ):
@@ -356,13 +371,15 @@ class PartitionSalvage:
         """Compare other files with the records. The startup check omits this for a damaged log."""
         for segment in self._log.own:
             if segment.scan.end == "unreadable":
-                self._problem(f"{segment.ref.path}: {segment.scan.findings[-1].message}")
+                self._add_problem(f"{segment.ref.path}: {segment.scan.findings[-1].message}")
         if count := self._decisions.unresolved:
-            self._problem(f"neither a marker nor the journal decides {counted(count, 'record')}")
+            self._add_problem(
+                f"neither a marker nor the journal decides {counted(count, 'record')}"
+            )
         if self._decisions.lacks_records():
-            self._problem("the log is missing records of a commit that the journal has decided")
+            self._add_problem("the log is missing records of a commit that the journal has decided")
         if count := int(self._log.good["size"][self._log.good["estimated"]].sum()):
-            self._problem(
+            self._add_problem(
                 f"an unknown number of records are lost, so {counted(count, 'later record')} can "
                 "be saved only without an offset; this format numbers records by their position"
             )
@@ -372,24 +389,29 @@ class PartitionSalvage:
             [self._log.implied_end()[:2], *self._log.longer.items()], key=itemgetter(1)
         )
         if end > self._log.end:
-            self._problem(f"the log ends at offset {self._log.end}, but {source} implies {end}")
+            self._add_problem(f"the log ends at offset {self._log.end}, but {source} implies {end}")
         elif not any(gap.is_loss for gap in self._log.gaps) and (ahead := self._producers_ahead()):
-            self._problem(f"the log is missing the last records of the producers {listed(ahead)}")
+            self._add_problem(
+                f"the log is missing the last records of the producers {listed(ahead)}"
+            )
 
     def _check_lost_keys(self) -> None:
         log = self._log
         for item in log.lost_keys:
             if not item.restored:
-                self._problem(f"the log is missing {describe_loss(item)}, because {item.reason}")
+                self._add_problem(
+                    f"the log is missing {describe_loss(item)}, because {item.reason}"
+                )
         # The loss may also have hit values that no backup has, and compaction hides that.
         if log.lost_keys and any(
             gap.reason == "compacted" and gap.last >= log.witnessed_end for gap in log.gaps
         ):
-            self._problem(
+            self._add_problem(
                 "the log has lost keys, so it may also be missing values newer than the backup"
             )
 
     def _producers_ahead(self) -> list[str]:
+        """Return the producers whose checkpoint is ahead of their last saved record."""
         checkpoint = self._checked.producers.checkpoint if self._checked else None
         if checkpoint is None or any(gap.reason == "compacted" for gap in self._log.gaps):
             return []

@@ -1,4 +1,8 @@
-"""What the directory and its copies say about the policies of topics, even in damaged manifests."""
+"""Collect topic policies from a log directory and its backups, even from damaged manifests.
+
+The salvage and the bootstrap plan compare them with the policies that a restore would apply, and
+warn if a topic would admit more clients or lose its compaction.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,8 @@ from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.definitions import declared_topics
 
 _MANIFEST_BYTES: Final = 64 << 20
-#: A marker shows neither who had access, nor whether retention applied too.
+#: The policy of a topic with only a compaction marker, which shows neither who had access, nor
+#: whether retention applied too.
 _COMPACTED: Final = Policy(cleanup_policy="delete,compact")
 #: Exceptions for documents that cannot be decoded or that lack an expected field.
 UNREADABLE: Final = (
@@ -37,29 +42,37 @@ UNREADABLE: Final = (
 
 
 def by_source(
-    evidence: Evidence, plan: Plan, named: Sequence[Comparison]
+    evidence: Evidence, plan: Plan, comparisons: Sequence[Comparison]
 ) -> dict[str, dict[str, Policy]]:
-    """The policies in the directory and in each named copy, whichever history it has."""
-    copies = {it.copy.label: _shown(it.copy.evidence, it.copy.plan) for it in named}
+    """Return the topic policies of the directory and of each backup, by the source's label."""
+    copies = {it.copy.label: _read_policies(it.copy.evidence, it.copy.plan) for it in comparisons}
     # If the settings of a topic are lost, only its markers show that it was compacted.
     marked = {it.topic for it in evidence.entries if it.kind is layout.FileKind.COMPACTION_MARKER}
     undeclared = marked.difference(declared_topics(evidence, plan) or ())
     compacted = {topic: _COMPACTED for topic in undeclared if topic}
-    return {"the old manifest": _shown(evidence, plan), **copies, "the old broker": compacted}
+    return {
+        "the old manifest": _read_policies(evidence, plan),
+        **copies,
+        "the old broker": compacted,
+    }
 
 
 def with_risks(report: Report, sources: Mapping[str, access_risks.Policies]) -> Report:
-    """Add what the law on access needs now, and again when a restore changes settings."""
+    """Add the access risks to a report, and the policies needed to check other settings later."""
     saved = access_risks.policies(item.definition for item in report.topics if item.definition)
     topics = [item.topic for item in report.topics]
-    # Also for a topic that has left no file, because a file of expectations can create it.
+    # Also for a topic that has left no file, because an ``expected.json`` can create it.
     differing = {
-        name: {topic: policy for topic, policy in theirs.items() if policy != saved.get(topic)}
-        for name, theirs in sources.items()
+        name: {
+            topic: policy for topic, policy in source_policies.items() if policy != saved.get(topic)
+        }
+        for name, source_policies in sources.items()
     }
-    others = {name: theirs for name, theirs in differing.items() if theirs}
+    others = {
+        name: source_policies for name, source_policies in differing.items() if source_policies
+    }
     report = msgspec.structs.replace(report, other_policies=others)
-    # Without a file of expectations, a restore gives the other topics the default policy.
+    # Without an ``expected.json``, a restore gives the other topics the default policy.
     restored = {topic: saved.get(topic, Policy()) for topic in topics}
     return msgspec.structs.replace(report, access=report.risks(restored))
 
@@ -77,7 +90,7 @@ def written_topics(evidence: Evidence) -> tuple[dict[str, dict[str, Any]], bool]
 
 
 def remaining_policy(entry: Mapping[str, Any]) -> Policy:
-    """The members of a policy that are still valid in an entry of a damaged manifest."""
+    """The fields of a policy that are still valid in an entry of a damaged manifest."""
     written = entry.get("policy")
     valid: dict[str, Any] = {}
     for name, value in written.items() if isinstance(written, dict) else ():
@@ -90,7 +103,8 @@ def remaining_policy(entry: Mapping[str, Any]) -> Policy:
     return policy
 
 
-def _shown(evidence: Evidence, plan: Plan) -> dict[str, Policy]:
+def _read_policies(evidence: Evidence, plan: Plan) -> dict[str, Policy]:
+    """Return the policies that a manifest still shows, even if it is damaged."""
     if (declared := declared_topics(evidence, plan)) is not None:
         return access_risks.policies(declared.values())
     return {name: remaining_policy(entry) for name, entry in written_topics(evidence)[0].items()}

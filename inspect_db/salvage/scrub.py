@@ -1,10 +1,14 @@
-"""Use the named backups as a second witness, as a scrub of a mirrored disk does.
+"""Compare a log directory with its backups, and choose the right version of each differing record.
+
+This works like the scrub of a mirrored disk. ``directory`` calls it for the salvage and the
+verdict. ``ours`` is the directory's version of a record, and ``theirs`` the backup's. An *anchor*
+is a record that is equal in both.
 
 Within one history, a durable record never changes, and compaction never removes the last value of
 a key. So a record that differs between equal ones is damaged on one side, and a key that only a
 backup has is lost.
 
-A backup copies damage as it is, and a restore or a recovery reuses offsets. So the record of a
+A backup backups damage as it is, and a restore or a recovery reuses offsets. So the record of a
 backup replaces that of the directory only if :func:`_find_doubt` finds nothing. Every difference is
 reported either way. The transaction journal has checksums, so it is a third source for the records
 of the last transactions.
@@ -29,7 +33,7 @@ from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.from_copies import newest_first
 from inspect_db.salvage.log import Log
 from inspect_db.salvage.lost_keys import find_lost_records
-from inspect_db.salvage.shared_records import ENOUGH_ANCHORS, Change, Run
+from inspect_db.salvage.shared_records import ENOUGH_ANCHORS, Change, ChangeRun
 from inspect_db.salvage.transactions import Journal
 
 _TEXT_FIELDS: Final = ("payload", "key", "event_type", "metadata", "producer_id")
@@ -42,28 +46,34 @@ _OTHER_HISTORY: Final = "the directory may have been restored or recovered since
 
 
 def scrub(
-    named: Sequence[Comparison],
+    comparisons: Sequence[Comparison],
     journal: Journal,
     read_filled_log: Callable[[PartitionKey], Log],
     only: str | None,
 ) -> Scrub:
     """Compare the directory with each backup. With ``only``, other topics are not reported."""
-    found = Scrub([Compared(each.copy.name, *each.count_compared()) for each in named])
-    keys = {key for each in named for key in each.shared_keys}
+    result = Scrub(
+        [Compared(comparison.copy.name, *comparison.count_compared()) for comparison in comparisons]
+    )
+    keys = {key for comparison in comparisons for key in comparison.shared_keys}
     ordered: list[Comparison] = []
     for key in sorted(key for key in keys if only in {None, key[0]} or key[0] == _INTERNAL):
-        witnesses = [each for each in named if each.is_witness_of(key)]
-        if any(each.compare(key).runs for each in witnesses):
-            found.differences += _judge_differences(key, witnesses, journal)
+        witnesses = [comparison for comparison in comparisons if comparison.is_witness_of(key)]
+        if any(comparison.compare(key).runs for comparison in witnesses):
+            result.differences += _decide_differences(key, witnesses, journal)
         lost = {
-            each: records
-            for each in witnesses
-            if (records := find_lost_records(each, key, read_filled_log))
+            comparison: records
+            for comparison in witnesses
+            if (records := find_lost_records(comparison, key, read_filled_log))
         }
         if lost:
-            ordered = ordered or newest_first(named)
-            _judge_lost_keys(key, {each: lost[each] for each in ordered if each in lost}, found)
-    return found
+            ordered = ordered or newest_first(comparisons)
+            _decide_lost_keys(
+                key,
+                {comparison: lost[comparison] for comparison in ordered if comparison in lost},
+                result,
+            )
+    return result
 
 
 # -- records that differ -------------------------------------------------------------------
@@ -74,33 +84,36 @@ class _Witness(NamedTuple):
 
     comparison: Comparison
     records: Mapping[int, Record]
-    changes: Mapping[int, tuple[Change, Run]]
+    changes: Mapping[int, tuple[Change, ChangeRun]]
     #: The reason why no record of this log of the backup may be chosen.
     doubt: str | None
 
     def has_vote(self, offset: int) -> bool:
-        """A file that is known to have changed contradicts no other backup."""
+        """Does this backup's version count? Not if its file is known to have changed."""
         if offset in self.changes:
             path = self.changes[offset][0].their_path
             return not has_changed(self.comparison.copy.plan.findings, path)
         return offset in self.records
 
 
-def _judge_differences(
-    key: PartitionKey, copies: Sequence[Comparison], journal: Journal
+def _decide_differences(
+    key: PartitionKey, comparisons: Sequence[Comparison], journal: Journal
 ) -> Iterator[Difference]:
+    """Yield each differing record of a partition, with the decision whether to replace it."""
     changes = [
-        {item.offset: (item, run) for run in each.compare(key).runs for item in run.changes}
-        for each in copies
+        {item.offset: (item, run) for run in comparison.compare(key).runs for item in run.changes}
+        for comparison in comparisons
     ]
-    offsets = sorted({offset for found in changes for offset in found})
-    log = copies[0].read_own_log(key)
+    offsets = sorted({offset for by_offset in changes for offset in by_offset})
+    log = comparisons[0].read_own_log(key)
     ours, witnesses = log.find_records(offsets), []
-    for each, found in zip(copies, changes, strict=True):
-        stop = each.compare(key).parted_at
-        records = each.copy.log(key).find_records([it for it in offsets if not stop or it < stop])
-        doubt = _find_doubt_about_log(each, log) if found else None
-        witnesses.append(_Witness(each, records, found, doubt))
+    for comparison, by_offset in zip(comparisons, changes, strict=True):
+        stop = comparison.compare(key).parted_at
+        records = comparison.copy.log(key).find_records(
+            [it for it in offsets if not stop or it < stop]
+        )
+        doubt = _find_doubt_about_log(comparison, log) if by_offset else None
+        witnesses.append(_Witness(comparison, records, by_offset, doubt))
     for offset in offsets:
         differing = [it for it in witnesses if offset in it.changes]
         versions = {it.records.get(offset) for it in witnesses if it.has_vote(offset)}
@@ -114,22 +127,23 @@ def _judge_differences(
         yield Difference(*key, offset, change.path, change.position, name, reason is None, reason)
 
 
-def _find_doubt_about_log(each: Comparison, log: Log) -> str | None:
-    if each.may_have_other_history(log.key[0]):
+def _find_doubt_about_log(comparison: Comparison, log: Log) -> str | None:
+    """Return why no record of this backup's log may be chosen, or ``None``."""
+    if comparison.may_have_other_history(log.key[0]):
         return _OTHER_HISTORY
     # Two recoveries of one directory can differ in a single record, and then only times tell.
-    anchor = each.compare(log.key).last_anchor or 0
+    anchor = comparison.compare(log.key).last_anchor or 0
     last = log.find_records([anchor]).values()
     restored = any(record.producer_id == RESTORE_PRODUCER.encode() for record in last)
-    return _OTHER_HISTORY if restored and not each.shares_file_times(log.key[0]) else None
+    return _OTHER_HISTORY if restored and not comparison.shares_file_times(log.key[0]) else None
 
 
 def _find_doubt(
     witness: _Witness, key: PartitionKey, offset: int, ours: Record | None, journal: Journal
 ) -> str | None:
     """The reason why the record of this backup may be the wrong one."""
-    each, theirs = witness.comparison, witness.records.get(offset)
-    copy, (change, run) = each.copy, witness.changes[offset]
+    comparison, theirs = witness.comparison, witness.records.get(offset)
+    copy, (change, run) = comparison.copy, witness.changes[offset]
     if not _is_proven_by_journal(journal, key, ours, theirs):
         if has_changed(copy.plan.findings, change.their_path):
             return "the backup's file differs from its checksum list"
@@ -137,7 +151,7 @@ def _find_doubt(
             return "the backup has no valid checksums"
         if ours is None or theirs is None:
             return "its offset is in doubt"
-        if _has_damaged_file(each, key, change.their_path) or _looks_damaged(theirs, ours):
+        if _has_damaged_file(comparison, key, change.their_path) or _looks_damaged(theirs, ours):
             return "the backup's record looks damaged"
         if journal.confirms(key, ours) and not journal.confirms(key, theirs):
             return "the transaction journal confirms the directory's record"
@@ -146,7 +160,7 @@ def _find_doubt(
     is_weak = not (change.is_slight or change.same_producer) and run.anchors < ENOUGH_ANCHORS
     if is_weak or any(item.is_foreign for item in run.changes):
         return "it may be another record, and not a damaged one"
-    if each.has_older_file(change.path, change.their_path):
+    if comparison.has_older_file(change.path, change.their_path):
         return _OTHER_HISTORY
     return witness.doubt
 
@@ -164,9 +178,9 @@ def _is_proven_by_journal(
     return structs.replace(ours, key=theirs.key, payload=theirs.payload) == theirs
 
 
-def _has_damaged_file(each: Comparison, key: PartitionKey, path: str) -> bool:
+def _has_damaged_file(comparison: Comparison, key: PartitionKey, path: str) -> bool:
     """Is the backup's segment damaged, or does its index of events contradict its log?"""
-    theirs = each.copy.plan.partitions[key]
+    theirs = comparison.copy.plan.partitions[key]
     damaged = (scan.segment.path for scan in theirs.log.segments if scan.end == "damaged")
     return path in damaged or bool(select_faults(theirs.aggregates.findings))
 
@@ -200,26 +214,30 @@ def _rank_form(value: bytes) -> int:
 # -- lost keys -----------------------------------------------------------------------------
 
 
-def _judge_lost_keys(
-    key: PartitionKey, lost: Mapping[Comparison, Mapping[int, tuple[bytes, str]]], found: Scrub
+def _decide_lost_keys(
+    key: PartitionKey, lost: Mapping[Comparison, Mapping[int, tuple[bytes, str]]], result: Scrub
 ) -> None:
-    """``lost`` has the newest backup first. An older one adds only keys that this lacks."""
+    """Add the lost keys of a partition to ``result``, and decide which are restored.
+
+    ``lost`` has the newest backup first. An older one adds only keys that the newer ones do not
+    have.
+    """
     taken: dict[bytes | int, int] = {}
-    for each, records in lost.items():
-        doubt = _OTHER_HISTORY if each.may_have_other_history(key[0]) else None
+    for comparison, records in lost.items():
+        doubt = _OTHER_HISTORY if comparison.may_have_other_history(key[0]) else None
         by_reason: dict[str | None, list[int]] = {}
-        for offset, (name, path) in sorted(records.items()):
-            if taken.get(name or offset, -1) >= offset:
+        for offset, (record_key, path) in sorted(records.items()):
+            if taken.get(record_key or offset, -1) >= offset:
                 continue
             reason = doubt
-            if has_changed(each.copy.plan.findings, path):
+            if has_changed(comparison.copy.plan.findings, path):
                 reason = "the backup's file differs from its checksum list"
             if reason is None:
-                taken[name or offset] = offset
+                taken[record_key or offset] = offset
             by_reason.setdefault(reason, []).append(offset)
         for reason, offsets in by_reason.items():
-            keys, name_of_copy = sum(bool(records[it][0]) for it in offsets), each.copy.name
+            keys, backup_name = sum(bool(records[it][0]) for it in offsets), comparison.copy.name
             counts = keys, len(offsets), offsets[0], offsets[-1]
-            found.lost_keys.append(LostKeys(*key, *counts, name_of_copy, reason is None, reason))
+            result.lost_keys.append(LostKeys(*key, *counts, backup_name, reason is None, reason))
             if reason is None:
-                found.restored.setdefault(key, {})[name_of_copy] = offsets
+                result.restored.setdefault(key, {})[backup_name] = offsets

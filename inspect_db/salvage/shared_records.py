@@ -1,8 +1,8 @@
-"""Compare every record that two logs of one partition both have.
+"""Compare every record that a partition and its backup both have, for ``comparison``.
 
-Segments with the same base offset are compared as bytes. Only the others are decoded, one part at a
-time, so the memory grows only with the keys of a compacted log. This module says what differs, and
-whether the logs have parted. ``scrub`` decides which side is right.
+Segments with the same base offset are compared as bytes. Only the others are decoded, one chunk at
+a time, so the memory grows only with the keys of a compacted log. This module says what differs,
+and whether the logs have diverged. ``scrub`` decides which side is right.
 
 Records are *anchors* if they are equal in both logs. Transaction markers are not, because two
 histories of one application write the same markers.
@@ -29,8 +29,8 @@ from cursus.layout import MAX_OFFSET
 from cursus.replay.interfaces import Evidence, SegmentScan
 from cursus.replay.plan import Partition
 from inspect_db.salvage import blocks, extents
-from inspect_db.salvage.extents import Mask, Stretch, Stretches
-from inspect_db.salvage.frames import Segment, apart
+from inspect_db.salvage.extents import Extent, Extents, Mask
+from inspect_db.salvage.frames import Segment, split_into_records
 
 #: This many anchors in a row show that the records before them belong to one history.
 ENOUGH_ANCHORS: Final = 4
@@ -39,7 +39,7 @@ _LONGEST_RUN: Final = 1000
 #: With more differing records, a log counts as another one. This limits the memory.
 _MOST_CHANGES: Final = 100_000
 _PIECE_BYTES: Final = 1 << 18
-_PART_BYTES: Final = 1 << 20
+_CHUNK_BYTES: Final = 1 << 20
 _WINDOW_BYTES: Final = 4 << 20
 _END: Final = MAX_OFFSET + 1
 _LENGTH_BYTES: Final = 4
@@ -47,7 +47,7 @@ _RESTORE: Final = RESTORE_PRODUCER.encode()
 
 
 class Side(NamedTuple):
-    """One of the two logs."""
+    """One of the two logs: the directory's (``ours``) or the backup's (``theirs``)."""
 
     evidence: Evidence
     partition: Partition
@@ -56,8 +56,8 @@ class Side(NamedTuple):
         """The segments with bytes, by ascending base offset. A salvage reads deleted ones too."""
         log = self.partition.log
         deleted = (scan for scan in log.deleted if scan.segment.base < log.log_start)
-        found = {it.segment.base: it for it in (*deleted, *log.segments) if it.segment.size}
-        return dict(sorted(found.items()))
+        by_base = {it.segment.base: it for it in (*deleted, *log.segments) if it.segment.size}
+        return dict(sorted(by_base.items()))
 
     def count_records(self, scan: SegmentScan) -> int:
         """The readable records of a segment, without its markers."""
@@ -93,7 +93,7 @@ class Change(NamedTuple):
 
 
 @dataclass(slots=True)
-class Run:
+class ChangeRun:
     """Differing records without an anchor between them, and the number of anchors that follow."""
 
     changes: list[Change]
@@ -125,7 +125,7 @@ class SharedRecords:
     anchors: int = 0
     first_offset: int | None = None
     last_anchor: int | None = None
-    runs: list[Run] = field(default_factory=list)
+    runs: list[ChangeRun] = field(default_factory=list)
     parted_at: int | None = None
     unmatched: list[SegmentScan] = field(default_factory=list)
     unseen_keys: dict[bytes | int, int] = field(default_factory=dict)
@@ -142,7 +142,7 @@ class SharedRecords:
     def add_change(self, change: Change) -> None:
         """Add a differing record to the last run, or begin a new run."""
         if not self.runs or self.runs[-1].anchors:
-            self.runs.append(Run([]))
+            self.runs.append(ChangeRun([]))
         self.runs[-1].changes.append(change)
 
     def see_offset(self, offset: int) -> None:
@@ -165,7 +165,7 @@ class SharedRecords:
         del self.runs[cut:]
 
 
-class Part:
+class RecordChunk:
     """Good records that follow each other in a segment, ordered by offset.
 
     They come as ``columns``, or else as ``frames``. ``data`` has the file from the byte ``start``.
@@ -221,132 +221,139 @@ def _is_removable(record: Record) -> bool:
     return bool(record.key) and not in_transaction
 
 
-def read_parts(side: Side, scans: Iterable[SegmentScan]) -> Iterator[Part]:
+def read_chunks(side: Side, scans: Iterable[SegmentScan]) -> Iterator[RecordChunk]:
     """The records of these segments that are not doubtful, and whose offset is certain."""
     for scan in scans:
         done = 0
-        if not (scan.findings or scan.layouts) and scan.record_count >= blocks.FEWEST:
-            done = yield from _read_intact_parts(side, scan)
+        if not (scan.findings or scan.layouts) and scan.record_count >= blocks.MIN_COLUMN_RECORDS:
+            done = yield from _read_intact_chunks(side, scan)
         if not done or done < scan.end_position:
-            yield from _read_any_parts(side, scan, done)
+            yield from _read_any_chunks(side, scan, done)
 
 
-def _read_intact_parts(side: Side, scan: SegmentScan) -> Generator[Part, None, int]:
+def _read_intact_chunks(side: Side, scan: SegmentScan) -> Generator[RecordChunk, None, int]:
     """Read a faultless segment without another scan. Returns the byte at which columns fail."""
     ref, start = scan.segment, 0
     prefix = record_prefix(os.fsencode(ref.topic), ref.partition)
-    usual = scan.end_position // scan.record_count
+    mean_frame_bytes = scan.end_position // scan.record_count
     while start < scan.end_position:
         with side.evidence.open(ref.path) as source:
             data = source.pread(min(_WINDOW_BYTES, scan.end_position - start), start)
         buffer = bytearray(data) + bytes(SLACK)
         array = np.frombuffer(buffer, np.uint8)
-        walked = walk(buffer, array, len(data), record_prefix=prefix, frame_bytes=usual)
+        walked = walk(buffer, array, len(data), record_prefix=prefix, frame_bytes=mean_frame_bytes)
         if not len(starts := walked.starts):
             break
         lengths = np.diff(starts, append=walked.stop)
-        columns, alike = decode_frames(array, starts, lengths, starts + start, prefix)
-        if not alike or len(columns) < len(starts):
+        columns, is_uniform = decode_frames(array, starts, lengths, starts + start, prefix)
+        if not is_uniform or len(columns) < len(starts):
             break
         tick()
-        yield Part(ref.path, start, data, columns)
+        yield RecordChunk(ref.path, start, data, columns)
         start += walked.stop
     return start
 
 
-def _read_any_parts(side: Side, scan: SegmentScan, first_byte: int) -> Iterator[Part]:
+def _read_any_chunks(side: Side, scan: SegmentScan, first_byte: int) -> Iterator[RecordChunk]:
     """Read a segment in any format and state, from ``first_byte`` on."""
     log, hwm = side.partition.log, side.partition.hwm.stored or 0
     segment = Segment(side.evidence, scan.segment, 0, hwm, older=bool(log.layouts), known=scan)
     rows = segment.frames[~(segment.frames["doubtful"] | segment.frames["estimated"])]
     is_read = rows["position"] < first_byte
-    rest = apart([segment], rows[is_read][-1:])
+    rest = split_into_records([segment], rows[is_read][-1:])
     rows = np.concatenate([rest[rest["position"] >= first_byte], rows[~is_read]])
     rows = rows[np.argsort(rows["offset"], kind="stable")]
     rows = rows[~extents.overlapping(rows)]
     position = rows["position"]
     joins = position[1:] == (position + rows["length"])[:-1]
-    joins &= position[1:] // _PART_BYTES == position[:-1] // _PART_BYTES
+    joins &= position[1:] // _CHUNK_BYTES == position[:-1] // _CHUNK_BYTES
     joins &= ~(rows["repaired"][1:] | rows["repaired"][:-1])
     borders = [0, *(np.flatnonzero(~joins) + 1).tolist(), len(rows)] if len(rows) else []
     for start, stop in pairwise(borders):
         tick()
-        yield _read_part(segment, rows[start:stop])
+        yield _read_chunk(segment, rows[start:stop])
 
 
-def _read_part(segment: Segment, rows: Stretches) -> Part:
-    path, whole = segment.ref.path, Stretch._make(rows[0].tolist())
+def _read_chunk(segment: Segment, rows: Extents) -> RecordChunk:
+    path, whole = segment.ref.path, Extent._make(rows[0].tolist())
     whole = whole._replace(size=int(rows["size"].sum()), length=int(rows["length"].sum()))
-    if whole.size >= blocks.FEWEST and (columns := blocks.decode_columns(segment, whole)):
-        return Part(path, whole.position, columns.data.tobytes(), columns.by_offset())
+    if whole.size >= blocks.MIN_COLUMN_RECORDS and (
+        columns := blocks.decode_columns(segment, whole)
+    ):
+        return RecordChunk(path, whole.position, columns.data.tobytes(), columns.by_offset())
     with segment.evidence.open(path) as source:
         data = source.pread(whole.length, whole.position)
-        stretches = map(Stretch._make, rows.tolist())
-        frames = [frame for row in stretches for frame in segment.frames_of(source, row)]
+        selected = map(Extent._make, rows.tolist())
+        frames = [frame for row in selected for frame in segment.frames_of(source, row)]
     frames.sort(key=lambda frame: frame[2].offset)
-    return Part(path, whole.position, data, None, frames)
+    return RecordChunk(path, whole.position, data, None, frames)
 
 
 def compare_logs(ours: Side, theirs: Side) -> SharedRecords:
     """Compare two logs of a partition. Raises ``OSError`` and ``Failure`` if a file changes."""
-    one, two = ours.list_segments(), theirs.list_segments()
+    own_scans, backup_scans = ours.list_segments(), theirs.list_segments()
     equal = {}
-    for base in sorted(one.keys() & two.keys()):
-        pairs = (ours, one), (theirs, two)
+    for base in sorted(own_scans.keys() & backup_scans.keys()):
+        pairs = (ours, own_scans), (theirs, backup_scans)
         side, scans = min(pairs, key=lambda pair: pair[1][base].end_position)
         # Only the last segment of a log can continue in the other log.
-        is_whole = one[base].end_position == two[base].end_position
+        is_whole = own_scans[base].end_position == backup_scans[base].end_position
         is_comparable = is_whole or base == next(reversed(scans))
-        if is_comparable and _have_same_bytes(ours, one[base], theirs, two[base]):
+        if is_comparable and _have_same_bytes(ours, own_scans[base], theirs, backup_scans[base]):
             equal[base] = side.count_records(scans[base]), scans[base]
-    found = SharedRecords(unmatched=[scan for base, scan in two.items() if base not in equal])
+    shared = SharedRecords(
+        unmatched=[scan for base, scan in backup_scans.items() if base not in equal]
+    )
     waiting = [item for item in reversed(equal.values()) if item[1].record_count]
 
     def add_equal_segments(before: int | None) -> None:
         while waiting and (before is None or waiting[-1][1].segment.base < before):
             count, scan = waiting.pop()
-            found.see_offset(scan.segment.base)
-            found.add_anchors(count, scan.last_offset or 0)
+            shared.see_offset(scan.segment.base)
+            shared.add_anchors(count, scan.last_offset or 0)
 
-    rest = [scan for base, scan in one.items() if base not in equal]
-    own_parts = read_parts(ours, _select_overlapping(rest, found.unmatched))
-    other_parts = read_parts(theirs, _select_overlapping(found.unmatched, rest))
+    rest = [scan for base, scan in own_scans.items() if base not in equal]
+    own_chunks = read_chunks(ours, _select_overlapping(rest, shared.unmatched))
+    backup_chunks = read_chunks(theirs, _select_overlapping(shared.unmatched, rest))
     own_keys: dict[bytes | int, int] = {}
     other_keys: dict[bytes | int, int] = {}
     log = ours.partition.log
-    if notes_keys := log.was_compacted and not log.internal:
-        kept = (it for it in found.unmatched if (it.segment.following or _END) > log.log_start)
-        own_parts = _note_keys(own_parts, own_keys)
-        other_parts = _note_keys(read_parts(theirs, kept), other_keys)
+    if tracks_keys := log.was_compacted and not log.internal:
+        kept = (it for it in shared.unmatched if (it.segment.following or _END) > log.log_start)
+        own_chunks = _note_keys(own_chunks, own_keys)
+        backup_chunks = _note_keys(read_chunks(theirs, kept), other_keys)
     changes, gave_up = 0, False
-    for first, second in _pair_parts(own_parts, other_parts):
+    for first, second in _pair_chunks(own_chunks, backup_chunks):
         add_equal_segments(int(max(first.offsets[0], second.offsets[0])))
-        changes += _compare_parts(first, second, found)
-        if gave_up := changes > _MOST_CHANGES or _has_endless_run(found):
+        changes += _compare_chunks(first, second, shared)
+        if gave_up := changes > _MOST_CHANGES or _has_endless_run(shared):
             break
     else:
         add_equal_segments(None)
-    found.cut_other_history(gave_up=gave_up)
-    if notes_keys:
-        deque(other_parts, maxlen=0)  # reads the keys of the parts that we lack
+    shared.cut_other_history(gave_up=gave_up)
+    if tracks_keys:
+        deque(backup_chunks, maxlen=0)  # reads the keys of the chunks that we lack
         stop = _END
-        if found.parted_at is not None:
+        if shared.parted_at is not None:
             # Compaction may have removed the first records of the other history.
-            stop = min(found.parted_at, (found.last_anchor or 0) + 1)
-        found.unseen_keys = {
+            stop = min(shared.parted_at, (shared.last_anchor or 0) + 1)
+        shared.unseen_keys = {
             name: last for name, last in other_keys.items() if own_keys.get(name, -1) < last < stop
         }
-    return found
+    return shared
 
 
-def _note_keys(parts: Iterator[Part], last_offsets: dict[bytes | int, int]) -> Iterator[Part]:
+def _note_keys(
+    parts: Iterator[RecordChunk], last_offsets: dict[bytes | int, int]
+) -> Iterator[RecordChunk]:
+    """Pass the chunks through, and record the last offset of each key in ``last_offsets``."""
     for part in parts:
         last_offsets.update(part.find_last_offsets())
         yield part
 
 
-def _has_endless_run(found: SharedRecords) -> bool:
-    return any(len(run.changes) > _LONGEST_RUN and not run.anchors for run in found.runs[-1:])
+def _has_endless_run(shared: SharedRecords) -> bool:
+    return any(len(run.changes) > _LONGEST_RUN and not run.anchors for run in shared.runs[-1:])
 
 
 def _have_same_bytes(ours: Side, one: SegmentScan, theirs: Side, two: SegmentScan) -> bool:
@@ -380,8 +387,10 @@ def _select_overlapping(
     ]
 
 
-def _pair_parts(ours: Iterator[Part], theirs: Iterator[Part]) -> Iterator[tuple[Part, Part]]:
-    """The pairs of parts whose ranges of offsets overlap."""
+def _pair_chunks(
+    ours: Iterator[RecordChunk], theirs: Iterator[RecordChunk]
+) -> Iterator[tuple[RecordChunk, RecordChunk]]:
+    """The pairs of chunks whose ranges of offsets overlap."""
     one, two = next(ours, None), next(theirs, None)
     while one is not None and two is not None:
         if one.offsets[0] <= two.offsets[-1] and two.offsets[0] <= one.offsets[-1]:
@@ -392,12 +401,12 @@ def _pair_parts(ours: Iterator[Part], theirs: Iterator[Part]) -> Iterator[tuple[
             two = next(theirs, None)
 
 
-def _compare_parts(one: Part, two: Part, found: SharedRecords) -> int:
-    """Add the shared records to ``found``, and return the number of those that differ."""
+def _compare_chunks(one: RecordChunk, two: RecordChunk, shared: SharedRecords) -> int:
+    """Add the shared records to ``shared``, and return the number of those that differ."""
     offsets, ours, theirs = np.intersect1d(one.offsets, two.offsets, True, return_indices=True)
     if not len(offsets):
         return 0
-    found.see_offset(int(offsets[0]))
+    shared.see_offset(int(offsets[0]))
     first, second = one.list_bodies(ours), two.list_bodies(theirs)
     differing = [] if first == second else [n for n, it in enumerate(first) if it != second[n]]
     records = one.decode(ours[differing]), two.decode(theirs[differing])
@@ -405,7 +414,7 @@ def _compare_parts(one: Part, two: Part, found: SharedRecords) -> int:
 
     def add_anchors(stop: int) -> None:
         if len(rows := np.flatnonzero(is_data[done:stop])):
-            found.add_anchors(len(rows), int(offsets[done + rows[-1]]))
+            shared.add_anchors(len(rows), int(offsets[done + rows[-1]]))
 
     for row, *pair in zip(differing, *records, strict=True):
         if pair[0] == pair[1]:
@@ -413,8 +422,8 @@ def _compare_parts(one: Part, two: Part, found: SharedRecords) -> int:
         add_anchors(row)
         position = int(one.positions[ours[row]]) + _LENGTH_BYTES
         places = one.path, position, two.path
-        found.add_change(_describe_change(places, (first[row], second[row]), *pair))
-        found.compared += bool(is_data[row])
+        shared.add_change(_describe_change(places, (first[row], second[row]), *pair))
+        shared.compared += bool(is_data[row])
         done, count = row + 1, count + 1
     add_anchors(len(offsets))
     return count

@@ -1,5 +1,8 @@
 """Decide which transactional records are committed, and find those that only the journal holds.
 
+``partition`` asks :class:`Decisions` about each such record. The journal *stages* the records of a
+transaction: it stores them before the broker appends them to the log.
+
 The startup plan finishes commits only if a broker can start. A salvage must also finish them in a
 damaged directory, so it compares the journal with all records that can be read.
 
@@ -28,9 +31,9 @@ from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.interfaces import Evidence
 
 #: Transactional ID and epoch.
-_Key = tuple[bytes, int]
+_TransactionKey = tuple[bytes, int]
 #: A record or marker of a transaction: its key, its offset, and the kind of a marker or ``b""``.
-Entry = tuple[_Key, int, bytes]
+Entry = tuple[_TransactionKey, int, bytes]
 COMMITS: Final = frozenset({"committing", "committed", "prepare_commit"})
 _NOT_COMMITTED: Final = frozenset({"open", "prepare_abort"})
 
@@ -43,14 +46,14 @@ class Journal:
     """
 
     def __init__(self, evidence: Evidence, replay: JournalReplay) -> None:
-        self.states: dict[_Key, str] = {}
-        self.staged: dict[PartitionKey, dict[_Key, list[Record]]] = {}
-        self.events: dict[PartitionKey, dict[_Key, list[Record]]] = {}
-        self.sequences: dict[str, dict[_Key, int]] = {}
+        self.states: dict[_TransactionKey, str] = {}
+        self.staged: dict[PartitionKey, dict[_TransactionKey, list[Record]]] = {}
+        self.events: dict[PartitionKey, dict[_TransactionKey, list[Record]]] = {}
+        self.sequences: dict[str, dict[_TransactionKey, int]] = {}
         self.is_later = replay.later_complete
         profile: Profile = "B" if replay.later_versions else "A"
         self.latest = latest = replay.transactions | {
-            item.id: item for item in _after_damage(evidence, replay, profile)
+            item.id: item for item in _read_states_after_damage(evidence, replay, profile)
         }
         for name in sorted(latest, key=layout.name_order):
             state = latest[name]
@@ -74,15 +77,15 @@ class Journal:
             for it in self.staged.get(partition, {}).get(transaction, ())
         )
 
-    def _add_unfinished(self, key: _Key, state: Transaction) -> None:
-        for place, sequence in state.sequence_by_partition.items():
-            self.sequences.setdefault(place, {})[key] = sequence
+    def _add_unfinished(self, key: _TransactionKey, state: Transaction) -> None:
+        for partition_name, sequence in state.sequence_by_partition.items():
+            self.sequences.setdefault(partition_name, {})[key] = sequence
         staged = [StagedRecord(it["Topic"], it["Partition"], it["Message"]) for it in state.streams]
         for partition, records in staged_records(structs.replace(state, messages=staged)).items():
             self.events.setdefault(partition, {})[key] = records
 
 
-def _after_damage(
+def _read_states_after_damage(
     evidence: Evidence, replay: JournalReplay, profile: Profile
 ) -> Iterator[Transaction]:
     """The states after a damaged part of the journal. Their checksums are correct."""
@@ -115,24 +118,25 @@ class Decisions:
         self._events = {key: list(it) for key, it in journal.events.get(partition, {}).items()}
         self._sequences = dict(journal.sequences.get("{}:{}".format(*partition), {}))
         #: The staged records that have not been seen in the log, by sequence number.
-        self._absent: dict[_Key, dict[int, Record]] = {}
+        self._staged_unseen: dict[_TransactionKey, dict[int, Record]] = {}
         #: The sequence number of the last staged record that has been seen in the log.
-        self._reached: dict[_Key, int] = {}
+        self._last_seen_sequence: dict[_TransactionKey, int] = {}
         for key, records in journal.staged.get(partition, {}).items():
             for record in records:
-                self._absent.setdefault(key, {}).setdefault(record.sequence, record)
+                self._staged_unseen.setdefault(key, {}).setdefault(record.sequence, record)
         #: The unsettled keys that have a marker.
-        self._marked: set[_Key] = set()
+        self._marked: set[_TransactionKey] = set()
         #: The start and stop of the offsets whose next marker is no commit, with that marker.
-        self._uncommitted: dict[_Key, list[tuple[int, int, bytes | None]]] = {}
+        self._uncommitted: dict[_TransactionKey, list[tuple[int, int, bytes | None]]] = {}
         #: The offsets of the entries whose records need :meth:`outcome`.
-        self._asked: list[int] = []
-        self.unsettled = {*self._states, *self._absent, *self._events, *self._sequences}
+        self._unsettled_offsets: list[int] = []
+        self.unsettled = {*self._states, *self._staged_unseen, *self._events, *self._sequences}
         self._follow_markers(entries)
         self.unsettled.update(self._uncommitted)
 
     def _follow_markers(self, entries: Iterable[Entry]) -> None:
-        waiting: dict[_Key, list[int]] = {}
+        """Match each record with the next marker of its transaction."""
+        waiting: dict[_TransactionKey, list[int]] = {}
         for key, offset, marker in entries:
             if not marker:
                 waiting.setdefault(key, []).append(offset)
@@ -143,33 +147,41 @@ class Decisions:
                 self._keep_records(key, waiting.pop(key, []), offset, marker)
         for key, offsets in waiting.items():
             self._keep_records(key, offsets, layout.MAX_OFFSET + 1, None)
-        self._asked.sort()
+        self._unsettled_offsets.sort()
 
-    def _keep_records(self, key: _Key, offsets: list[int], stop: int, marker: bytes | None) -> None:
-        self._asked += offsets
+    def _keep_records(
+        self, key: _TransactionKey, offsets: list[int], stop: int, marker: bytes | None
+    ) -> None:
+        self._unsettled_offsets += offsets
         if offsets and marker != b"commit":
             self._uncommitted.setdefault(key, []).append((offsets[0], stop, marker))
 
     def is_settled(self, start: int, stop: int) -> bool:
         """Is :meth:`outcome` unnecessary for the entries from ``start`` up to ``stop``?"""
-        return bisect_left(self._asked, start) == bisect_left(self._asked, stop)
+        return bisect_left(self._unsettled_offsets, start) == bisect_left(
+            self._unsettled_offsets, stop
+        )
 
-    def _next_marker(self, key: _Key, offset: int) -> bytes | None:
+    def _next_marker(self, key: _TransactionKey, offset: int) -> bytes | None:
+        """Return the kind of the marker after this record, or ``None`` if there is none."""
         spans = self._uncommitted.get(key, [])
-        at = bisect_right(spans, offset, key=itemgetter(0)) - 1
-        return spans[at][2] if at >= 0 and offset < spans[at][1] else b"commit"
+        index = bisect_right(spans, offset, key=itemgetter(0)) - 1
+        return spans[index][2] if index >= 0 and offset < spans[index][1] else b"commit"
 
     def outcome(self, record: Record) -> Literal["committed", "undecided", "doubtful"]:
-        """The next marker decides, or else the journal. If they disagree, neither is trusted."""
+        """Classify a record by its next marker, or else by the journal.
+
+        If the two disagree, the record is doubtful.
+        """
         key = (record.transactional_id, record.epoch)
-        staged = self._absent.get(key, {}).get(record.sequence)
+        staged = self._staged_unseen.get(key, {}).get(record.sequence)
         decided = staged is not None and (staged.key, staged.payload) == (
             record.key,
             record.payload,
         )
         if decided:
-            del self._absent[key][record.sequence]
-            self._reached[key] = record.sequence
+            del self._staged_unseen[key][record.sequence]
+            self._last_seen_sequence[key] = record.sequence
         if record.sequence >= self._sequences.get(key, 0):
             self._sequences.pop(key, None)
         if events := self._events.get(key):
@@ -189,14 +201,14 @@ class Decisions:
         """Remove the absent records of unfinished commits that have a later record in the log."""
         return [
             records.pop(sequence)
-            for key, records in self._absent.items()
+            for key, records in self._staged_unseen.items()
             if self._states[key] == "committing"
-            for sequence in [it for it in records if it < self._reached.get(key, 0)]
+            for sequence in [it for it in records if it < self._last_seen_sequence.get(key, 0)]
         ]
 
-    def due(self, end: int) -> Iterator[Record]:
+    def list_pending_appends(self, end: int) -> Iterator[Record]:
         """The records and markers that a broker would append at ``end`` to finish its commits."""
-        for key, records in self._absent.items():
+        for key, records in self._staged_unseen.items():
             if self._states[key] == "committing" and (records or key not in self._marked):
                 producer = control_record.producer(key[0].decode("utf-8", "surrogateescape"))
                 # Unlike ``control_marker.commit``, this also works for an epoch above 32 bits.
@@ -210,20 +222,20 @@ class Decisions:
                     yield structs.replace(record, offset=end)
                     end += 1
 
-    def gone(self) -> Iterator[Record]:
+    def list_lost_records(self) -> Iterator[Record]:
         """The records of finished commits that are no longer in the log."""
-        for key, records in self._absent.items():
+        for key, records in self._staged_unseen.items():
             if self._states[key] == "committed":
                 yield from records.values()
 
-    def unwritten(self) -> Iterator[Record]:
+    def list_unwritten(self) -> Iterator[Record]:
         """The records of a later release's unfinished commits that are only in the journal."""
-        for key, records in self._absent.items():
+        for key, records in self._staged_unseen.items():
             if self._states[key] == "prepare_commit":
                 yield from records.values()
         for events in self._events.values():
             yield from events
 
     def lacks_records(self) -> bool:
-        """Does such a commit have a higher sequence number than its records in the log?"""
+        """Does a later release's unfinished commit have more records than the log?"""
         return bool(self._sequences)

@@ -1,4 +1,4 @@
-"""Save the partitions of a large directory on several cores.
+"""Save the partitions of a large directory on several cores. ``directory`` calls this.
 
 The workers are forked, so they share the open directory and its startup plan with the parent. Each
 needs only two pipes: no shared memory, no semaphore and no thread. If no worker can be
@@ -27,7 +27,7 @@ Progress = Callable[[int, int], None]
 Save = Callable[[PartitionKey, Callable[[int], None]], Salvaged]
 #: Minimum number of bytes for each worker. Saving a byte takes much longer than scanning it.
 MIN_SHARE: Final = 8 << 20
-_LOOK_SECONDS: Final = 0.1
+_PROGRESS_SECONDS: Final = 0.1
 
 
 def save_all(save: Save, sizes: Mapping[PartitionKey, int], progress: Progress) -> list[Salvaged]:
@@ -43,24 +43,25 @@ def save_all(save: Save, sizes: Mapping[PartitionKey, int], progress: Progress) 
         tick()
 
     with stage("saving", total, lambda: done), ExitStack() as stack:
-        if processes > 1 and (workers := _start(save, processes, stack)):
-            return _in_workers(workers, sizes, advance)
+        if processes > 1 and (workers := _start_workers(save, processes, stack)):
+            return _save_in_workers(workers, sizes, advance)
         return [save(key, advance) for key in sizes]
 
 
-def _start(save: Save, processes: int, stack: ExitStack) -> list[Child]:
+def _start_workers(save: Save, processes: int, stack: ExitStack) -> list[Child]:
     """Start as many of the workers as the system allows. None outlives ``stack``."""
     workers: list[Child] = []
     return_freed_memory()  # the parent now only waits, and would keep the buffers of its check
     with suppress(OSError):
         while len(workers) < processes:
-            workers.append(fork_child(partial(_work, save), stack))
+            workers.append(fork_child(partial(_run_worker, save), stack))
     return workers
 
 
-def _in_workers(
+def _save_in_workers(
     workers: list[Child], sizes: Mapping[PartitionKey, int], advance: Callable[[int], None]
 ) -> list[Salvaged]:
+    """Give each idle worker the largest waiting partition, and collect the results."""
     waiting = sorted(sizes, key=sizes.__getitem__)  # the largest is taken first
     idle, saved = list(workers), {}
     busy: dict[Child, PartitionKey] = {}
@@ -83,11 +84,14 @@ def _in_workers(
     return [saved[key] for key in sizes]
 
 
-def _work(save: Save, parent: Channel) -> None:
-    """Answer each key with pairs: the bytes that were done meanwhile, and at last the result."""
+def _run_worker(save: Save, parent: Channel) -> None:
+    """Run a worker: save each partition that the parent sends.
+
+    It replies with pairs of the bytes done since the last reply, and the result or ``None``.
+    """
     unsent, sent_at = 0, time.monotonic()
 
-    def tell(result: Salvaged | Exception | None) -> None:
+    def report(result: Salvaged | Exception | None) -> None:
         nonlocal unsent, sent_at
         parent.send((unsent, result))
         unsent, sent_at = 0, time.monotonic()
@@ -95,14 +99,14 @@ def _work(save: Save, parent: Channel) -> None:
     def advance(size: int) -> None:
         nonlocal unsent
         unsent += size
-        if time.monotonic() - sent_at > _LOOK_SECONDS:
-            tell(None)
+        if time.monotonic() - sent_at > _PROGRESS_SECONDS:
+            report(None)
 
     try:
         while True:
-            tell(save(parent.receive(), advance))
+            report(save(parent.receive(), advance))
     except OSError as error:  # our subclasses cannot be sent to the parent
-        tell(OSError(error.errno, error.strerror or str(error), error.filename))
+        report(OSError(error.errno, error.strerror or str(error), error.filename))
     except Exception as error:
         error.add_note(traceback.format_exc())
-        tell(error)
+        report(error)

@@ -61,11 +61,11 @@ def test_columns_give_the_files_of_single_records(name, tmp_path, monkeypatch):
         log_dir = older_storage.unpacked(name, tmp_path)
     else:
         log_dir = database_help.log_dir(name) if name in CAPTURES else mixed(tmp_path / "logs")
-    lines, used = blocks.lines, []
-    monkeypatch.setattr(blocks, "lines", lambda *a, **k: used.append(1) or lines(*a, **k))
+    lines, used = blocks.encode_lines, []
+    monkeypatch.setattr(blocks, "encode_lines", lambda *a, **k: used.append(1) or lines(*a, **k))
     for fewest in (2**31, 2):
         assert not used
-        monkeypatch.setattr(blocks, "FEWEST", fewest)
+        monkeypatch.setattr(blocks, "MIN_COLUMN_RECORDS", fewest)
         salvage_with_report(str(log_dir), str(tmp_path / str(fewest)))
     assert used
     assert files(tmp_path / "2") == files(tmp_path / str(2**31))
@@ -85,9 +85,9 @@ def damaged(log_dir, form, damage):
 @pytest.mark.parametrize("form", FORMATS)
 def test_known_runs_give_the_files_of_a_new_search(form, damage, tmp_path, monkeypatch):
     log_dir = damaged(tmp_path / "logs", form, damage)
-    monkeypatch.setattr(blocks, "FEWEST", 2)
+    monkeypatch.setattr(blocks, "MIN_COLUMN_RECORDS", 2)
     salvage_with_report(log_dir, str(tmp_path / "fast"))
-    monkeypatch.setattr(blocks, "FEWEST", 2**31)
+    monkeypatch.setattr(blocks, "MIN_COLUMN_RECORDS", 2**31)
     monkeypatch.setattr(frames, "revisit", lambda *_: False)
     salvage_with_report(log_dir, str(tmp_path / "plain"))
     assert files(tmp_path / "fast") == files(tmp_path / "plain")

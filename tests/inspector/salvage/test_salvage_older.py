@@ -254,12 +254,12 @@ def test_stretches_describe_a_shuffled_log_in_few_rows():
     chance = random.Random(5)
     offsets = [at for n in range(0, 60_000, 30) for at in chance.sample(range(n, n + 30), 30)]
     offsets.remove(31_000)
-    rows = np.zeros(len(offsets), extents.STRETCH)
+    rows = np.zeros(len(offsets), extents.EXTENT_DTYPE)
     rows["offset"], rows["size"], rows["length"] = offsets, 1, 50
     rows["position"] = np.arange(len(rows)) * 50
-    found = extents.joined(rows, older=True)
+    found = extents.merge_adjacent(rows, older=True)
     assert len(found) < 40
     assert found["size"].sum() == len(offsets)
-    for row in map(extents.Stretch._make, found.tolist()):
+    for row in map(extents.Extent._make, found.tolist()):
         inside = offsets[row.position // 50 : (row.position + row.length) // 50]
         assert sorted(inside) == list(range(row.offset, row.offset + row.size))

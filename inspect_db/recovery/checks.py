@@ -1,4 +1,7 @@
-"""Steps 7 and 8 of the runbook, on a running broker.
+"""Check a running broker after a restore: readiness, topics, groups, a commit and a restart.
+
+``inspect-db bootstrap-check`` and ``inspect-db recover`` run these checks, which are steps 7 and 8
+of the runbook.
 
 The check creates a topic and a group for a test commit, and deletes both at the end. It never
 commits an offset for an existing group, because a committed offset cannot be lowered again.
@@ -20,11 +23,11 @@ if TYPE_CHECKING:
     from cursus.formats.metadata.manifest import TopicDefinition
     from cursus.formats.recovery.expectations import Expectations
 
-Result = Literal["ok", "failed", "not checked"]
+CheckOutcome = Literal["ok", "failed", "not checked"]
 #: Restarts the broker. Returns ``None``, or the reason why it was not restarted.
 Restart = Callable[[], Awaitable[str | None]]
 #: The exit code for each result of a check.
-_EXIT: Final[Mapping[Result, int]] = {"ok": 0, "failed": 1, "not checked": 3}
+_EXIT: Final[Mapping[CheckOutcome, int]] = {"ok": 0, "failed": 1, "not checked": 3}
 _HTTP_SECONDS: Final = 5.0
 _RECORDS: Final = 3
 _READY: Final = "cursus_consumer_metadata_recovery_ready"
@@ -35,12 +38,12 @@ class Checks:
     """The results of the checks, in the order in which they were done."""
 
     def __init__(self) -> None:
-        self.found: list[tuple[str, Result, str]] = []
+        self.found: list[tuple[str, CheckOutcome, str]] = []
 
     def add(self, name: str, problems: Iterable[str], detail: str = "") -> None:
         """Add a check, which succeeds if there are no ``problems``."""
-        told = "; ".join(problems)
-        self.found.append((name, "failed" if told else "ok", told or detail))
+        failures = "; ".join(problems)
+        self.found.append((name, "failed" if failures else "ok", failures or detail))
 
     def skip(self, name: str, why: str) -> None:
         """Add a check that could not be done."""
@@ -60,7 +63,7 @@ class Checks:
         return _EXIT["not checked" if "not checked" in results else "ok"]
 
 
-def _get(url: str, seconds: float) -> tuple[int, str]:
+def _fetch_page(url: str, seconds: float) -> tuple[int, str]:
     """The HTTP status and the text of a page. Raises ``OSError`` if the server does not answer."""
     from http.client import HTTPException
     from urllib.error import HTTPError, URLError
@@ -73,8 +76,8 @@ def _get(url: str, seconds: float) -> tuple[int, str]:
         # Through http_proxy, a local address would mean the machine of the proxy.
         local = re.fullmatch(r"localhost|127(\.\d+){3}|::1", urlsplit(url).hostname or "")
         opener = build_opener(ProxyHandler({} if local else None))
-        with opener.open(url, timeout=seconds) as answer:
-            return answer.status, answer.read().decode("utf-8", "replace")
+        with opener.open(url, timeout=seconds) as response:
+            return response.status, response.read().decode("utf-8", "replace")
     except HTTPError as error:
         return error.code, error.read().decode("utf-8", "replace")
     except URLError as error:
@@ -86,7 +89,7 @@ def _get(url: str, seconds: float) -> tuple[int, str]:
 def check_ready(checks: Checks, url: str, seconds: float = _HTTP_SECONDS) -> None:
     """Check that ``/ready`` returns the HTTP status 200."""
     try:
-        status, text = _get(url, seconds)
+        status, text = _fetch_page(url, seconds)
     except OSError as error:
         checks.add("ready", [f"{url}: {error}"])
         return
@@ -96,7 +99,7 @@ def check_ready(checks: Checks, url: str, seconds: float = _HTTP_SECONDS) -> Non
 def check_recovery(checks: Checks, url: str, seconds: float = _HTTP_SECONDS) -> None:
     """Check the metrics of the broker for errors in its last startup."""
     try:
-        status, text = _get(url, seconds)
+        status, text = _fetch_page(url, seconds)
     except OSError as error:
         checks.skip("recovery errors", f"{url}: {error}; metrics may be off")
         return
@@ -120,31 +123,33 @@ async def check_definitions(checks: Checks, client: Client, expected: Expectatio
     from cursus import layout
 
     problems = []
-    found = await _definitions(client, (item.topic for item in expected.topics))
-    others = set(found) - {layout.INTERNAL_TOPIC}
+    definitions = await _fetch_definitions(client, (item.topic for item in expected.topics))
+    others = set(definitions) - {layout.INTERNAL_TOPIC}
     for item in expected.topics:
         others.discard(item.topic)
-        if item.topic not in found:
+        if item.topic not in definitions:
             problems.append(f"{item.topic} is missing")
             continue
-        settings = asdict(found[item.topic]) | asdict(found[item.topic].policy)
+        settings = asdict(definitions[item.topic]) | asdict(definitions[item.topic].policy)
         for field, wanted in item.definition().items():
             if settings[field] != wanted:
                 problems.append(f"{item.topic}: {field} is {settings[field]}, not {wanted}")
     problems += [f"{name} was not expected" for name in sorted(others)]
     checks.add("topics", problems, f"{len(expected.topics)} as expected")
-    await _check_groups(checks, client, expected, found.keys() - {layout.INTERNAL_TOPIC})
+    await _check_groups(checks, client, expected, definitions.keys() - {layout.INTERNAL_TOPIC})
 
 
-async def _definitions(client: Client, also: Iterable[str]) -> dict[str, TopicDefinition]:
-    """The topics that the client may read, and the existing ones in ``also``."""
+async def _fetch_definitions(
+    client: Client, extra_names: Iterable[str]
+) -> dict[str, TopicDefinition]:
+    """The topics that the client may read, and the existing ones in ``extra_names``."""
     from cursus.client import NotFound
 
-    found = {}
-    for name in {*await client.topics(), *also}:
+    definitions = {}
+    for name in {*await client.topics(), *extra_names}:
         with suppress(NotFound):
-            found[name] = (await client.describe(name)).definition
-    return found
+            definitions[name] = (await client.describe(name)).definition
+    return definitions
 
 
 async def _check_groups(
@@ -186,7 +191,7 @@ async def commit_and_restart(
     from cursus.client import Consumer, Producer
 
     name = f"bootstrap-check-{uuid.uuid4()}"
-    made = await client.create_topic(name, 2, retention_hours=1)
+    created = await client.create_topic(name, 2, retention_hours=1)
     try:
         async with Producer(client) as producer:
             for number in range(_RECORDS):
@@ -195,19 +200,19 @@ async def commit_and_restart(
             for _ in range(_RECORDS):
                 await consumer.get(client.timeout)
             await consumer.commit()
-        before = await _definitions(client, topics)
+        before = await _fetch_definitions(client, topics)
         checks.add("test commit", [], f"offset {_RECORDS}")
         if why_not := await restart():
             checks.skip("restart", why_not)
             return
         offset = await client.committed(name, name, 0)
         problems = [f"the offset is {offset}, not {_RECORDS}"] if offset != _RECORDS else []
-        problems += await _changed(client, before)
+        problems += await _list_changed_topics(client, before)
         checks.add("restart", problems, "the exact offset and all policies are restored")
     finally:
-        await client.delete_topic(made.topic, missing_ok=True)
+        await client.delete_topic(created.topic, missing_ok=True)
 
 
-async def _changed(client: Client, before: Mapping[str, TopicDefinition]) -> list[str]:
-    after = await _definitions(client, before)
+async def _list_changed_topics(client: Client, before: Mapping[str, TopicDefinition]) -> list[str]:
+    after = await _fetch_definitions(client, before)
     return [f"{topic} has changed" for topic in before if after.get(topic) != before[topic]]

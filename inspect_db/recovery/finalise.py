@@ -1,4 +1,8 @@
-"""Turn the directory of the stopped broker into a valid backup, and count what it holds."""
+"""Finish a recovered log directory after its private broker has stopped.
+
+``run`` calls this to sync the files, write a checksum list as a backup has one, verify the contents
+against the restore plan, and give the directory to the broker's account.
+"""
 
 from __future__ import annotations
 
@@ -26,18 +30,18 @@ from cursus.restore.topics import settings_of
 from cursus.system import sync_to_disk
 from cursus.user_files import sync_folder
 from inspect_db.failure import Failure
-from inspect_db.recovery.result import Group, Topic
-from inspect_db.recovery.work_dir import write
+from inspect_db.recovery.result import RecoveredGroup, RecoveredTopic
+from inspect_db.recovery.work_dir import write_durably
 
 _INDEX_PIECE: Final = 1 << 16
 
 
 def seal(log_dir: str) -> None:
-    """Remove the locks, which no backup has, and write the checksum list. All is durable then."""
+    """Remove the lock files, shorten the indexes, sync everything and write the checksum list."""
     with LogDirectory.at(log_dir) as evidence:
         entries = evidence.entries
 
-    def settle(entry: Entry) -> None:
+    def sync_entry(entry: Entry) -> None:
         path = os.path.join(log_dir, entry.path)
         if layout.file_class(entry.kind) is FileClass.LOCK:
             os.unlink(path)
@@ -47,17 +51,17 @@ def seal(log_dir: str) -> None:
                     file.truncate(_used_by_index(file))
                 sync_to_disk(file.fileno())
 
-    for_each_file(settle, entries)
+    for_each_file(sync_entry, entries)
     for entry in entries:
         if entry.type == "directory":
             sync_folder(os.path.join(log_dir, entry.path))
-    write(os.path.join(log_dir, layout.CHECKSUM_LIST), b"".join(_checksum_lines(log_dir)))
+    write_durably(os.path.join(log_dir, layout.CHECKSUM_LIST), b"".join(_checksum_lines(log_dir)))
 
 
 def _used_by_index(file: BinaryIO) -> int:
-    """The size of an index without the room for later entries, which a broker adds again.
+    """The size of an index without the space for later entries, which a broker adds again.
 
-    That room is 10 MiB of zeros for each segment, and every check of the list would hash it.
+    That space is 10 MiB of zeros for each segment, and every check of the list would hash it.
     """
     used = 0
     while size := len(file.read(_INDEX_PIECE).rstrip(b"\0")):
@@ -68,29 +72,29 @@ def _used_by_index(file: BinaryIO) -> int:
 def _checksum_lines(log_dir: str) -> Iterator[bytes]:
     with LogDirectory.at(log_dir, held=True) as evidence:
         files = [entry.path for entry in evidence.entries if entry.type == "file"]
-        with closing(digests(evidence, files)) as found:
-            for path, digest in found:
+        with closing(digests(evidence, files)) as file_digests:
+            for path, digest in file_digests:
                 if isinstance(digest, Exception):
                     raise Failure(f"the new directory is not valid: {path}: {digest}")
                 yield checksum_list.encode_line(path, digest)
 
 
-def list_digest(log_dir: str) -> str:
+def hash_checksum_list(log_dir: str) -> str:
     """The SHA-256 of the checksum list, which stands for the whole directory."""
     with open(os.path.join(log_dir, layout.CHECKSUM_LIST), "rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def problem_of(log_dir: str) -> str | None:
+def find_problem(log_dir: str) -> str | None:
     """The reason why ``backup validate`` would fail, or ``None``."""
     try:
         with LogDirectory.at(log_dir) as evidence:
-            return _problem(evidence)
+            return _validate(evidence)
     except LogDirectoryError as error:
         return str(error)
 
 
-def _problem(evidence: LogDirectory, plan: Plan | None = None) -> str | None:
+def _validate(evidence: LogDirectory, plan: Plan | None = None) -> str | None:
     try:
         problem = validate_backup(evidence, plan).problem
     except InventoryError as error:
@@ -98,42 +102,50 @@ def _problem(evidence: LogDirectory, plan: Plan | None = None) -> str | None:
     return problem[1] if problem else None
 
 
-def counted_in(log_dir: str, sent: restore.Plan) -> tuple[tuple[Topic, ...], tuple[Group, ...]]:
-    """Read the directory as a broker will. Raises :class:`Failure` unless it is as planned."""
+def verify_and_count(
+    log_dir: str, restore_plan: restore.Plan
+) -> tuple[tuple[RecoveredTopic, ...], tuple[RecoveredGroup, ...]]:
+    """Check the directory as a broker would, and return its topics and groups.
+
+    Raises :class:`Failure` unless they match ``restore_plan``.
+    """
     # The checksums were just computed from these files, and ``held`` skips their comparison.
     with LogDirectory.at(log_dir, held=True) as evidence:
-        found = parallel_scan.plan(evidence)
-        problem = _problem(evidence, found)
-    if problem := problem or next(_differences(found, sent), None):
+        startup_plan = parallel_scan.plan(evidence)
+        problem = _validate(evidence, startup_plan)
+    if problem := problem or next(_list_differences(startup_plan, restore_plan), None):
         raise Failure(f"the new directory is not valid: {problem}")
     topics = []
-    for name, item in sorted(found.manifest.by_name.items()):
+    for name, item in sorted(startup_plan.manifest.by_name.items()):
         if name != layout.INTERNAL_TOPIC:
-            parts = [found.partitions[name, number] for number in range(item.partitions)]
+            parts = [startup_plan.partitions[name, number] for number in range(item.partitions)]
             records = tuple(part.log.record_count for part in parts)
             snapshots = sum(len(part.aggregates.snapshots) for part in parts)
-            topics.append(Topic(name, sum(records), records, snapshots, item.policy.auth_policy))
-    groups = sorted(found.consumers.groups.items())
-    return tuple(topics), tuple(Group(name, item.topic) for name, item in groups)
+            topics.append(
+                RecoveredTopic(name, sum(records), records, snapshots, item.policy.auth_policy)
+            )
+    groups = sorted(startup_plan.consumers.groups.items())
+    return tuple(topics), tuple(RecoveredGroup(name, item.topic) for name, item in groups)
 
 
-def _differences(found: Plan, sent: restore.Plan) -> Iterator[str]:
-    definitions = found.manifest.by_name
-    names = {topic.wanted.name for topic in sent.topics}
+def _list_differences(startup_plan: Plan, restore_plan: restore.Plan) -> Iterator[str]:
+    """Yield each way in which the directory differs from the restore plan."""
+    definitions = startup_plan.manifest.by_name
+    names = {topic.wanted.name for topic in restore_plan.topics}
     for name in sorted((definitions.keys() - {layout.INTERNAL_TOPIC}) ^ names):
         yield f"the topic {name} is {'missing' if name in names else 'left over'}"
-    for topic in sent.topics:
+    for topic in restore_plan.topics:
         name = topic.wanted.name
         if settings_of(definitions[name]) != settings_of(topic.wanted):
             yield f"{name} does not have its final settings"
         counts = {item.log.partition: item.log.records for item in topic.partitions}
         for number in range(topic.wanted.partitions):
-            if found.partitions[name, number].log.record_count != counts.get(number, 0):
+            if startup_plan.partitions[name, number].log.record_count != counts.get(number, 0):
                 yield f"{name} partition {number} does not have the records that were sent"
-    planned = {item.group for item in sent.groups}
-    for name in sorted(planned - found.consumers.groups.keys()):
+    planned = {item.group for item in restore_plan.groups}
+    for name in sorted(planned - startup_plan.consumers.groups.keys()):
         yield f"the group {name} is missing"
-    for name, group in found.consumers.groups.items():
+    for name, group in startup_plan.consumers.groups.items():
         # The broker itself registers the default group for its first topic.
         if name not in planned and group.topic not in names:
             yield f"the group {name} is left over"
@@ -141,7 +153,7 @@ def _differences(found: Plan, sent: restore.Plan) -> Iterator[str]:
             yield f"the group {name} has offsets"
 
 
-def hand_over(log_dir: str, source: str | None, name: str) -> Iterator[str]:
+def give_to_broker(log_dir: str, source: str | None, name: str) -> Iterator[str]:
     """Let root give the directory to the broker of ``source``, and return the warnings about it.
 
     ``name`` is the name that the directory will have.

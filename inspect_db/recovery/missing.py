@@ -1,4 +1,8 @@
-"""What the old storage had or may have had, and the new directory lacks. The worst comes first."""
+"""List what the old storage had or may have had, and the recovered directory does not.
+
+``run`` puts these entries into the report of a recovery, the most serious first. ``report`` is that
+of the salvage, and ``restore_plan`` says what was sent to the new broker.
+"""
 
 from __future__ import annotations
 
@@ -12,25 +16,32 @@ from cursus.formats.recovery.positions import UNPROVEN_NAME, UNPROVEN_RISK
 from cursus.formats.recovery.salvage_report import Difference, Report, Salvaged, SavedGroup
 from cursus.replay.finding_limits import listed
 from inspect_db.check.scrub_result import describe_choice
-from inspect_db.recovery.result import Missing, Topic
+from inspect_db.recovery.result import Missing, RecoveredTopic
 
-_NO_TRACE: Final = (
+_UNVERIFIED_GROUPS: Final = (
     "The list of consumer groups could not be verified. A group that is not in the report will "
     "read from the beginning"
 )
 
 
-def missing(
-    report: Report, sent: restore.Plan, topics: Sequence[Topic], unknown: Sequence[str]
+def list_missing(
+    report: Report,
+    restore_plan: restore.Plan,
+    topics: Sequence[RecoveredTopic],
+    unknown: Sequence[str],
 ) -> Iterator[Missing]:
-    """``topics`` were counted in the new directory. The settings of ``unknown`` were not saved."""
-    yield from _records(report)
-    if sent.left_out:
-        yield _left_out(report, sent, topics)
+    """Yield one entry for each kind of loss.
+
+    ``topics`` were counted in the new directory. The settings of the topics ``unknown`` were not
+    saved.
+    """
+    yield from _list_missing_records(report)
+    if restore_plan.left_out:
+        yield _describe_left_out(report, restore_plan, topics)
     if unknown:
         text = f"The settings of {counted(len(unknown), 'topic')} could not be recovered"
         yield Missing("settings", len(unknown), text, tuple(unknown))
-    yield from _groups(report, sent)
+    yield from _list_missing_groups(report, restore_plan)
     if report.later_release:
         text = "Keep the old directory: it has data that only a later upstream release can store"
         yield Missing("later_release", None, text, report.later_release)
@@ -39,29 +50,36 @@ def missing(
         yield Missing("unknowable", None, text, report.unknown)
 
 
-def _records(report: Report) -> Iterator[Missing]:
+def _list_missing_records(report: Report) -> Iterator[Missing]:
     """The records that the salvage lacks, may lack or distrusts."""
-    parts = report.partitions
-    if gaps := [(item, gap) for item in parts for gap in item.lost]:
+    partitions = report.partitions
+    if gaps := [(item, gap) for item in partitions for gap in item.lost]:
         count = sum(gap.last - gap.first + 1 for _, gap in gaps)
-        places = [f"{_name(it)}, {spanned('old offset', gap.first, gap.last)}" for it, gap in gaps]
+        ranges = [
+            f"{_name_partition(it)}, {spanned('old offset', gap.first, gap.last)}"
+            for it, gap in gaps
+        ]
         text = (
             f"The records at {counted(count, 'offset')} could not be recovered. Later records now "
             "have lower offsets"
         )
-        yield Missing("lost", count, text, tuple(places))
-    if signs := tuple(dict.fromkeys(text for it in parts for text in _signs(it, report))):
+        yield Missing("lost", count, text, tuple(ranges))
+    if signs := tuple(
+        dict.fromkeys(text for it in partitions for text in _list_loss_signs(it, report))
+    ):
         text = f"{'More records' if gaps else 'Records'} may be missing"
-        if count := sum(item.unresolved for item in parts):
+        if count := sum(item.unresolved for item in partitions):
             text += f", such as {count:,} whose transaction is undecided (saved in undecided/)"
         yield Missing("possibly_lost", None, text, signs)
-    if count := sum(item.doubtful + item.conflicting for item in parts):
-        files = (path for it in parts for path in (it.doubtful_file, it.conflicting_file) if path)
+    if count := sum(item.doubtful + item.conflicting for item in partitions):
+        files = (
+            path for it in partitions for path in (it.doubtful_file, it.conflicting_file) if path
+        )
         text = f"Left out {counted(count, 'possibly corrupt record')}, which the salvage keeps"
         yield Missing("doubtful", count, text, tuple(files))
-    others = {(it.topic, it.partition): it.differing_file for it in parts}
+    differing_files = {(it.topic, it.partition): it.differing_file for it in partitions}
     if kept := [
-        f"{_name(it)}, old {describe_choice(it, others.get((it.topic, it.partition)))}"
+        f"{_name_partition(it)}, old {describe_choice(it, differing_files.get((it.topic, it.partition)))}"
         for it in report.differences
         if not it.replaced
     ]:
@@ -69,38 +87,40 @@ def _records(report: Report) -> Iterator[Missing]:
         yield Missing("differing", len(kept), text, tuple(kept))
 
 
-def _left_out(report: Report, sent: restore.Plan, topics: Sequence[Topic]) -> Missing:
+def _describe_left_out(
+    report: Report, restore_plan: restore.Plan, topics: Sequence[RecoveredTopic]
+) -> Missing:
     """What the salvage has, and the new broker has not taken."""
-    parts = report.partitions
+    partitions = report.partitions
     lacking = {
-        "record": sum(it.records for it in parts) - sum(it.records for it in topics),
-        "snapshot": sum(it.snapshots for it in parts) - sum(it.snapshots for it in topics),
-        "group": len({it.group for it in report.groups} - {it.group for it in sent.groups}),
+        "record": sum(it.records for it in partitions) - sum(it.records for it in topics),
+        "snapshot": sum(it.snapshots for it in partitions) - sum(it.snapshots for it in topics),
+        "group": len({it.group for it in report.groups} - {it.group for it in restore_plan.groups}),
     }
-    what = " and ".join(counted(n, noun) for noun, n in lacking.items() if n) or "some data"
-    text = f"Left out {what}, which the salvage keeps"
+    amounts = " and ".join(counted(n, noun) for noun, n in lacking.items() if n) or "some data"
+    text = f"Left out {amounts}, which the salvage keeps"
     if lacking["record"]:
         text += ". A backup in --fill-from may have the missing records before them"
-    return Missing("left_out", sum(lacking.values()), text, tuple(sent.left_out))
+    return Missing("left_out", sum(lacking.values()), text, tuple(restore_plan.left_out))
 
 
-def _groups(report: Report, sent: restore.Plan) -> Iterator[Missing]:
+def _list_missing_groups(report: Report, restore_plan: restore.Plan) -> Iterator[Missing]:
     """The groups without exact offsets, and whether whole groups are lost."""
     exact = {item.group for item in report.with_positions}
     inexact = [item for item in report.groups if item.group not in exact]
     if inexact:
-        earlier = {item.group for item in sent.dated}
-        text = _about_offsets([item.group for item in inexact], earlier)
-        if sent.unproven:
+        earlier = {item.group for item in restore_plan.dated}
+        text = _describe_offsets([item.group for item in inexact], earlier)
+        if restore_plan.unproven:
             text += f". With {UNPROVEN_NAME}, groups reprocess less, but it {UNPROVEN_RISK}"
-        yield Missing("positions", len(inexact), text, tuple(_reasons(inexact)))
+        yield Missing("positions", len(inexact), text, tuple(_list_reasons(inexact)))
     if report.groups_missing or not (inexact or report.has_all_positions):
         why = {report.groups_missing} - {item.doubt for item in inexact}
-        yield Missing("groups", None, _NO_TRACE, tuple(filter(None, why)))
+        yield Missing("groups", None, _UNVERIFIED_GROUPS, tuple(filter(None, why)))
 
 
-def _about_offsets(inexact: Sequence[str], earlier: Collection[str]) -> str:
-    """``earlier`` of the ``inexact`` groups can continue from an earlier commit."""
+def _describe_offsets(inexact: Sequence[str], earlier: Collection[str]) -> str:
+    """Say where the ``inexact`` groups start. Those in ``earlier`` have an earlier commit."""
     unknown = [name for name in inexact if name not in earlier]
     fates = {
         "may reprocess records": [name for name in inexact if name in earlier],
@@ -116,24 +136,24 @@ def _about_offsets(inexact: Sequence[str], earlier: Collection[str]) -> str:
     return ". ".join(filter(None, (named, built_in * (DEFAULT_GROUP in unknown))))
 
 
-def _reasons(groups: Sequence[SavedGroup]) -> Iterator[str]:
+def _list_reasons(groups: Sequence[SavedGroup]) -> Iterator[str]:
     names: dict[str | None, list[str]] = {}
     for group in groups:
         names.setdefault(group.doubt, []).append(group.group)
-    for why, them in names.items():
-        yield listed(them) + f", because {why}" * bool(why)
+    for why, group_names in names.items():
+        yield listed(group_names) + f", because {why}" * bool(why)
 
 
-def _name(item: Salvaged | Difference) -> str:
+def _name_partition(item: Salvaged | Difference) -> str:
     return f"{item.topic} partition {item.partition}"
 
 
-def _signs(item: Salvaged, report: Report) -> Iterator[str]:
+def _list_loss_signs(item: Salvaged, report: Report) -> Iterator[str]:
     """The signs of a loss whose size is unknown."""
     no_sign = {*report.unknown, *report.about_manifest}
     yield from (text for text in item.problems if text not in no_sign)
     yield from (f"{path} is not a regular file" for path in item.skipped)
     if item.unread_bytes and not item.lost:
-        yield f"{_name(item)} has {counted(item.unread_bytes, 'unreadable byte')}"
+        yield f"{_name_partition(item)} has {counted(item.unread_bytes, 'unreadable byte')}"
     if item.undecoded and not item.lost:
-        yield f"{_name(item)} has {counted(item.undecoded, 'record')} in an unknown format"
+        yield f"{_name_partition(item)} has {counted(item.undecoded, 'record')} in an unknown format"

@@ -1,4 +1,8 @@
-"""Start and stop the private broker, which is ``cursus.server.child_broker`` in a child process."""
+"""Start and stop the temporary broker into which a recovery restores its salvage.
+
+It is ``cursus.server.child_broker`` in a child process. It listens on free local ports, and accepts
+only a random login, so it is *private*. ``run`` creates it, and ``restore_step`` uses it.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +27,10 @@ from cursus.server.child_launcher import (
     encode_order,
 )
 from inspect_db.failure import Failure
-from inspect_db.recovery.work_dir import Workshop
+from inspect_db.recovery.work_dir import StagingDirectory
 
 #: What the private broker takes from the configuration: the limits and defaults of its storage.
-TAKEN: Final = (
+INHERITED_SETTINGS: Final = (
     "log_segment_bytes",
     "log_index_size_bytes",
     "log_index_interval_bytes",
@@ -43,8 +47,8 @@ TAKEN: Final = (
     "max_inflight_response_bytes",
 )
 _NEVER_MS: Final = 1 << 40
-#: Nothing is removed, and a slow disk is no error.
-_PATIENT: Final = (
+#: Intervals and timeouts that are set to "never", so nothing expires and a slow disk is no error.
+_DISABLED_TIMERS: Final = (
     "log_retention_check_interval_ms",
     "log_compaction_check_interval_ms",
     "producer_state_ttl_ms",
@@ -55,22 +59,22 @@ _PATIENT: Final = (
 )
 _REQUEST_SECONDS: Final = 600.0
 #: The kernel accepts a local connection at once, however busy the broker is.
-_DIAL_SECONDS, _DIALS = 3.0, 3
+_DIAL_SECONDS, _MAX_DIALS = 3.0, 3
 
 
 class PrivateBroker:
-    """A broker on the workshop's log directory. ``settings`` has a value for each of ``TAKEN``.
+    """A broker on the new log directory. ``settings`` has a value for each of ``INHERITED_SETTINGS``.
 
     Call :meth:`close` at the end. ``failed`` is set if the broker ends although nobody asked it to,
     reports a problem, or cannot be reached. The client would keep trying for minutes.
     """
 
-    def __init__(self, workshop: Workshop, settings: Mapping[str, Any]) -> None:
-        self._workshop = workshop
+    def __init__(self, staging: StagingDirectory, settings: Mapping[str, Any]) -> None:
+        self._staging = staging
         self._settings = {
             **settings,
-            **dict.fromkeys(_PATIENT, _NEVER_MS),
-            "log_dir": workshop.log_dir,
+            **dict.fromkeys(_DISABLED_TIMERS, _NEVER_MS),
+            "log_dir": staging.log_dir,
             # The test commit needs one more topic, with two partitions.
             "max_topics": settings["max_topics"] + 1,
             "max_partitions": settings["max_partitions"] + 2,
@@ -79,7 +83,7 @@ class PrivateBroker:
         self.principal = f"recover-{secrets.token_hex(8)}"
         self._token = secrets.token_hex(32)
         self._child: PrivateChild | None = None
-        self._next: PrivateChild | None = None
+        self._next_child: PrivateChild | None = None
         #: ``None`` unless the broker serves, because another program may get its ports next.
         self._ports: list[int] | None = None
         self._problem: str | None = None
@@ -89,51 +93,54 @@ class PrivateBroker:
     def _spawn(self) -> PrivateChild:
         # Its stderr is the socket, because a file would lose the cause if the disk is full. With
         # the lock, the next run waits until this broker has ended.
-        return PrivateChild("serve", pass_fds=[self._workshop.lock])
+        return PrivateChild("serve", pass_fds=[self._staging.lock])
 
     @contextmanager
-    def prepared(self) -> Iterator[None]:
-        """Let the next process load its code meanwhile. If unused, it ends with the block."""
+    def prespawn(self) -> Iterator[None]:
+        """Spawn the next broker process early, so that it loads its code during the block.
+
+        If it is not used, it ends with the block.
+        """
         try:
             with suppress(OSError):  # the start tries again
-                self._next = self._next or self._spawn()
+                self._next_child = self._next_child or self._spawn()
             yield
         finally:
-            if self._next is not None:
-                child, self._next = self._next, None
+            if self._next_child is not None:
+                child, self._next_child = self._next_child, None
                 child.close()
 
     async def start(self) -> None:
         """Return when the broker serves. Raises :class:`Failure`."""
         try:
-            child = self._child = self._next or self._spawn()
+            child = self._child = self._next_child or self._spawn()
         except OSError as error:
             self._problem = describe_start_error(error)
             raise self.failure("did not start") from None
-        self._next = None
+        self._next_child = None
         child.line.setblocking(False)
         order = encode_order(settings=self._settings, principal=self.principal, token=self._token)
         with suppress(ConnectionError):
             await asyncio.get_running_loop().sock_sendall(child.line, order)
-        while child.ports is None and await self._hear():
+        while child.ports is None and await self._read_output():
             pass
         if child.ports is None or self._problem is not None:
             raise self.failure("did not start")
         self._ports = child.ports
         self._listening = asyncio.create_task(self._listen())
 
-    async def _hear(self) -> bool:
-        """Take what the broker says next. Return False if it has ended or has a problem."""
+    async def _read_output(self) -> bool:
+        """Read the broker's next output. Return False if it has ended or has a problem."""
         assert self._child is not None
-        more = b""
+        output = b""
         with suppress(ConnectionError):
-            more = await asyncio.get_running_loop().sock_recv(self._child.line, 1 << 16)
-        well = self._child.hear(more)
+            output = await asyncio.get_running_loop().sock_recv(self._child.line, 1 << 16)
+        is_running = self._child.hear(output)
         self._problem = self._problem or self._child.problem
-        return well and self._problem is None
+        return is_running and self._problem is None
 
     async def _listen(self) -> None:
-        while await self._hear():
+        while await self._read_output():
             pass
         self.failed = self.failed or self._ports is not None
         if self._problem is None:
@@ -172,9 +179,9 @@ class PrivateBroker:
         cause = self._problem or last_words or "it may have run out of memory"
         if "can't start new thread" in cause:
             cause = PROCESS_LIMIT
-        place = os.path.dirname(os.path.dirname(self._workshop.log_dir))
+        parent_dir = os.path.dirname(os.path.dirname(self._staging.log_dir))
         return Failure(
-            f"the private broker {what}: {cause}. The recovery was working in {place}, and has "
+            f"the private broker {what}: {cause}. The recovery was working in {parent_dir}, and has "
             "changed nothing. Correct the cause, or choose another path with -o, and rerun it"
         )
 
@@ -182,7 +189,9 @@ class PrivateBroker:
         """A client that follows the broker to its new port after a restart."""
         failures = 0
 
-        async def at_port(address: Address, link: Callable[[], Link], seconds: float) -> None:
+        async def dial_current_port(
+            address: Address, link: Callable[[], Link], seconds: float
+        ) -> None:
             nonlocal failures
             if self._ports is None:
                 raise ConnectionRefusedError
@@ -192,7 +201,7 @@ class PrivateBroker:
                     await dial(local, link, seconds)
             except OSError as error:
                 failures += 1
-                if failures >= _DIALS:
+                if failures >= _MAX_DIALS:
                     why = os.strerror(error.errno or errno.ETIMEDOUT)
                     self._problem = self._problem or (
                         f"it cannot be reached on 127.0.0.1 ({why}). The loopback interface must "
@@ -207,10 +216,10 @@ class PrivateBroker:
             principal=self.principal,
             token=self._token,
             timeout=_REQUEST_SECONDS,
-            dial=at_port,
+            dial=dial_current_port,
         )
 
-    def pages(self) -> tuple[str, str]:
+    def status_urls(self) -> tuple[str, str]:
         """The addresses of ``/ready`` and ``/metrics``. They contain the token."""
         if self._ports is None:
             raise self.failure()
@@ -218,5 +227,5 @@ class PrivateBroker:
         return f"{health}/ready", f"{metrics}/metrics"
 
     def without_token(self, text: str) -> str:
-        """A message that may be shown."""
+        """Remove the secret token from a message, so that it may be shown."""
         return text.replace(f"/{self._token}", "")

@@ -1,4 +1,7 @@
-"""What a recovery was asked to do, and whether the disk has room for it."""
+"""The arguments of ``inspect-db recover``, with checks of their paths and of the free space.
+
+The command builds a request, and ``run`` carries it out.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +24,15 @@ from cursus.settings.table import DEFAULTS
 from inspect_db import sources
 from inspect_db.bootstrap.cutover import Beside, recovery_size
 from inspect_db.failure import Failure
-from inspect_db.recovery.private_broker import TAKEN
+from inspect_db.recovery.private_broker import INHERITED_SETTINGS
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class RecoveryRequest:
     """The arguments, with absolute paths.
 
-    ``settings`` are from the file ``config``, and ``expected`` is from the file ``expect``.
+    ``beside`` has the new directory and the output paths next to it. ``settings`` are from the
+    file ``config``, and ``expected`` is from the file ``expect``.
     """
 
     source: str
@@ -42,28 +46,31 @@ class Request:
     @property
     def limits(self) -> dict[str, Any]:
         """The settings of the private broker."""
-        return {key: self.settings.get(key, getattr(DEFAULTS, key)) for key in TAKEN}
+        return {key: self.settings.get(key, getattr(DEFAULTS, key)) for key in INHERITED_SETTINGS}
 
-    def require_separate_places(self) -> None:
-        """Raise :class:`Failure` if the recovery would write or remove anything in its evidence."""
-        for named in (self.source, *self.fill_from):
-            evidence = Path(sources.archive_on(named) or named).resolve()
+    def require_separate_paths(self) -> None:
+        """Raise :class:`Failure` if an output path overlaps the source or a backup."""
+        for input_path in (self.source, *self.fill_from):
+            evidence = Path(sources.archive_on(input_path) or input_path).resolve()
             for path in (*self.beside.made, self.beside.unfinished):
                 require_outside(path, str(evidence))
                 if is_inside(evidence, path):
-                    raise Failure(f"{named} is inside {path}; choose another name with -o")
+                    raise Failure(f"{input_path} is inside {path}; choose another name with -o")
 
     def digest(self) -> str:
-        """Changes with anything that the new directory depends on. No file is read."""
-        found = hashlib.sha256(ascii((self.limits, self.expected)).encode())
-        for named in (self.source, *self.fill_from):
-            found.update(ascii(os.path.realpath(named)).encode())
-            for facts in _state(named):
-                found.update(ascii(facts).encode())
-        return found.hexdigest()
+        """Hash everything that the result depends on, so a rerun can recognise its own result.
 
-    def require_room(self, size: int) -> None:
-        """Raise :class:`Failure` unless ``size`` more bytes fit above the broker's reserve."""
+        Only the names, sizes and times of files are used.
+        """
+        hasher = hashlib.sha256(ascii((self.limits, self.expected)).encode())
+        for input_path in (self.source, *self.fill_from):
+            hasher.update(ascii(os.path.realpath(input_path)).encode())
+            for facts in _list_file_states(input_path):
+                hasher.update(ascii(facts).encode())
+        return hasher.hexdigest()
+
+    def require_free_space(self, size: int) -> None:
+        """Raise :class:`Failure` unless ``size`` bytes fit besides the minimum free space."""
         parent, limits = os.path.dirname(self.beside.new_dir), self.limits
         room = Room.at(parent)
         if not room.holds(size + (reserve := room.reserve(limits))):
@@ -81,29 +88,31 @@ def require_outside(path: str, evidence: str) -> None:
         raise Failure(f"nothing may be written in {evidence}; choose a path outside it with -o")
 
 
-def size_needed(source: sources.Source) -> int:
+def estimate_size(source: sources.Source) -> int:
     """An estimate of the bytes that the salvage and the new directory need together."""
-    return recovery_size(_files(source))
+    return recovery_size(_list_files(source))
 
 
-def _state(named: str) -> Iterator[tuple[str, int, int, int]]:
+def _list_file_states(input_path: str) -> Iterator[tuple[str, int, int, int]]:
     """The name, size and times of an archive, or of each file of a directory."""
-    if (archive := sources.archive_on(named)) is None:
-        with sources.opened(named) as source:
+    if (archive := sources.archive_on(input_path)) is None:
+        with sources.opened(input_path) as source:
             if (archive := source.archive) is None:
-                yield from ((it.path, it.size, it.mtime_ns, it.ctime_ns) for it in _files(source))
+                yield from (
+                    (it.path, it.size, it.mtime_ns, it.ctime_ns) for it in _list_files(source)
+                )
     if archive is not None:
         status = os.stat(archive)
         yield archive, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
-def _files(source: sources.Source) -> list[Entry]:
-    """All but the locks, which even a broker that refuses to start creates."""
+def _list_files(source: sources.Source) -> list[Entry]:
+    """List the source's files, except the locks, which even a failed start creates."""
     try:
         with LogDirectory.at(source.files()) as evidence:
             # The salvage refuses this too, but a repeated command would first meet its own result.
-            if found := guard.interrupted_replace(evidence):
-                raise Failure(f"{source.name}: {guard.refusal(found)}")
+            if finding := guard.interrupted_replace(evidence):
+                raise Failure(f"{source.name}: {guard.refusal(finding)}")
             files = (entry for entry in evidence.entries if entry.type != "directory")
             return [it for it in files if layout.file_class(it.kind) is not FileClass.LOCK]
     except LogDirectoryError as error:

@@ -1,4 +1,8 @@
-"""Restore a salvage into the private broker, check the broker, and restart it."""
+"""Restore a salvage into the private broker, check the broker, and restart it.
+
+``run`` calls this step of a recovery. The private broker is a temporary child process on the new
+log directory. Its login gets access to protected topics only while records are sent.
+"""
 
 from __future__ import annotations
 
@@ -20,20 +24,23 @@ from inspect_db.failure import Failure
 from inspect_db.recovery import checks
 from inspect_db.recovery.private_broker import PrivateBroker
 
-_LOOK_SECONDS: Final = 0.05
+_POLL_SECONDS: Final = 0.05
 
 
-async def fill(
+async def restore_salvage(
     broker: PrivateBroker,
     salvage: restore.Salvage,
     expected: Expectations | None,
 ) -> restore.Plan:
-    """Return the finished plan, after the broker has stopped. Raises :class:`Failure`."""
+    """Run the restore and the checks, stop the broker, and return the executed plan.
+
+    Raises :class:`Failure`, at once if the broker dies.
+    """
     client = broker.client()
-    work = asyncio.ensure_future(_fill(broker, client, salvage, expected))
+    work = asyncio.ensure_future(_restore_and_check(broker, client, salvage, expected))
     try:
         while not (work.done() or broker.failed):
-            await asyncio.wait([work], timeout=_LOOK_SECONDS)
+            await asyncio.wait([work], timeout=_POLL_SECONDS)
             tick()
         if broker.failed:
             raise broker.failure()
@@ -46,24 +53,24 @@ async def fill(
             "--config gives it the limits of your broker"
         ) from error
     finally:
-        # The folder will be removed, so the work need not tidy up on the broker.
+        # The directory will be removed, so the work need not tidy up on the broker.
         broker.kill()
         while not work.done():
             work.cancel()
-            await asyncio.wait([work], timeout=_LOOK_SECONDS)
+            await asyncio.wait([work], timeout=_POLL_SECONDS)
         if not work.cancelled():
             work.exception()
         await broker.close()
         await client.close()
 
 
-async def _fill(
+async def _restore_and_check(
     broker: PrivateBroker,
     client: Client,
     salvage: restore.Salvage,
     expected: Expectations | None,
 ) -> restore.Plan:
-    with _shown("checking the salvage", salvage, 1) as advance:
+    with _show_progress("checking the salvage", salvage, 1) as advance:
         await broker.start()
         plan = await restore.plan(client, salvage, expected=expected, progress=advance)
     # Access for this login, which nobody else has, is not worth a note.
@@ -71,9 +78,9 @@ async def _fill(
     final = [topic.wanted for topic in plan.topics]
     for topic in plan.topics:
         topic.wanted = admitting(topic.wanted, broker.principal)
-    with _shown("restoring", salvage, 2) as advance:
+    with _show_progress("restoring", salvage, 2) as advance:
         await restore.execute(client, plan, advance)
-    with stage("checking the new broker"), broker.prepared():
+    with stage("checking the new broker"), broker.prespawn():
         await _check(broker, client, plan, final)
         await client.close()
         await broker.stop()
@@ -84,45 +91,50 @@ async def _check(
     broker: PrivateBroker, client: Client, plan: restore.Plan, final: list[TopicDefinition]
 ) -> None:
     """Check while the client has access, and give the topics their ``final`` definitions."""
-    found = checks.Checks()
+    results = checks.Checks()
     groups = tuple(ExpectedGroup(item.group, item.topic) for item in plan.groups)
-    meanwhile = Expectations(expected_topics(topic.wanted for topic in plan.topics), groups)
-    await checks.check_definitions(found, client, meanwhile)
+    interim = Expectations(expected_topics(topic.wanted for topic in plan.topics), groups)
+    await checks.check_definitions(results, client, interim)
     for topic, definition in zip(plan.topics, final, strict=True):
         if topic.wanted != definition:
             async with accessible(client, definition):
                 topic.wanted = definition
 
     async def check_pages() -> None:
-        ready, metrics = broker.pages()
-        await call_in_thread(checks.check_ready, found, ready, client.timeout)
-        await call_in_thread(checks.check_recovery, found, metrics, client.timeout)
+        ready, metrics = broker.status_urls()
+        await call_in_thread(checks.check_ready, results, ready, client.timeout)
+        await call_in_thread(checks.check_recovery, results, metrics, client.timeout)
 
     async def restart() -> None:
         await broker.stop()
         await broker.start()
 
     await check_pages()
-    await checks.commit_and_restart(found, client, restart, [item.name for item in final])
+    await checks.commit_and_restart(results, client, restart, [item.name for item in final])
     await check_pages()
-    for name, result, detail in found.found:
+    for name, result, detail in results.found:
         if result != "ok":
             raise Failure(broker.without_token(f'the check "{name}" did not pass: {detail}'))
 
 
 def expected_topics(definitions: Iterable[TopicDefinition]) -> tuple[ExpectedTopic, ...]:
-    """Definitions as a file of expectations has them."""
+    """Convert topic definitions to entries of ``expected.json``."""
     known = ExpectedTopic.__struct_fields__
-    every = ({"topic": item.name, **settings_of(item)} for item in definitions)
+    all_settings = ({"topic": item.name, **settings_of(item)} for item in definitions)
     return tuple(
         msgspec.convert({key: item[key] for key in known if key in item}, ExpectedTopic)
-        for item in every
+        for item in all_settings
     )
 
 
 @contextmanager
-def _shown(activity: str, salvage: restore.Salvage, passes: int) -> Iterator[restore.Progress]:
-    """A stage that handles each record ``passes`` times. Stages count bytes, a restore lines."""
+def _show_progress(
+    activity: str, salvage: restore.Salvage, passes: int
+) -> Iterator[restore.Progress]:
+    """Show progress for a stage that handles each record ``passes`` times.
+
+    The display counts bytes and a restore counts lines, so this converts between them.
+    """
     files = [file for log in salvage.logs for file in (log.file, log.snapshot_file) if file.count]
     size = sum(file.path.stat().st_size for file in files)
     lines = sum(

@@ -1,6 +1,6 @@
 """The report of a recovery: the file ``NEW_DIR-report.json``, and the output of ``--json``.
 
-docs/salvage-reference.md describes the members. A reader ignores those that it does not know.
+docs/salvage-reference.md describes the fields. A reader ignores those that it does not know.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from cursus.formats.recovery.salvage_report import Difference, LostKeys
 from inspect_db.check.assessment import Step
 
 
-class Topic(msgspec.Struct, frozen=True):
+class RecoveredTopic(msgspec.Struct, frozen=True):
     """A topic of the new directory. ``partitions`` has the number of records in each."""
 
     topic: str
@@ -26,7 +26,7 @@ class Topic(msgspec.Struct, frozen=True):
     auth_policy: str
 
 
-class Group(msgspec.Struct, frozen=True):
+class RecoveredGroup(msgspec.Struct, frozen=True):
     """A group of the new directory. It has no offsets."""
 
     group: str
@@ -42,8 +42,8 @@ class Missing(msgspec.Struct, frozen=True):
     details: tuple[str, ...] = ()
 
 
-class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of the file.
+class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of the report file.
 
     ``open_topics`` are open because their settings are unknown. ``repeat`` is the command that
     takes the settings of all topics in ``access`` from the file ``expected``. ``request`` and
@@ -57,8 +57,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     salvage: str
     positions: str | None
     records: int
-    topics: tuple[Topic, ...]
-    groups: tuple[Group, ...]
+    topics: tuple[RecoveredTopic, ...]
+    groups: tuple[RecoveredGroup, ...]
     open_topics: tuple[str, ...]
     expected: str | None
     repeat: str | None
@@ -70,25 +70,25 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     #: The resolved path of a source directory, and its digest; see
     #: ``cursus.evidence.recovery_report``.
     source_state: tuple[str, str] | None = None
-    #: The warnings about settings that come from copies.
+    #: The warnings about settings that come from backups.
     borrowed: tuple[str, ...] = ()
     #: The warnings about the file system of the new directory.
     warnings: tuple[str, ...] = ()
-    #: The topics that the law on access names.
+    #: The topics that may admit more clients than before, or whose settings are unknown.
     access: tuple[Risk, ...] = ()
-    #: The logins that may read each protected topic in which groups have positions.
+    #: The logins that may read each protected topic in which groups have offsets.
     logins: dict[str, tuple[str, ...]] = {}
     #: What the comparison with the backups has found. The offsets are the old ones.
     differences: tuple[Difference, ...] = ()
     lost_keys: tuple[LostKeys, ...] = ()
 
 
-def encode(result: Result) -> bytes:
+def encode(result: RecoveryReport) -> bytes:
     """Encode the file with indentation, so that an operator can read it."""
     # Unlike msgspec, the json module can write file names that are not valid UTF-8.
     return json.dumps(msgspec.to_builtins(result), indent=2).encode() + b"\n"
 
 
-def decode(data: bytes) -> Result:
+def decode(data: bytes) -> RecoveryReport:
     """Decode the file. Raises ``ValueError``."""
-    return user_json.decode(data, Result, "the report of a recovery")
+    return user_json.decode(data, RecoveryReport, "the report of a recovery")

@@ -1,4 +1,8 @@
-"""A recovery from its first check to its report."""
+"""Run a recovery: salvage the source, restore it into a new log directory, and write the report.
+
+``inspect-db recover`` calls :func:`recover`. Everything is built in a staging directory, with a
+temporary private broker, and renamed at the end. ``paths`` has the final names of the outputs.
+"""
 
 from __future__ import annotations
 
@@ -29,148 +33,186 @@ from inspect_db.check.assessment import Step
 from inspect_db.check.scrub_result import describe_repairs
 from inspect_db.failure import Failure
 from inspect_db.recovery import finalise, result
-from inspect_db.recovery.missing import missing
+from inspect_db.recovery.missing import list_missing
 from inspect_db.recovery.private_broker import PrivateBroker
-from inspect_db.recovery.request import Request, require_outside, size_needed
-from inspect_db.recovery.restore_step import expected_topics, fill
-from inspect_db.recovery.result import Result
-from inspect_db.recovery.summary import EXAMPLE, screen
-from inspect_db.recovery.work_dir import Workshop, taken, workshop, write
+from inspect_db.recovery.request import RecoveryRequest, estimate_size, require_outside
+from inspect_db.recovery.restore_step import expected_topics, restore_salvage
+from inspect_db.recovery.result import RecoveryReport
+from inspect_db.recovery.summary import EXAMPLE, format_screen
+from inspect_db.recovery.work_dir import (
+    StagingDirectory,
+    name_taken_error,
+    open_staging,
+    write_durably,
+)
 from inspect_db.salvage import salvage_with_report
 from inspect_db.salvage.backfill import MAY_HAVE_EXPIRED
 
 
-def recover(request: Request) -> Result:
-    """Build the new directory, unless the same request already has. Raises :class:`Failure`."""
-    request.require_separate_places()
-    digest, beside = request.digest(), request.beside
-    if os.path.lexists(beside.new_dir):
+def recover(request: RecoveryRequest) -> RecoveryReport:
+    """Build the new directory and return its report. Raises :class:`Failure`.
+
+    If the same request has already built it, the earlier report is returned.
+    """
+    request.require_separate_paths()
+    digest, paths = request.digest(), request.beside
+    if os.path.lexists(paths.new_dir):
         with stage("validating the new directory"):
-            found = _earlier(beside, digest)
-        if os.path.lexists(beside.unfinished):
-            with workshop(beside):
-                pass  # the earlier run was killed before it had removed the folder
-        return found
+            recovery = _load_earlier_report(paths, digest)
+        if os.path.lexists(paths.unfinished):
+            with open_staging(paths):
+                pass  # the earlier run was killed before it had removed the directory
+        return recovery
     with sources.opened(request.source) as source:
-        require_outside(beside.new_dir, source.within or source.name)
-        size = size_needed(source)
-        with workshop(beside) as shop:
-            shop.require_free_names()
-            request.require_room(size)
-            broker = PrivateBroker(shop, request.limits)
-            with broker.prepared():
-                found = _build(request, source, shop, broker, digest)
-            write(shop.screen, "".join(f"{line}\n" for line in screen(found)).encode())
-            write(shop.report, result.encode(found))
-            shop.give_names()
-    return found
+        require_outside(paths.new_dir, source.within or source.name)
+        size = estimate_size(source)
+        with open_staging(paths) as staging:
+            staging.require_free_names()
+            request.require_free_space(size)
+            broker = PrivateBroker(staging, request.limits)
+            with broker.prespawn():
+                recovery = _build(request, source, staging, broker, digest)
+            write_durably(
+                staging.screen, "".join(f"{line}\n" for line in format_screen(recovery)).encode()
+            )
+            write_durably(staging.report, result.encode(recovery))
+            staging.publish_outputs()
+    return recovery
 
 
-def _earlier(beside: cutover.Beside, digest: str) -> Result:
-    """The result of an earlier run, if it is whole and answers the same request."""
-    new_dir = beside.new_dir
+def _load_earlier_report(paths: cutover.Beside, digest: str) -> RecoveryReport:
+    """Return the report of an earlier run of this request, if its output is unchanged."""
+    new_dir = paths.new_dir
     try:
-        if not os.path.isfile(beside.report):
-            raise taken(new_dir)
-        found = result.decode(read_limited(beside.report))
+        if not os.path.isfile(paths.report):
+            raise name_taken_error(new_dir)
+        recovery = result.decode(read_limited(paths.report))
     except ValueError as error:
-        raise taken(new_dir, f", and {beside.report} is {error}") from None
-    if (found.new_dir, found.request) != (new_dir, digest):
-        raise taken(new_dir, ", but the source or the options have changed since its recovery")
+        raise name_taken_error(new_dir, f", and {paths.report} is {error}") from None
+    if (recovery.new_dir, recovery.request) != (new_dir, digest):
+        raise name_taken_error(
+            new_dir, ", but the source or the options have changed since its recovery"
+        )
     problem: str | None = "it has another checksum list, or none"
     with suppress(FileNotFoundError, NotADirectoryError):
-        if finalise.list_digest(new_dir) == found.checksum_list:
-            problem = finalise.problem_of(new_dir)
-    for path in filter(None, (found.salvage, found.positions, found.expected)):
+        if finalise.hash_checksum_list(new_dir) == recovery.checksum_list:
+            problem = finalise.find_problem(new_dir)
+    for path in filter(None, (recovery.salvage, recovery.positions, recovery.expected)):
         problem = problem or (None if os.path.exists(path) else f"{path} is missing")
     if problem:
-        raise taken(new_dir, f", but has changed since its recovery: {problem}")
-    return found
+        raise name_taken_error(new_dir, f", but has changed since its recovery: {problem}")
+    return recovery
 
 
 def _build(
-    request: Request, source: sources.Source, shop: Workshop, broker: PrivateBroker, digest: str
-) -> Result:
-    beside, in_use = request.beside, _is_in_use(source)
-    state = _state(source)
+    request: RecoveryRequest,
+    source: sources.Source,
+    staging: StagingDirectory,
+    broker: PrivateBroker,
+    digest: str,
+) -> RecoveryReport:
+    """Salvage, restore and validate in the staging directory, and return the report."""
+    paths, in_use = request.beside, _is_in_use(source)
+    state = _read_source_state(source)
     report = salvage_with_report(
-        source, shop.salvage, fill_from=request.fill_from, settings=request.settings
+        source, staging.salvage, fill_from=request.fill_from, settings=request.settings
     )
-    # Copies and the journal can add any amount, which the first estimate does not know.
-    files = (os.path.join(shop.salvage, item.file) for item in report.partitions if item.records)
+    # Backups and the journal can add any amount, which the first estimate does not know.
+    files = (os.path.join(staging.salvage, item.file) for item in report.partitions if item.records)
     size = sum(map(os.path.getsize, files))
-    request.require_room(size)
-    given = request.expected or expectations.Expectations()
-    known = {it.topic for it in report.topics if it.definition} | {it.topic for it in given.topics}
-    more = guesses(source, report, {item.topic for item in report.topics} - known)
-    wanted = expectations.Expectations((*given.topics, *more), given.groups)
-    os.mkdir(shop.log_dir, 0o700)
+    request.require_free_space(size)
+    from_file = request.expected or expectations.Expectations()
+    defined_topics = {it.topic for it in report.topics if it.definition} | {
+        it.topic for it in from_file.topics
+    }
+    inferred = infer_topics(source, report, {item.topic for item in report.topics} - defined_topics)
+    wanted = expectations.Expectations((*from_file.topics, *inferred), from_file.groups)
+    os.mkdir(staging.log_dir, 0o700)
     try:
-        salvage = restore.Salvage(shop.salvage)
+        salvage = restore.Salvage(staging.salvage)
     except restore.RestoreError as error:
         raise Failure("; ".join(error.args)) from error
-    sent = asyncio.run(fill(broker, salvage, wanted))
+    restore_plan = asyncio.run(restore_salvage(broker, salvage, wanted))
 
     with stage("validating the new directory"):
-        finalise.seal(shop.log_dir)
-        topics, groups = finalise.counted_in(shop.log_dir, sent)
+        finalise.seal(staging.log_dir)
+        topics, groups = finalise.verify_and_count(staging.log_dir, restore_plan)
     on_disk = source.name if source.archive is None else None
-    warnings = list(finalise.hand_over(shop.log_dir, on_disk, beside.new_dir))
-    if on_disk and (where := mounts.ends_before(beside.new_dir, on_disk)):
+    warnings = list(finalise.give_to_broker(staging.log_dir, on_disk, paths.new_dir))
+    if on_disk and (where := mounts.ends_before(paths.new_dir, on_disk)):
         warnings.append(
-            f"{beside.new_dir} is {where}, so it will be lost, together with the salvage and the "
+            f"{paths.new_dir} is {where}, so it will be lost, together with the salvage and the "
             "archive of the steps below. Recover to persistent storage instead"
         )
 
-    def inside(path: str) -> str:
-        return os.path.join(shop.salvage, os.path.basename(path))
+    def staged_path(path: str) -> str:
+        return os.path.join(staging.salvage, os.path.basename(path))
 
-    if sent.positions is not None:
-        content = positions.encode(sent.positions, sent.last_records, sent.unknown)
-        write(inside(beside.positions), content)
-    if sent.dated:
-        write(inside(sent.dated_name), positions.encode(sent.dated, sent.last_records))
-    if _offsets(report, sent).file_name == positions.ALL_NAME:
-        moved = [*(sent.positions or ()), *sent.dated]
+    if restore_plan.positions is not None:
+        content = positions.encode(
+            restore_plan.positions, restore_plan.last_records, restore_plan.unknown
+        )
+        write_durably(staged_path(paths.positions), content)
+    if restore_plan.dated:
+        write_durably(
+            staged_path(restore_plan.dated_name),
+            positions.encode(restore_plan.dated, restore_plan.last_records),
+        )
+    if _sum_offsets(report, restore_plan).file_name == positions.ALL_NAME:
+        moved = [*(restore_plan.positions or ()), *restore_plan.dated]
         names = {item.group for item in moved}
-        rest = {name: why for name, why in sent.unknown.items() if name not in names}
-        write(inside(positions.ALL_NAME), positions.encode(moved, sent.last_records, rest))
-    if sent.unproven:
-        write(inside(positions.UNPROVEN_NAME), positions.encode(sent.unproven, sent.last_records))
-    guessed = expected_topics(it.wanted for it in sent.topics if it.wanted.name not in known)
+        rest = {name: why for name, why in restore_plan.unknown.items() if name not in names}
+        write_durably(
+            staged_path(positions.ALL_NAME),
+            positions.encode(moved, restore_plan.last_records, rest),
+        )
+    if restore_plan.unproven:
+        write_durably(
+            staged_path(positions.UNPROVEN_NAME),
+            positions.encode(restore_plan.unproven, restore_plan.last_records),
+        )
+    guessed = expected_topics(
+        it.wanted for it in restore_plan.topics if it.wanted.name not in defined_topics
+    )
     unknown, expected, repeat = sorted(item.topic for item in guessed), None, None
-    policies = access_risks.policies(item.wanted for item in sent.topics)
-    risks = report.risks(policies, {access_risks.EXPECTATIONS: given.policies})
-    if named := {item.topic for item in risks}:
-        expected = beside.expected
-        added = named.difference(given.policies)
-        drafted = expected_topics(it.wanted for it in sent.topics if it.wanted.name in added)
-        draft = expectations.Expectations((*drafted, *given.topics), given.groups)
-        write(inside(expected), expectations.encode(draft))
-        repeat = _again(request, expected)
-    logins = _logins(sent, policies)
-    lacks = tuple(missing(report, sent, topics, unknown))
-    notes = [text.replace(shop.salvage, beside.salvage) for text in _notes(report, sent)]
-    return Result(
-        complete=report.complete and not (lacks or source.plain_tar or source.kind == "topic"),
+    policies = access_risks.policies(item.wanted for item in restore_plan.topics)
+    risks = report.risks(policies, {access_risks.EXPECTATIONS: from_file.policies})
+    if risky_topics := {item.topic for item in risks}:
+        expected = paths.expected
+        added = risky_topics.difference(from_file.policies)
+        drafted = expected_topics(
+            it.wanted for it in restore_plan.topics if it.wanted.name in added
+        )
+        draft = expectations.Expectations((*drafted, *from_file.topics), from_file.groups)
+        write_durably(staged_path(expected), expectations.encode(draft))
+        repeat = _format_rerun_command(request, expected)
+    logins = _list_logins(restore_plan, policies)
+    losses = tuple(list_missing(report, restore_plan, topics, unknown))
+    notes = [
+        text.replace(staging.salvage, paths.salvage) for text in _list_notes(report, restore_plan)
+    ]
+    return RecoveryReport(
+        complete=report.complete and not (losses or source.plain_tar or source.kind == "topic"),
         source=source.name,
-        new_dir=beside.new_dir,
-        salvage=beside.salvage,
-        positions=None if sent.positions is None else beside.positions,
+        new_dir=paths.new_dir,
+        salvage=paths.salvage,
+        positions=None if restore_plan.positions is None else paths.positions,
         records=sum(item.records for item in topics),
         topics=topics,
         groups=groups,
         open_topics=tuple(sorted(item.topic for item in guessed if item.auth_policy == "open")),
         expected=expected,
         repeat=repeat,
-        missing=lacks,
+        missing=losses,
         notes=tuple(dict.fromkeys(notes)),
-        steps=tuple(_steps(request, source, report, sent, logins, in_use or _is_in_use(source))),
+        steps=tuple(
+            _list_steps(request, source, report, restore_plan, logins, in_use or _is_in_use(source))
+        ),
         request=digest,
         source_state=state,
         borrowed=report.borrowed,
         warnings=tuple(warnings),
-        checksum_list=finalise.list_digest(shop.log_dir),
+        checksum_list=finalise.hash_checksum_list(staging.log_dir),
         access=risks,
         logins=logins,
         differences=report.differences,
@@ -178,14 +220,17 @@ def _build(
     )
 
 
-def _logins(sent: restore.Plan, policies: access_risks.Policies) -> dict[str, tuple[str, ...]]:
-    """Only a client that may read a topic can move its groups."""
-    topics = sorted({item.topic for item in (*(sent.positions or ()), *sent.dated)})
+def _list_logins(
+    restore_plan: restore.Plan, policies: access_risks.Policies
+) -> dict[str, tuple[str, ...]]:
+    """Return who may read each protected topic. Only they can restore its consumer offsets."""
+    topics = sorted({item.topic for item in (*(restore_plan.positions or ()), *restore_plan.dated)})
     readers = {topic: access_risks.readers(policies[topic]) for topic in topics}
     return {topic: names for topic, names in readers.items() if names is not None}
 
 
-def _state(source: sources.Source) -> tuple[str, str] | None:
+def _read_source_state(source: sources.Source) -> tuple[str, str] | None:
+    """Return a source directory's path and digest, by which ``cursus replace`` notices changes."""
     if source.archive is not None or source.kind != "directory":
         return None
     try:
@@ -199,7 +244,7 @@ def _is_in_use(source: sources.Source) -> bool:
     return source.archive is None and bool(is_path_in_use(source.name))
 
 
-def _again(request: Request, expect: str | None) -> str:
+def _format_rerun_command(request: RecoveryRequest, expect: str | None) -> str:
     """The command for another recovery, which needs another name."""
     new_dir = cutover.Beside.unused(f"{request.beside.new_dir}-again").new_dir
     return cutover.recover_command(
@@ -207,16 +252,16 @@ def _again(request: Request, expect: str | None) -> str:
     )
 
 
-def _notes(report: Report, sent: restore.Plan) -> Iterator[str]:
-    """The warnings of the salvage come first, because the screen shows only a few notes."""
+def _list_notes(report: Report, restore_plan: restore.Plan) -> Iterator[str]:
+    """Yield the report's notes. The salvage's come first, because the screen shows only a few."""
     if report.about_manifest:
         yield (
             "the manifest is unreadable, so the list of topics comes from the files and the "
             "backups. Check that it is complete"
         )
-    # The result says these things in other members.
-    said = {*report.borrowed, *report.about_groups, *sent.lacks}
-    yield from (text for text in reversed(report.notes) if text not in said)
+    # The result says these things in other fields.
+    reported = {*report.borrowed, *report.about_groups, *restore_plan.lacks}
+    yield from (text for text in reversed(report.notes) if text not in reported)
     for item in report.partitions:
         name = f"{item.topic} partition {item.partition}"
         # Expired records are no loss, so an unused backup of them is worth no note.
@@ -227,20 +272,25 @@ def _notes(report: Report, sent: restore.Plan) -> Iterator[str]:
             yield f"{name}: {spanned('offset', part.first, part.last)} came from {part.origin}"
     if count := sum(item.from_journal for item in report.partitions):
         yield f"{counted(count, 'committed record')} came from the transaction journal"
-    said.update(report.unknown)
+    reported.update(report.unknown)
     files = (item.doubtful_file for item in report.partitions if item.doubtful_file)
-    counted_in = tuple(f"/{os.path.dirname(file)}" for file in files)
-    yield from (text for text in sent.notes if not (text in said or text.endswith(counted_in)))
+    doubtful_suffixes = tuple(f"/{os.path.dirname(file)}" for file in files)
+    yield from (
+        text
+        for text in restore_plan.notes
+        if not (text in reported or text.endswith(doubtful_suffixes))
+    )
 
 
-def _steps(
-    request: Request,
+def _list_steps(
+    request: RecoveryRequest,
     source: sources.Source,
     report: Report,
-    sent: restore.Plan,
+    restore_plan: restore.Plan,
     logins: Mapping[str, tuple[str, ...]],
     in_use: bool,
 ) -> Iterator[Step]:
+    """Yield the steps that the operator must take to install the new directory."""
     if source.kind == "topic":
         yield Step("Do not replace a log directory with this one. It has only one topic.")
         return
@@ -248,22 +298,23 @@ def _steps(
         text = (
             "Run the recovery again. A broker was using the source, so this was only a rehearsal."
         )
-        yield from (cutover.STOP, Step(text, _again(request, request.expect)))
+        yield from (cutover.STOP, Step(text, _format_rerun_command(request, request.expect)))
         return
     steps = cutover.list_steps(
         "BROKERS_LOG_DIR" if source.archive else source.name,
         request.beside,
         request.settings,
-        _offsets(report, sent),
+        _sum_offsets(report, restore_plan),
         config=request.config,
         older_release=bool(report.older_release),
     )
     # Only a finished recovery knows the logins.
-    needed = f" These topics need a login: {safe_text(access_risks.about_logins(logins))}." * bool(
-        logins
+    login_warning = (
+        f" These topics need a login: {safe_text(access_risks.about_logins(logins))}."
+        * bool(logins)
     )
     for step in steps:
-        text = step.text + needed * step.owner
+        text = step.text + login_warning * step.owner
         # Without the replacement, a script would apply the new positions to the old log.
         if source.archive and step.command:
             text = text.replace(", for example:", ".") + EXAMPLE + step.command
@@ -272,14 +323,16 @@ def _steps(
             yield structs.replace(step, text=text)
 
 
-def _offsets(report: Report, sent: restore.Plan) -> cutover.Offsets:
+def _sum_offsets(report: Report, restore_plan: restore.Plan) -> cutover.Offsets:
+    """Count the records that restoring the consumer offsets saves the groups from reprocessing."""
     exact, earlier = (
-        sum(it.offset for it in found) for found in (sent.positions or (), sent.dated)
+        sum(it.offset for it in group_offsets)
+        for group_offsets in (restore_plan.positions or (), restore_plan.dated)
     )
     return cutover.Offsets(exact, earlier, report.dated_positions, report.outrun_topics)
 
 
-def guesses(
+def infer_topics(
     source: sources.Source, report: Report, names: Collection[str]
 ) -> Iterator[ExpectedTopic]:
     """What file names and a damaged manifest still show about the topics ``names``.
@@ -293,15 +346,15 @@ def guesses(
             topics = expectations_of(evidence, [], with_groups=False).topics
     except LogDirectoryError as error:
         raise Failure.of(error) from None
-    shown = {item.topic: item for item in topics}
+    by_name = {item.topic: item for item in topics}
     counts = {item.topic: item.partition + 1 for item in report.partitions}
     with_snapshots = {item.topic for item in report.partitions if item.snapshots}
     for name in sorted(names):
-        found = shown.get(name, ExpectedTopic(name, 1))
-        found = structs.replace(
-            found,
-            partitions=max(found.partitions, counts.get(name, 1)),
-            event_sourcing=found.event_sourcing or name in with_snapshots,
+        topic = by_name.get(name, ExpectedTopic(name, 1))
+        topic = structs.replace(
+            topic,
+            partitions=max(topic.partitions, counts.get(name, 1)),
+            event_sourcing=topic.event_sourcing or name in with_snapshots,
         )
-        if found != ExpectedTopic(name, found.partitions):
-            yield found
+        if topic != ExpectedTopic(name, topic.partitions):
+            yield topic

@@ -1,17 +1,18 @@
-"""The folder in which a recovery is built, and how its parts get their names.
+"""The staging directory in which ``run`` builds a recovery, and the renames that publish it.
 
 ::
 
     NEW-unfinished/recover.lock    held by the command and by its broker
                    broker.log
-                   naming          exists while the parts below are renamed
+                   naming          exists while the outputs below are renamed
                    salvage/        NEW-salvage
                    report.txt      NEW-report.txt
                    report.json     NEW-report.json
                    log/            NEW; renamed last
 
-After a kill, the next run empties the folder. If ``naming`` and ``log`` both exist, it first takes
-back the parts that already have their names. Nothing else outside the folder is ever removed.
+After a kill, the next run empties the directory. If ``naming`` and ``log`` both exist, it first
+takes back the outputs that were already renamed. Nothing else outside the directory is ever
+removed.
 """
 
 from __future__ import annotations
@@ -36,41 +37,41 @@ from inspect_db.failure import Failure
 
 _LOCK, _NAMING, _BROKER_LOG = "recover.lock", "naming", "broker.log"
 #: In the order of ``Beside.made``.
-_PARTS: Final = ("salvage", "report.txt", "report.json", "log")
+_OUTPUTS: Final = ("salvage", "report.txt", "report.json", "log")
 #: The children of a killed command need a moment to end.
 _LOCK_SECONDS: Final = 5.0
 
 
-class Workshop:
-    """The locked folder. ``lock`` is the descriptor that holds the lock."""
+class StagingDirectory:
+    """The locked staging directory. ``lock`` is the descriptor that holds the lock."""
 
-    def __init__(self, beside: Beside, lock: int) -> None:
-        self._beside, self.lock = beside, lock
-        self._folder = beside.unfinished
-        self._parts = [os.path.join(self._folder, name) for name in _PARTS]
-        self.salvage, self.screen, self.report, self.log_dir = self._parts
+    def __init__(self, paths: Beside, lock: int) -> None:
+        self._paths, self.lock = paths, lock
+        self._folder = paths.unfinished
+        self._outputs = [os.path.join(self._folder, name) for name in _OUTPUTS]
+        self.salvage, self.screen, self.report, self.log_dir = self._outputs
         self.broker_log = os.path.join(self._folder, _BROKER_LOG)
-        self._naming = os.path.join(self._folder, _NAMING)
+        self._renaming_marker = os.path.join(self._folder, _NAMING)
 
     def require_free_names(self) -> None:
         """Raise :class:`Failure` if a name of the result is taken."""
-        for path in self._beside.made:
+        for path in self._paths.made:
             if os.path.lexists(path):
-                raise taken(path)
+                raise name_taken_error(path)
 
-    def give_names(self) -> None:
-        """Rename the parts, which must be whole and durable."""
+    def publish_outputs(self) -> None:
+        """Move the finished outputs to their final paths. The caller must have synced them."""
         self.require_free_names()
         self._share_with_broker()
-        write(self._naming, b"")
-        for part, name in zip(self._parts, self._beside.made, strict=True):
-            os.rename(part, name)
+        write_durably(self._renaming_marker, b"")
+        for output, name in zip(self._outputs, self._paths.made, strict=True):
+            os.rename(output, name)
             sync_folder(os.path.dirname(name))
 
     def _share_with_broker(self) -> None:
-        """Let root give the other parts to the owner of the new directory.
+        """If running as root, give the other outputs to the owner of the new directory.
 
-        That account restores the positions, and its ``cursus replace`` reads the report.
+        That account restores the consumer offsets, and its ``cursus replace`` reads the report.
         """
         attributes: Attributes[str] = Attributes(Direct(), Account.of(os.lstat(self.log_dir)))
         attributes.give_tree(self.salvage)
@@ -78,44 +79,44 @@ class Workshop:
         attributes.give(self.report)
 
     def empty(self) -> None:
-        """Remove everything but the lock."""
-        if os.path.exists(self._naming):
+        """Undo unfinished renames, and remove everything but the lock."""
+        if os.path.exists(self._renaming_marker):
             if os.path.exists(self.log_dir):
-                for part, name in zip(self._parts, self._beside.made, strict=True):
-                    if not os.path.lexists(part) and os.path.lexists(name):
-                        os.rename(name, part)
+                for output, name in zip(self._outputs, self._paths.made, strict=True):
+                    if not os.path.lexists(output) and os.path.lexists(name):
+                        os.rename(name, output)
                 sync_folder(os.path.dirname(self._folder))
-            os.unlink(self._naming)
+            os.unlink(self._renaming_marker)
             sync_folder(self._folder)
-        for path in (*self._parts, self.broker_log):
+        for path in (*self._outputs, self.broker_log):
             with suppress(FileNotFoundError):
                 (shutil.rmtree if os.path.isdir(path) else os.unlink)(path)
 
 
-def taken(path: str, why: str = "") -> Failure:
+def name_taken_error(path: str, why: str = "") -> Failure:
     """The error for a name that is in use."""
     return Failure(f"{path} exists{why}. A recovery overwrites nothing, so choose another name")
 
 
 @contextmanager
-def workshop(beside: Beside) -> Iterator[Workshop]:
-    """Create the folder, or take over that of a killed run. It is removed at the end."""
-    lock = _locked(beside.unfinished)
+def open_staging(paths: Beside) -> Iterator[StagingDirectory]:
+    """Create the directory, or take over that of a killed run. It is removed at the end."""
+    lock = _acquire_lock(paths.unfinished)
     try:
-        found = Workshop(beside, lock)
-        found.empty()
+        staging = StagingDirectory(paths, lock)
+        staging.empty()
         try:
-            yield found
+            yield staging
         finally:
-            found.empty()
-            os.unlink(os.path.join(beside.unfinished, _LOCK))
+            staging.empty()
+            os.unlink(os.path.join(paths.unfinished, _LOCK))
     finally:
         os.close(lock)
-        _remove(beside.unfinished)
+        _remove_if_unused(paths.unfinished)
 
 
-def _remove(folder: str) -> None:
-    """Remove the folder if it has only litter. Otherwise the next run has begun.
+def _remove_if_unused(folder: str) -> None:
+    """Delete the staging directory, unless a new recovery has put files into it.
 
     NFS and FUSE keep a deleted file under a hidden name until shortly after it is closed.
     """
@@ -123,24 +124,25 @@ def _remove(folder: str) -> None:
     while True:
         try:
             names = os.listdir(folder)
-            if not all(map(_is_litter, names)):
+            if not all(map(_is_ignorable, names)):
                 return
             for name in names:
                 os.unlink(os.path.join(folder, name))
             os.rmdir(folder)
             return
         except OSError as error:
-            passing = error.errno in {errno.EBUSY, errno.ENOENT, errno.ENOTEMPTY}
-            if not (passing and os.path.isdir(folder) and time.monotonic() < deadline):
+            is_transient = error.errno in {errno.EBUSY, errno.ENOENT, errno.ENOTEMPTY}
+            if not (is_transient and os.path.isdir(folder) and time.monotonic() < deadline):
                 return
         time.sleep(0.05)
 
 
-def _is_litter(name: str) -> bool:
+def _is_ignorable(name: str) -> bool:
     return layout.is_litter(name, directory=False)
 
 
-def _locked(folder: str) -> int:
+def _acquire_lock(folder: str) -> int:
+    """Create and lock the staging directory, and return the lock's descriptor."""
     path, deadline = os.path.join(folder, _LOCK), time.monotonic() + _LOCK_SECONDS
     while True:
         try:
@@ -162,18 +164,19 @@ def _locked(folder: str) -> int:
 
 
 def _require_ours(folder: str) -> None:
+    """Raise :class:`Failure` unless an earlier recovery of this account left the directory."""
     status = os.lstat(folder)
     if not stat.S_ISDIR(status.st_mode):
-        raise taken(folder)
-    # A share may show another owner, but then it does so for every folder.
+        raise name_taken_error(folder)
+    # A share may show another owner, but then it does so for every directory.
     if status.st_uid not in {os.geteuid(), os.stat(os.path.dirname(folder)).st_uid}:
-        raise taken(folder, ", and belongs to another account")
-    names = {name for name in os.listdir(folder) if not _is_litter(name)}
-    if names and not {_LOCK} <= names <= {_LOCK, _NAMING, _BROKER_LOG, *_PARTS}:
-        raise taken(folder, ", and is not an unfinished recovery")
+        raise name_taken_error(folder, ", and belongs to another account")
+    names = {name for name in os.listdir(folder) if not _is_ignorable(name)}
+    if names and not {_LOCK} <= names <= {_LOCK, _NAMING, _BROKER_LOG, *_OUTPUTS}:
+        raise name_taken_error(folder, ", and is not an unfinished recovery")
 
 
-def write(path: str, data: bytes) -> None:
+def write_durably(path: str, data: bytes) -> None:
     """Create a private file durably."""
     with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         file.write(data)

@@ -1,4 +1,7 @@
-r"""The checksum list of a backup, in the format of ``sha256sum``. It has one line for each file::
+r"""Read and write the checksum list of a backup, in the format of ``sha256sum``.
+
+Backups and recoveries write it, and the validation of a backup reads it. It has one line for each
+file::
 
     64 hexadecimal digits, two spaces, the path below the log directory, a line feed
 
@@ -34,7 +37,7 @@ _PLAIN: Final = {escape: plain for plain, escape in _ESCAPES.items()}
 def encode_line(path: str, digest: bytes) -> bytes:
     """Return the line for one file."""
     name = os.fsencode(path)
-    escaped = re.sub(rb"[\\\n\r]", lambda found: _ESCAPES[found[0]], name)
+    escaped = re.sub(rb"[\\\n\r]", lambda escape_match: _ESCAPES[escape_match[0]], name)
     return b"%s%s  %s\n" % (b"\\" * (escaped != name), digest.hex().encode(), escaped)
 
 
@@ -54,5 +57,5 @@ def decode_line(line: bytes) -> tuple[str, bytes] | None:
         return None
     name = match["name"]
     if match["escaped"]:
-        name = re.sub(rb"\\[\\nr]", lambda found: _PLAIN[found[0]], name)
+        name = re.sub(rb"\\[\\nr]", lambda escape_match: _PLAIN[escape_match[0]], name)
     return os.fsdecode(name), bytes.fromhex(match["digest"].decode())

@@ -1,4 +1,6 @@
-"""The rule that decides which saved events a restore can send.
+"""Decide which salvaged events of event-sourced aggregates a restore can send.
+
+``cursus restore`` applies this rule, and the verdict uses it to predict what is left out.
 
 With a single gap in its log, a broker refuses commands on all aggregates of a partition. So the
 events after a missing version are held back.
@@ -19,9 +21,9 @@ class EventOrder:
     def admit(self, key: bytes, version: int) -> bool:
         """Can the next record be sent? Without a key or a version, it is no event, and can."""
         if key and version:
-            due = self.versions.get(key, 0) + 1
-            if version > due:
-                self.held_back[key] = self.held_back.get(key, (0, 0))[0] + 1, due
+            next_version = self.versions.get(key, 0) + 1
+            if version > next_version:
+                self.held_back[key] = self.held_back.get(key, (0, 0))[0] + 1, next_version
                 return False
-            self.versions[key] = max(version, due - 1)
+            self.versions[key] = max(version, next_version - 1)
         return True

@@ -1,4 +1,4 @@
-"""The topics, policies and groups that must exist after a clean bootstrap.
+"""Read and write ``expected.json``: the topics and groups that a rebuilt broker must have.
 
 ``inspect-db bootstrap-plan`` writes this file from the old manifest, and an operator checks it.
 ``cursus restore --expect``, ``cursus topic create --from``, ``cursus group register --from`` and
@@ -39,15 +39,17 @@ class ExpectedTopic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def definition(self) -> dict[str, Any]:
         """Return the definition without the topic name."""
-        found = msgspec.structs.asdict(self)
-        del found["topic"]
-        return {name: value for name, value in found.items() if value is not msgspec.UNSET}
+        settings = msgspec.structs.asdict(self)
+        del settings["topic"]
+        return {name: value for name, value in settings.items() if value is not msgspec.UNSET}
 
     @property
     def policy(self) -> Policy:
-        """The members that make up the policy, as they are written."""
-        given = self.definition()
-        return Policy(**{it.name: given[it.name] for it in fields(Policy) if it.name in given})
+        """The fields that make up the policy, as they are written."""
+        settings = self.definition()
+        return Policy(
+            **{it.name: settings[it.name] for it in fields(Policy) if it.name in settings}
+        )
 
 
 class ExpectedGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -80,18 +82,23 @@ def encode(expectations: Expectations) -> bytes:
 
 def decode(data: bytes) -> Expectations:
     """Decode a file as editors and Windows save it. Raises ``ValueError``."""
-    found = user_json.decode(data, Expectations, "a file of expectations")
-    _require_agreement("topic", ((item.topic, _meaning(item)) for item in found.topics))
-    _require_agreement("group", ((item.group, item) for item in found.groups))
-    return found
+    expectations = user_json.decode(data, Expectations, "a file of expectations")
+    _require_agreement(
+        "topic", ((item.topic, _normalize_topic(item)) for item in expectations.topics)
+    )
+    _require_agreement("group", ((item.group, item) for item in expectations.groups))
+    return expectations
 
 
-def _meaning(topic: ExpectedTopic) -> object:
+def _normalize_topic(topic: ExpectedTopic) -> object:
     return topic.definition() | {"read_acl": {*topic.read_acl}, "write_acl": {*topic.write_acl}}
 
 
 def _require_agreement(noun: str, entries: Iterable[tuple[str, object]]) -> None:
-    """Otherwise the last entry would win silently, and it can be the one that opens a topic."""
+    """Raise ``ValueError`` if two entries with the same name differ.
+
+    Otherwise the last entry would win silently, and it can be the one that opens a topic.
+    """
     first: dict[str, object] = {}
     if names := {name: None for name, it in entries if first.setdefault(name, it) != it}:
         raise ValueError(

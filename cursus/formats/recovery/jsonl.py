@@ -136,12 +136,12 @@ def read(file: Iterable[bytes]) -> Iterator[RecordLine | None]:
     number = 1
     try:
         for line in _utf8_lines(iter(file)):
-            found: Iterable[RecordLine | None]
+            decoded: Iterable[RecordLine | None]
             try:
-                found = (_DECODER.decode(line),)
+                decoded = (_DECODER.decode(line),)
             except (msgspec.MsgspecError, UnicodeDecodeError):
-                found = map(_decode_typed, line.rstrip(b"\r\n").split(b"\r"))
-            for item in found:
+                decoded = map(_decode_edited_line, line.rstrip(b"\r\n").split(b"\r"))
+            for item in decoded:
                 yield item
                 number += 1
     except UnicodeDecodeError as error:
@@ -156,10 +156,10 @@ def _utf8_lines(pieces: Iterator[bytes]) -> Iterator[bytes]:
     encoding = encoding_of(first)
     if encoding == "UTF-8":
         return chain([first] if first else [], pieces)
-    return _joined(codecs.iterdecode(chain([first], pieces), encoding))
+    return _split_lines(codecs.iterdecode(chain([first], pieces), encoding))
 
 
-def _joined(texts: Iterable[str]) -> Iterator[bytes]:
+def _split_lines(texts: Iterable[str]) -> Iterator[bytes]:
     """Split at the real line ends. In UTF-16, the byte of a line feed is also in other letters."""
     line = bytearray()
     for text in texts:
@@ -172,7 +172,8 @@ def _joined(texts: Iterable[str]) -> Iterator[bytes]:
         yield bytes(line)
 
 
-def _decode_typed(line: bytes) -> RecordLine | None:
+def _decode_edited_line(line: bytes) -> RecordLine | None:
+    """Decode a line that a person or an editor may have written. A blank one gives ``None``."""
     # After `cat`, any line can have a byte order mark or the end-of-file character of DOS.
     text = line.decode().strip("\ufeff\x1a \t")
     if not text:

@@ -1,4 +1,7 @@
-"""The file in which ``cursus restore`` says where the next record of each group now lies.
+"""Read and write ``positions.json``, which has the consumer offsets in a restored broker.
+
+A restore renumbers records, so ``cursus restore`` and ``inspect-db recover`` write the new offset
+of each group's next record to this file.
 
 ::
 
@@ -10,11 +13,11 @@
 
 ``offset`` is the offset on the new broker. ``old_offset`` is the committed offset on the old one,
 and is only there for the reader. ``cursus offset reset --from`` reads the file. If
-some groups have no positions, the member ``unknown`` has the reason for each of them.
+some groups have no positions, the field ``unknown`` has the reason for each of them.
 
 ``last_records`` ties the file to one recovery. It has the last record that the restore has sent to
 each partition; :func:`cursus.restore.source.digest_of` defines the digest. Files of 0.4.1 and
-earlier lack this member.
+earlier lack this field.
 """
 
 from __future__ import annotations
@@ -32,7 +35,8 @@ from cursus.formats.json import user_json
 FILE_NAME: Final = "positions.json"
 #: The exact positions together with those of :func:`dated_name`, if there are both.
 ALL_NAME: Final = "positions-all.json"
-#: Commits that may be from an earlier life of their topic, and the sentence that must go with them.
+#: Commits that may be from an earlier epoch of their topic, and the sentence that must go with
+#: them.
 UNPROVEN_NAME: Final = "unproven-positions.json"
 UNPROVEN_RISK: Final = (
     "skips records permanently if the topic was truncated or created again since, or if its files "
@@ -106,10 +110,13 @@ def _array(items: Iterable[msgspec.Struct]) -> str:
 def decode(data: bytes) -> Positions:
     """Decode a file as editors and Windows save it. Raises ``ValueError``."""
     content = user_json.decode(data, Positions, "a file of positions", by_lines=True)
-    found: dict[tuple[str, str, int], Position] = {}
+    by_partition: dict[tuple[str, str, int], Position] = {}
     for item in content.positions:
-        if found.setdefault((item.group, item.topic, item.partition), item).offset != item.offset:
+        if (
+            by_partition.setdefault((item.group, item.topic, item.partition), item).offset
+            != item.offset
+        ):
             raise ValueError(
                 f"group {item.group} has two offsets for {item.topic} partition {item.partition}"
             )
-    return msgspec.structs.replace(content, positions=tuple(found.values()))
+    return msgspec.structs.replace(content, positions=tuple(by_partition.values()))

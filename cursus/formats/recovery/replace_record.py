@@ -1,4 +1,7 @@
-"""The arguments of an unfinished ``cursus replace``, as its guard stores them.
+"""Encode the arguments of an unfinished ``cursus replace``, so that it can be finished later.
+
+While it works, the command keeps this record in a *guard*: a marker directory that stops a broker
+from starting. The verdict reads the record, and prints the command to rerun.
 
 The record is one JSON object in ASCII, with the fields of :class:`ReplaceRecord`. Bytes of a path
 that are not UTF-8 are stored as lone surrogates. Whoever can write the directory can write the
@@ -47,12 +50,12 @@ def encode(record: ReplaceRecord) -> bytes:
 def decode(data: bytes) -> ReplaceRecord | None:
     """Return the record, or ``None`` if it is damaged."""
     try:
-        found = ReplaceRecord(**json.loads(data))
-        paths = [found.log_dir, found.archive, *[found.source] * (found.source is not None)]
+        record = ReplaceRecord(**json.loads(data))
+        paths = [record.log_dir, record.archive, *[record.source] * (record.source is not None)]
         valid = all(isinstance(path, str) and _is_path(path) for path in paths)
     except (ValueError, TypeError, RecursionError):
         return None
-    return found if valid and found.role in ("log_dir", "archive", "copy") else None
+    return record if valid and record.role in ("log_dir", "archive", "copy") else None
 
 
 def _is_path(text: str) -> bool:

@@ -13,8 +13,8 @@
     replaced/TOPIC-N.jsonl        records of the directory whose place a backup's record has taken
     differing/TOPIC-N.jsonl       records of a backup that differ, and that were not chosen
 
-All lines have the format of ``record_lines``, and a file exists only if it has lines. Releases that
-wrote no report wrote the same files of records. A reader ignores unknown members of the report.
+All lines have the format of ``jsonl``, and a file exists only if it has lines. Releases that
+wrote no report wrote the same files of records. A reader ignores unknown fields of the report.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Gap(msgspec.Struct, frozen=True):
 
 
 class Filled(msgspec.Struct, frozen=True):
-    """Offsets from ``first`` to ``last`` that come from the copy ``origin``.
+    """Offsets from ``first`` to ``last`` that come from the backup ``origin``.
 
     ``records`` is their number without transaction markers.
     """
@@ -111,7 +111,7 @@ class Salvaged(msgspec.Struct, frozen=True):
     segments that are not regular files, such as symbolic links. ``problems`` has all other reasons
     why data may be missing, including those that concern the whole directory. ``sha256`` and
     ``snapshots_sha256`` are the digests of ``file`` and ``snapshots_file``. ``filled`` has the
-    ranges that come from copies, and ``unfilled`` says why a copy did not fill a gap.
+    ranges that come from backups, and ``unfilled`` says why a backup did not fill a gap.
     """
 
     topic: str
@@ -172,7 +172,7 @@ class Salvaged(msgspec.Struct, frozen=True):
 class SavedTopic(msgspec.Struct, frozen=True, omit_defaults=True):
     """A topic. Without a ``definition``, its settings are unknown, including who has access.
 
-    ``later`` has the members that the manifest of a later release adds to the definition.
+    ``later`` has the fields that the manifest of a later release adds to the definition.
     """
 
     topic: str
@@ -196,15 +196,19 @@ class SavedGroup(msgspec.Struct, frozen=True):
 
     def offsets_by_partition(self) -> dict[tuple[str, int], int]:
         """The same offsets, with the topic and the partition as one key."""
-        return {(name, at): to for name, its in self.offsets.items() for at, to in its.items()}
+        return {
+            (name, partition): offset
+            for name, by_partition in self.offsets.items()
+            for partition, offset in by_partition.items()
+        }
 
 
 class DatedPositions(msgspec.Struct, frozen=True):
     """Earlier offsets of groups without exact ones, which repeat records and skip none.
 
-    They are those of the copy ``origin`` on a day, or higher ones that the directory proves. The
-    groups in ``last_readable`` have their last readable commit. If no copy has offsets, ``origin``
-    is the directory, and ``date`` the day of the latest of these commits.
+    They are those of the backup ``origin`` on a day, or higher ones that the directory proves. The
+    groups in ``last_readable`` have their last readable commit. If no backup has offsets,
+    ``origin`` is the directory, and ``date`` the day of the latest of these commits.
     """
 
     origin: str
@@ -260,13 +264,13 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     unproven_positions: tuple[SavedGroup, ...] = ()
     #: The topics with an intact log that ends before an exact or earlier offset of a group.
     outrun_topics: tuple[str, ...] = ()
-    #: Those ``notes`` that name settings from copies.
+    #: Those ``notes`` that name settings from backups.
     borrowed: tuple[str, ...] = ()
     #: Those ``notes`` that say that groups or their offsets may be missing.
     about_groups: tuple[str, ...] = ()
-    #: Those ``problems`` that only say that the manifest is lost, if copies have all settings.
+    #: Those ``problems`` that only say that the manifest is lost, if backups have all settings.
     about_manifest: tuple[str, ...] = ()
-    #: The topics that the law on access names if a restore gets no other settings.
+    #: The topics that may admit more clients than before, if a restore gets no other settings.
     access: tuple[Risk, ...] = ()
     #: The policies that differ from the saved ones, by source and topic.
     other_policies: dict[str, dict[str, Policy]] = {}
@@ -282,7 +286,10 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     def risks(
         self, restored: Policies, more: Mapping[str, Policies] = MappingProxyType({})
     ) -> tuple[Risk, ...]:
-        """Apply the law on access to the policies of a restore, which can have ``more`` sources."""
+        """Return the topics that the ``restored`` policies open to more clients than before.
+
+        ``more`` has further sources of earlier policies.
+        """
         saved = policies(item.definition for item in self.topics if item.definition)
         unknown = {item.topic for item in self.topics if item.definition is None}
         return risks(restored, {"the old storage": saved, **self.other_policies, **more}, unknown)

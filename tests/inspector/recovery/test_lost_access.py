@@ -14,8 +14,8 @@ from cursus.formats.record import Record
 from inspect_db import bootstrap
 from inspect_db.check.assessment import Step
 from inspect_db.cli.program import run
-from inspect_db.recovery.result import Missing, Result
-from inspect_db.recovery.summary import screen
+from inspect_db.recovery.result import Missing, RecoveryReport
+from inspect_db.recovery.summary import format_screen
 from inspect_db.salvage import salvage_with_report
 
 DOOR = {"auth_policy": "acl", "read_acl": ["hr"], "write_acl": ["hr"]}
@@ -188,7 +188,7 @@ def test_the_plan_has_the_groups_that_the_salvage_takes_from_a_copy(logs, tmp_pa
 
 def test_a_result_that_is_too_long_ends_with_the_access_and_the_lost_records():
     paths = dict.fromkeys(("source", "new_dir", "salvage", "request", "checksum_list"), "/new")
-    result = Result(
+    result = RecoveryReport(
         **paths,
         **dict.fromkeys(("positions", "expected", "repeat")),
         **dict.fromkeys(("topics", "groups", "open_topics", "notes"), ()),
@@ -198,6 +198,6 @@ def test_a_result_that_is_too_long_ends_with_the_access_and_the_lost_records():
         steps=(Step("Wait."),) * 30,
         access=(Risk("pay", "wider_access", True, ("the backup",)),),
     )
-    first, *_, repeated, last = screen(result)
+    first, *_, repeated, last = format_screen(result)
     assert first == repeated == 'ACCESS WIDENS: "pay" will admit clients that the backup denies.'
     assert last == "RECOVERED, BUT SOMETHING IS MISSING. 7 offsets could not be recovered."

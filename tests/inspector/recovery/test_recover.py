@@ -442,9 +442,9 @@ MOMENTS = [
     ("asyncio.selector_events:BaseSelectorEventLoop", "sock_sendall", 1),
     ("asyncio.selector_events:BaseSelectorEventLoop", "sock_recv", 2),
     ("inspect_db.recovery.private_broker:PrivateBroker", "stop", 1),
-    ("inspect_db.recovery.finalise", "counted_in", 1),
-    ("inspect_db.recovery.work_dir:Workshop", "give_names", 1),
-    ("inspect_db.recovery.work_dir:Workshop", "empty", 2),
+    ("inspect_db.recovery.finalise", "verify_and_count", 1),
+    ("inspect_db.recovery.work_dir:StagingDirectory", "publish_outputs", 1),
+    ("inspect_db.recovery.work_dir:StagingDirectory", "empty", 2),
 ]
 
 
@@ -493,14 +493,14 @@ class Killed(BaseException):
 
 
 def build(beside, mark):
-    with work_dir.workshop(beside) as shop:
+    with work_dir.open_staging(beside) as shop:
         if not os.path.exists(beside.new_dir):
             shop.require_free_names()
             for part in (shop.salvage, shop.log_dir):
                 os.mkdir(part)
             for path in (shop.screen, shop.report, f"{shop.salvage}/a", f"{shop.log_dir}/a"):
-                work_dir.write(path, mark)
-            shop.give_names()
+                work_dir.write_durably(path, mark)
+            shop.publish_outputs()
 
 
 def killed_at(step, monkeypatch, *arguments):
@@ -552,7 +552,7 @@ def test_two_kills_at_any_steps_never_mix_the_parts_of_two_runs(tmp_path, monkey
 def test_a_second_recovery_leaves_the_first_one_alone(out, monkeypatch):
     monkeypatch.setattr(work_dir, "_LOCK_SECONDS", 0)
     beside = Beside(str(out / "new"))
-    with work_dir.workshop(beside) as shop:
+    with work_dir.open_staging(beside) as shop:
         os.mkdir(shop.log_dir)
         with pytest.raises(Failure, match="another recovery"):
             build(beside, b"2")

@@ -109,8 +109,8 @@ def list_choices(document):
 def test_a_clean_verdict_counts_what_it_has_compared(logs, monday, capsys):
     assert run(["verdict", str(logs), "--strict", "--fill-from", str(monday)]) == 0
     text = " ".join(capsys.readouterr().out.split())
-    assert "Compared 119 records with" in text  # all orders, 8 rare keys and the busy one
-    assert "newer or not in this backup: 5." in text
+    assert "Compared 119 application records" in text  # all orders, 8 rare keys and the busy one
+    assert "Not compared: 5 application records" in text
 
 
 @pytest.mark.parametrize("number", [0, 9, 60, BACKED_UP - 2])

@@ -79,7 +79,8 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
         yield Missing("doubtful", count, text, tuple(files))
     differing_files = {(it.topic, it.partition): it.differing_file for it in partitions}
     if kept := [
-        f"{_name_partition(it)}, old {describe_choice(it, differing_files.get((it.topic, it.partition)))}"
+        f"{_name_partition(it)}, old "
+        f"{describe_choice(it, differing_files.get((it.topic, it.partition)))}"
         for it in report.differences
         if not it.replaced
     ]:
@@ -156,4 +157,5 @@ def _list_loss_signs(item: Salvaged, report: Report) -> Iterator[str]:
     if item.unread_bytes and not item.lost:
         yield f"{_name_partition(item)} has {counted(item.unread_bytes, 'unreadable byte')}"
     if item.undecoded and not item.lost:
-        yield f"{_name_partition(item)} has {counted(item.undecoded, 'record')} in an unknown format"
+        records = counted(item.undecoded, "record")
+        yield f"{_name_partition(item)} has {records} in an unknown format"

@@ -63,7 +63,7 @@ _DIAL_SECONDS, _MAX_DIALS = 3.0, 3
 
 
 class PrivateBroker:
-    """A broker on the new log directory. ``settings`` has a value for each of ``INHERITED_SETTINGS``.
+    """A broker on the new log directory. ``settings`` has all ``INHERITED_SETTINGS``.
 
     Call :meth:`close` at the end. ``failed`` is set if the broker ends although nobody asked it to,
     reports a problem, or cannot be reached. The client would keep trying for minutes.
@@ -181,8 +181,9 @@ class PrivateBroker:
             cause = PROCESS_LIMIT
         parent_dir = os.path.dirname(os.path.dirname(self._staging.log_dir))
         return Failure(
-            f"the private broker {what}: {cause}. The recovery was working in {parent_dir}, and has "
-            "changed nothing. Correct the cause, or choose another path with -o, and rerun it"
+            f"the private broker {what}: {cause}. The recovery was working in {parent_dir}, and "
+            "has changed nothing. Correct the cause, or choose another path with -o, and "
+            "rerun it"
         )
 
     def client(self) -> Client:

@@ -167,7 +167,7 @@ class Log:
         self.rule_out_expiry(int(rows["offset"].min(initial=layout.MAX_OFFSET)))
 
     def take(self, backup: Log, offsets: Sequence[int]) -> Extents:
-        """Take the records at these offsets from a backup, in place of any own ones. Returns them."""
+        """Replace the records at these offsets with the backup's, and return their extents."""
         rows = backup.split_at(offsets)[0]
         self.good = self.split_at(rows["offset"].tolist())[1]
         self.adopt(backup, rows, [])

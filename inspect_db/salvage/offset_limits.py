@@ -112,8 +112,9 @@ def _limit_histories(
         comparison.copy.plan.partitions,
         _find_divergences(plan, comparison),
     )
+    label = comparison.copy.label
     reasons = {
-        topic: f"{comparison.copy.label} has other records of {topic}/{number} from offset {first} on"
+        topic: f"{label} has other records of {topic}/{number} from offset {first} on"
         for (topic, number), first in sorted(divergences.items(), reverse=True)
     }
     for key in (key for key in plan.partitions if key[0] in reasons):
@@ -180,8 +181,9 @@ def find_skips(plan: Plan, comparisons: Sequence[Comparison]) -> dict[PartitionK
                 # A single record that differs at the end can also be damage in the backup.
                 if first + 1 < offset_then <= offset_now:
                     messages[topic, partition] = (
-                        f"{topic}/{partition} has other records than {comparison.copy.label} from offset "
-                        f'{first} on. Group "{own_group.name}" had read those of the backup up to '
+                        f"{topic}/{partition} has other records than {comparison.copy.label} "
+                        f"from offset {first} on. "
+                        f'Group "{own_group.name}" had read those of the backup up to '
                         f"offset {offset_then}, so it skips the new ones"
                     )
     return messages

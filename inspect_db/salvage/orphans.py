@@ -49,7 +49,7 @@ _LOGS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.DELETED_LOG})
 
 @dataclass(frozen=True, slots=True)
 class Orphan:
-    """A directory beside the live log of ``topic``, which its records name. Markers are not records.
+    """An undeclared directory whose records name ``topic``. ``records`` does not count markers.
 
     ``unshared`` has, for each partition, the records that the live log lacks. ``markers``, the
     ``unread_bytes`` outside sound records, and ``other_files`` than logs also count only what the

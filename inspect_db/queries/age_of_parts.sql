@@ -1,9 +1,9 @@
--- title: Age of each part
--- question: How recent is the data in each part of the log directory?
+-- title: Age of the stored data
+-- question: How recent is the data in the transaction journal and in each partition of __consumer_offsets?
 -- occasion: damage and backups
--- how to read: Each row shows the oldest and the newest timestamp in a part of the log directory.
---   If the `newest` timestamp of a part is much older than in other parts, the part may come from
---   an older backup. Only consumer metadata and the transaction journal have timestamps.
+-- how to read: Each row shows the oldest and the newest timestamp in the journal or in one
+--   partition (`part`). If `newest` is much older in one row than in the others, those files may
+--   come from an older backup. Only consumer metadata and the transaction journal have timestamps.
 select
     part,
     min(at) as oldest,

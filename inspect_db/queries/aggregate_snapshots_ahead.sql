@@ -1,5 +1,5 @@
--- title: Saved states newer than the log
--- question: Which saved states of aggregates are newer than the last event in the log?
+-- title: Aggregate snapshots newer than the log
+-- question: Which snapshots of aggregates are newer than the last event in the log?
 -- occasion: damage and backups
 -- answer: snapshot_version log_version
 -- how to read: The events after `log_version` are missing from the log. If `log_version` is null,

@@ -1,9 +1,9 @@
 -- title: Copies of segments
 -- question: Which segment files are copies of each other?
 -- occasion: damage and backups
--- how to read: Each row shows two segment files with identical content. `copy` is probably a
---   copy that somebody made by hand: it is in an orphaned directory, or its name does not match its
---   records. If both files are equally out of place, their order means nothing.
+-- how to read: Each row shows two segment files with identical content. `copy` is probably a copy
+--   that somebody made by hand: it is in an orphaned directory, or its name does not match its
+--   records. If both files are equally suspect, either one can be the copy.
 with placed as (
     select f.path, f.size, f.content, s.records,
         8 * exists (select 1 from topics as t where t.topic = s.topic and t.declared = 0)

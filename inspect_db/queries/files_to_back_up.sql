@@ -2,7 +2,7 @@
 -- question: Which files must be backed up and restored together?
 -- occasion: damage and backups
 -- how to read: If `needed` is 1, a broker cannot rebuild the file, and a backup without it is
---   worthless.
+--   incomplete.
 select
     path,
     kind,

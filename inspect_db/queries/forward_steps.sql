@@ -1,20 +1,21 @@
 -- title: Largest forward steps
--- question: Where did a group move furthest in one commit?
+-- question: Which commits advanced a group's offset the most?
 -- occasion: offsets and groups
 -- answer: partition first_offset last_offset offsets kind
--- how to read: The largest step is first. In it, the group passed `first_offset` to `last_offset`.
---   The files cannot tell a reset, which skips these records, from fast work. The `kind` is `commit`,
---   `first_commit` (the first of a partition, counted from offset 0), or `several_commits` if the
---   commits in between are no longer on disk. `removed` counts the offsets of the step that are before
---   the present log start. It is null for an earlier epoch, which may have read an earlier log. A
---   `min_step` makes a long history fast, but can miss a step that the group later took back. If
---   `at_start` is 1, the step is no skip: it came within five seconds of the registration, when a new
---   group commits the place at which it begins.
+-- how to read: The largest step is first. In each step, the group moved past the offsets from
+--   `first_offset` to `last_offset`. An offset reset, which skips these records, looks the same on
+--   disk as a fast consumer. The `kind` is `commit`, `first_commit` (the first of a partition,
+--   counted from offset 0), or `several_commits` if the commits in between are no longer on disk.
+--   `removed` counts the offsets of the step that are before the current log start. It is null for
+--   an earlier epoch, which may have read an earlier log. Setting `min_step` speeds up the query on
+--   a long history, but can miss a step after which the group moved back. If `at_start` is 1, the
+--   step is not a skip: it came within five seconds of the registration, when a new group commits
+--   its initial offset.
 -- if commits are missing: A step can consist of several commits
 -- parameter group: Name of the group. (required)
 -- parameter topic: Name of the topic; all topics if omitted.
 -- parameter partition: Number of the partition; all partitions if omitted. [integer]
--- parameter min_step: Fewest offsets in a step. (default 1) [integer]
+-- parameter min_step: Minimum number of offsets in a step. (default 1) [integer]
 -- parameter limit: Maximum number of rows. (default 10) [integer]
 with recursive histories as (
     select topic, epoch, max(last_revision) as revision

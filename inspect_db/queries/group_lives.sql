@@ -5,7 +5,7 @@
 -- how to read: A group gets a new lifecycle epoch each time it is registered. A broker uses only
 --   the offsets of the current epoch. If the `state` is `unregistered`, the group committed offsets
 --   in this epoch, but the registration is missing. A broker ignores these offsets. The view
---   `lifecycle_epochs` lacks such an epoch.
+--   `lifecycle_epochs` does not include such an epoch.
 -- if commits are missing: Earlier epochs can be missing, and the commits are not all counted
 -- parameter group: Name of the group; all groups if omitted.
 select

@@ -1,8 +1,8 @@
--- title: Offsets that older releases wrote
--- question: Which committed offsets are in records that older releases wrote?
+-- title: Offsets from older upstream releases
+-- question: Which committed offsets are in records that older releases of upstream Cursus wrote?
 -- occasion: offsets and groups
--- how to read: Each row shows the highest offset for a partition. No broker of this release uses
---   these offsets.
+-- how to read: Each row shows the highest offset for a partition. This broker does not use these
+--   offsets.
 select
     group_name,
     topic,

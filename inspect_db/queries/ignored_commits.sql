@@ -4,7 +4,7 @@
 -- answer: disposition
 -- how to read: If the `disposition` is `snapshot_no_lifecycle`, the registration of the group is
 --   lost. This is serious. All other commits in this list belong to a deleted group or an earlier
---   epoch, or repeat an earlier commit.
+--   epoch, or duplicate an earlier commit.
 -- parameter group: Name of the group; all groups if omitted.
 select
     s.group_name,

@@ -4,7 +4,7 @@
 -- answer: key outcome in_log
 -- how to read: A transaction keeps its records in the journal, and a commit copies them to the log.
 --   If `in_log` is 0, only the journal has the record, so consumers do not receive it. `position`
---   is that of the frame. The table `staged_records` has the payloads.
+--   is the byte position of the frame in the journal. The table `staged_records` has the payloads.
 -- needs: records
 -- parameter key: The complete key; all keys if omitted.
 -- parameter text: Text to search for in the payload; all payloads if omitted.
@@ -30,7 +30,7 @@ where (:key is null or key = :key)
     select iif(json_valid(string), instr(json_extract(string, '$'), :text), 0)
     from (
         select '"' || replace(replace(replace(replace(replace(replace(replace(
-            -- A cut payload can end within an escape.
+            -- A truncated payload can end within an escape.
             iif(length(cast(payload as blob)) < payload_bytes
                     and instr(substr(payload, -5), '\'),
                 rtrim(rtrim(payload, 'u0123456789abcdefABCDEF'), '\'), payload),

@@ -1,19 +1,20 @@
--- title: Records that a group never got
--- question: Which records did a group never get?
+-- title: Records that a group missed
+-- question: Which records did a group miss?
 -- occasion: offsets and groups
 -- answer: group_name partition first_offset last_offset reason certainty
--- how to read: Each row is a range of offsets, which can include transaction markers. The `reason` is
---   `not_assigned` (the group does not read this partition), `retention` (the log now starts later),
---   `beyond_end` (the group will skip new records), `no_log`, `no_registration` (it is unknown which
---   partitions the group reads), or a kind of the table `damage`.
---   `records` counts those that can still be read. Each `ended_epoch` of the group has a row without
---   offsets, because no file shows how many records a truncation or deletion of the topic removed.
---   The answer goes by the commits of the group: a consumer can have fetched records without
---   committing them. If a group has passed offsets that are gone now, the files do not show which
---   came first, so the `certainty` is `unknown` or `probably`. It is `unknown` for the offsets before
---   the place at which a new group began. Records that compaction replaced are not listed.
---   For records that a reset skipped, see `forward_steps`.
--- if commits are missing: What the group got between two distant commits is unknown
+-- how to read: Each row is a range of offsets, which can include transaction markers. The `reason`
+--   is `not_assigned` (the group does not read this partition), `retention` (the log now starts
+--   later), `beyond_end` (the group will skip new records), `no_log`, `no_registration` (it is
+--   unknown which partitions the group reads), or a `kind` from the table `damage`. `records`
+--   counts the records in the range that can still be read. Each `ended_epoch` of the group has a
+--   row without offsets, because no file shows how many records a truncation or deletion of the
+--   topic removed. The result is based on the group's commits, but a consumer may have fetched
+--   records without committing them. If records are gone and the group has committed a later
+--   offset, it may have read them before they were lost, so the `certainty` is `unknown` or
+--   `probably`. It is also `unknown` for the offsets before the initial offset of a new group.
+--   Records that compaction replaced are not listed. For records that an offset reset skipped, see
+--   `forward_steps`.
+-- if commits are missing: What the group received between two distant commits is unknown
 -- parameter group: Name of the group; all groups that are not deleted if omitted.
 with recursive readers as materialized (
     -- The count is 0 if the registration is lost, and only commits show the group.
@@ -199,7 +200,7 @@ ranges (group_name, topic, partition, first_offset, bound, past, records, reason
     from lives
     where state = 'over'
     union all
-    -- A deletion takes an epoch of its own, so the lives of a group are at most two epochs apart.
+    -- A deletion takes an epoch of its own, so the registrations of a group are at most two epochs apart.
     select group_name, null, null, null, null, null, null, 'ended_epoch', 'unknown',
         'The life of the group before epoch ' || epoch || ' is no longer on disk. A truncation or '
         || 'deletion of its topic can have ended it, and removed records that it had not read.'

@@ -3,9 +3,9 @@
 -- occasion: offsets and groups
 -- answer: partition committed_offset disposition
 -- how to read: The oldest commit is first. A broker uses the commit whose `disposition` is
---   `snapshot_current`. If a commit is `rejected`, a broker refuses to start, and `code` shows the
+--   `snapshot_current`. If a commit is `rejected`, the broker will not start, and `code` shows the
 --   reason.
--- if commits are missing: The history lacks these commits
+-- if commits are missing: The history does not include these commits
 -- parameter group: Name of the group. (required)
 -- parameter topic: Name of the topic; all topics if omitted.
 -- parameter partition: Number of the partition; all partitions if omitted. [integer]

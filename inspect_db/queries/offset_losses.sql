@@ -3,14 +3,14 @@
 -- occasion: offsets and groups
 -- answer: cause repeated_at_most
 -- how to read: In each row, the later commit is lower than the earlier commit, or the group was
---   registered again (`began_again` is 1). Then `offset_after` is its first commit on disk, which can
---   be higher than `offset_before`, or null. Do not subtract the two offsets: `repeated_at_most` is
---   the most records that the group can process twice, going by its commits. If it is null,
---   `explanation` says why. Groups with two offset histories are not included. The
---   `disputed_offsets` query shows these groups. If the `cause` is `moved_back` or `unexplained`, no
---   deletion of the group explains the loss. With any other cause, somebody deleted the group on
---   purpose, or truncated or deleted its topic. Only commits count, and not the `initial_offsets` that
---   some older releases wrote into a registration.
+--   registered again (`began_again` is 1). Then `offset_after` is its first commit on disk, which
+--   can be higher than `offset_before`, or null. Do not subtract the two offsets:
+--   `repeated_at_most` is the maximum number of records that the group can process twice, based on
+--   its commits. If it is null, `explanation` says why. Groups with two offset histories are not
+--   included. The `disputed_offsets` query shows these groups. If the `cause` is `moved_back` or
+--   `unexplained`, no deletion of the group explains the loss. With any other cause, somebody
+--   deleted the group on purpose, or truncated or deleted its topic. Only commits count, and not
+--   the `initial_offsets` that some older upstream releases wrote into a registration.
 -- if commits are missing: A loss among these commits is not shown
 -- parameter group: Name of the group; all groups if omitted.
 select

@@ -2,7 +2,7 @@
 -- question: Which files in the log directory do not contain broker data?
 -- occasion: space
 -- how to read: Brokers create the `temporary` and `lock` files. The `foreign` files were created by
---   other releases, other programs or people.
+--   other releases of upstream Cursus, other programs or people.
 select
     path,
     type,

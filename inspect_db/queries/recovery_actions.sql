@@ -1,8 +1,8 @@
--- title: Recovery actions
+-- title: Changes at startup
 -- question: What would a broker change in the directory at startup?
 -- occasion: will it start
 -- answer: message
--- how to read: The rows are in the order of the changes. If the broker refuses to start, it changes
+-- how to read: The rows are in the order of the changes. If the broker will not start, it changes
 --   nothing, and there are no rows.
 select
     step,

@@ -1,4 +1,4 @@
--- title: Recovery steps
+-- title: Startup steps
 -- question: Which startup steps would succeed?
 -- occasion: will it start
 -- how to read: A broker stops at the first step that fails. The rows of later steps also show their

@@ -1,5 +1,5 @@
 -- title: Rejected consumer metadata
--- question: Which records of __consumer_offsets make a broker refuse to start, and why?
+-- question: Which records of __consumer_offsets prevent a broker from starting, and why?
 -- occasion: offsets and groups
 -- how to read: A broker stops at the first of these records. The `finding_codes` table explains
 --   each `code`.

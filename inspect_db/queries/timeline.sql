@@ -6,7 +6,7 @@
 --   groups, and changes to transactions. Ordinary records are not included, because they have no
 --   timestamp. If `initialisation` is 1, a producer was initialised, which the journal stores as an
 --   abort. A transaction ended only where `outcome` has a value.
--- if commits are missing: The timeline can lack these events
+-- if commits are missing: The timeline may not include these events
 -- parameter limit: Maximum number of rows. (default 20) [integer]
 -- parameter since: Time of the earliest event; no limit if omitted. [time]
 -- parameter until: Time of the latest event; no limit if omitted. [time]

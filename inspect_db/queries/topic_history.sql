@@ -5,11 +5,12 @@
 -- how to read: The oldest event is first. No file records the history of a topic, so each event is
 --   `certain`, `probably` true or `unknown`, and `why` gives the reason. Truncating or deleting a
 --   topic ends all its groups, and their tombstones date the event. Without such groups, a deletion
---   leaves no trace. `at` is about when it happened; if that is unknown, `not_before` and
---   `not_after` give what is known. `recreated` means deleted at that time, and created again later.
---   For a `group_ended`, `ended_with` is the time of the topic's event, `stood_at` has its last
---   offsets on disk as `partition:offset`, and `came_back` is its next registration on disk.
--- if commits are missing: Events can be missing, and a group can have stood further
+--   leaves no trace. `at` is the approximate time; if that is unknown, `not_before` and `not_after`
+--   give the known bounds. `recreated` means deleted at that time, and created again later. For a
+--   `group_ended`, `ended_with` is the time of the topic's event, `stood_at` has the group's last
+--   committed offsets on disk as `partition:offset`, and `came_back` is when it was registered
+--   again.
+-- if commits are missing: Events can be missing, and a group may have committed higher offsets
 -- parameter topic: Name of the topic. (required)
 with definition as materialized (
     select
@@ -122,7 +123,7 @@ tombstones as materialized (
     from ordered
     where group_name is not null
 ),
--- The moments after which the topic had no group, unless its log is older.
+-- The times after which the topic had no group, unless its log is older.
 sweeps as materialized (
     select batch, min(t.at) as at, count(*) as groups, max(e.misfit) as misfit,
         max(group_name = 'default-group') as with_default,

@@ -12,7 +12,7 @@ create table build ( -- How and when this database was built. The table has one 
     hashed integer not null, -- 1 if the database was built with `--hash`.
     config text not null, -- Broker settings that the verdict assumes, as a JSON object.
     changed_files integer not null, -- Number of files that changed during the build. If this number is 0, the database shows the log directory at a single point in time.
-    inventory blob, -- Output of `cursus-storage manifest inspect`, or null if the command fails. If __consumer_offsets is larger than 4 MiB, the member `consumer_metadata_records` is null; the `consumer_records` view has these records.
+    inventory blob, -- Output of `cursus-storage manifest inspect`, or null if the command fails. If __consumer_offsets is larger than 4 MiB, the field `consumer_metadata_records` is null; the `consumer_records` view has these records.
     inventory_error any, -- Error message of `cursus-storage manifest inspect`, or null if the command succeeds.
     records_mode text as (records) -- Deprecated: use `records`.
 ) strict;
@@ -65,14 +65,14 @@ create table topics ( -- Every topic that the manifest declares or that has a di
     directory integer, -- Deprecated: use the `files` table.
     partitions any as (declared_partitions), -- Deprecated: use `declared_partitions`.
     storage_partitions integer, -- Deprecated: use `partitions_on_disk`.
-    instance_id any, -- ID that a later release gave to this instance of the topic, or null.
-    truncate_revision any, -- Revision at which a later release last truncated this instance, or null.
+    instance_id any, -- ID that a later upstream release gave to this instance of the topic, or null.
+    truncate_revision any, -- Revision at which a later upstream release last truncated this instance, or null.
     truncate_epoch any, -- Lifecycle epoch that this truncation began, or null.
-    aggregate_replay integer, -- 1 if a later release has turned on the replay of aggregates, or null.
-    read_acl text, -- The principals that may read if `auth_policy` is `acl`, as a JSON array. This and the next columns are null in a database of 0.7 or earlier.
+    aggregate_replay integer, -- 1 if a later upstream release has turned on the replay of aggregates, or null.
+    read_acl text, -- The principals that may read if `auth_policy` is `acl`, as a JSON array. This and the next columns are null in a database built by inspect-db 0.7 or earlier.
     write_acl text, -- The principals that may write if `auth_policy` is `acl`, as a JSON array.
     min_in_sync_replicas any, -- Minimum number of in-sync replicas; null if the manifest does not set it.
-    retention_time integer -- 1 if a later release stores append times, or null. The manifest has one such setting for all topics.
+    retention_time integer -- 1 if a later upstream release stores append times, or null. The manifest has one such setting for all topics.
 ) strict, without rowid;
 
 create table partitions ( -- Every partition that has files, and the offsets at which its log begins and ends.
@@ -191,7 +191,7 @@ create table _record_rows ( -- One row for each record. Use the `records` view t
     primary key (file_id, position)
 ) strict, without rowid;
 
-create table _later_records ( -- The additional fields of records that later releases wrote. Use the `records` view to read them.
+create table _later_records ( -- The additional fields of records that later upstream releases wrote. Use the `records` view to read them.
     file_id integer not null, -- ID of the file.
     position integer not null, -- Byte position of the record in the file.
     generation integer not null, -- The digit in the magic of the record.
@@ -206,7 +206,7 @@ create table _later_records ( -- The additional fields of records that later rel
 create view records ( -- Every record of the segment files. The records in the transaction journal are in `staged_records`.
     topic, -- Name of the topic.
     partition, -- Number of the partition.
-    record_offset, -- Offset of the record. The original's 0.1.0 did not store offsets, so it is null for its records after a loss in their partition.
+    record_offset, -- Offset of the record. Upstream Cursus 0.1.0 did not store offsets, so it is null for its records after a loss in their partition.
     state, -- State of the record: `live` (the record can be read in a live segment), `unreachable` (the record follows an error in a live segment), or `deleted` (the segment of the record is marked as deleted). Transaction markers, aborted records and the records of orphaned directories are `live` too, although consumers do not receive them.
     key, -- Key, or null.
     payload, -- The first bytes of the payload, if the database was built with `--payload-bytes`.
@@ -235,11 +235,11 @@ create view records ( -- Every record of the segment files. The records in the t
     epoch, -- Deprecated: use `producer_epoch`.
     deleted, -- Deprecated: use `state`.
     reachable, -- Deprecated: use `state`.
-    later_format, -- `CDM3` to `CDM6` if a later release wrote the record, otherwise null. From `CDM4` on, the record has a checksum, and has a row only if the checksum is right.
+    later_format, -- `CDM3` to `CDM6` if a later upstream release wrote the record, otherwise null. From `CDM4` on, the record has a checksum, and has a row only if the checksum is right.
     leader_epoch, -- Epoch of the partition's leader; null before `CDM5`.
     append_time_ms, -- When the broker appended the record, in milliseconds since 1970; null before `CDM6`.
-    event_id, -- Event ID that a later release stored, or null.
-    payload_digest -- Digest of the payload that a later release stored, or null. It is not checked.
+    event_id, -- Event ID that a later upstream release stored, or null.
+    payload_digest -- Digest of the payload that a later upstream release stored, or null. It is not checked.
 ) as
 select
     s.topic,
@@ -326,7 +326,7 @@ create view orphan_directories ( -- Directories with segments of a topic that th
     files, -- Number of files in the directory.
     bytes, -- Total size of these files in bytes, including indexes and checkpoints.
     records, -- Number of records in all segments.
-    refuses -- 1 if the directory contains live segments, so that a broker refuses to start.
+    refuses -- 1 if the directory contains live segments, so that a broker will not start.
 ) as
 select
     t.topic,
@@ -344,11 +344,11 @@ group by t.topic;
 
 create table orphan_contents ( -- What each orphaned directory has that no live log has. The build compares the files, so it needs neither records nor payloads in the database. Markers are not records.
     topic any not null primary key, -- Name of the directory.
-    answer text not null, -- May it be deleted? `only a copy` and `empty` mean yes. The other answers are `keep` and `unknown`.
-    named_topic any, -- The topic that its records name; null if it has no readable record.
-    records any, -- Number of readable records, also in segments that are marked as deleted; null if it is unknown. Records that damage makes doubtful do not count, and `reason` mentions their bytes.
+    answer text not null, -- Whether the directory is safe to delete: `only a copy` and `empty` mean yes. The other values are `keep` and `unknown`.
+    named_topic any, -- The topic name in its records; null if it has no readable record.
+    records any, -- Number of readable records, also in segments that are marked as deleted; null if it is unknown. Records that are possibly corrupt do not count, and `reason` mentions their bytes.
     in_live_log integer, -- Number of these records that the live log of `named_topic` has too, with the same offset and contents; null if it is unknown.
-    only_here integer, -- Number of these records that the live log lacks; null if it is unknown.
-    disk_bytes integer, -- The disk space that deleting the directory frees. Holes in files do not count, nor do files with a hard link elsewhere. Blocks that a file system shares between files do count. Null for an archive, or if it is unknown.
-    reason text not null -- The grounds for the answer.
+    only_here integer, -- Number of these records that are missing from the live log; null if it is unknown.
+    disk_bytes integer, -- The disk space that deleting the directory frees. Unallocated ranges of sparse files do not count, nor do files with a hard link elsewhere. Blocks that a file system shares between files do count. Null for an archive, or if it is unknown.
+    reason text not null -- The reason for the value of `answer`.
 ) strict, without rowid;

@@ -78,7 +78,7 @@ create view consumer_records ( -- Every record of __consumer_offsets, and how a 
     disposition, -- How a broker uses the record, for example `lifecycle_current`, `snapshot_superseded`, or `rejected`.
     code, -- Why a broker rejects the record; null if the record is not rejected. The `finding_codes` table explains each code.
     type, -- Type of the record: `offset_snapshot`, `group_registration`, or `group_tombstone`; null if the record cannot be decoded.
-    generation, -- Format of the record, if this release does not support it: `single`, `bulk`, `unrecognised`, `invalid_json`, or `version` and a number.
+    generation, -- Format of the record, if this broker does not support it: `single`, `bulk`, `unrecognised`, `invalid_json`, or `version` and a number.
     key, -- Key of the record.
     payload, -- Beginning of the payload, if the record cannot be decoded, or if its key does not match the group or topic in its payload.
     shape, -- Deprecated: use `generation`.
@@ -232,7 +232,7 @@ begin
     values (new.file_id, new.position, new.partition, new.committed_offset);
 end;
 
-create table initial_offsets ( -- Initial offsets in the registrations of groups. Only some older releases wrote initial offsets.
+create table initial_offsets ( -- Initial offsets in the registrations of groups. Only some older upstream releases wrote initial offsets.
     file_id integer not null references files (file_id), -- ID of the segment file.
     position integer not null, -- Byte position of the registration in the file.
     topic any not null, -- Name of the topic.
@@ -244,13 +244,13 @@ create table initial_offsets ( -- Initial offsets in the registrations of groups
     primary key (file_id, position, topic, partition)
 ) strict, without rowid;
 
-create table historical_offsets ( -- Highest committed offsets in records that older releases wrote. No current broker uses these offsets.
+create table historical_offsets ( -- Highest committed offsets in records that older upstream releases wrote. No current broker uses these offsets.
     group_name any not null, -- Name of the group.
     topic any not null, -- Name of the topic.
     partition any not null, -- Number of the partition.
     committed_offset any not null, -- Highest committed offset that was found.
     item_offset any as (committed_offset), -- Deprecated: use `committed_offset`.
-    place text, -- Where the offset is: `in_log`, `below_start`, `beyond_end`, or `no_log` (the partition has no live segment). This and the next columns are null in a database of 0.2.0 or earlier.
+    place text, -- Where the offset is: `in_log`, `below_start`, `beyond_end`, or `no_log` (the partition has no live segment). This and the next columns are null in a database built by inspect-db 0.2.0 or earlier.
     unread integer, -- Number of reachable records that the group had not read yet. Control records are not counted.
     unreachable integer, -- Number of unreachable records that the group had not read yet. Control records are not counted.
     log_end any, -- Offset after the last reachable record; null if there is no live segment.
@@ -315,8 +315,8 @@ create table offset_losses ( -- Committed offsets that a group lost. Either a la
     committed_after text, -- Timestamp of the later commit, in UTC, or null.
     cause text, -- Why: `moved_back` (a lower commit in the same epoch), `unexplained` (a new epoch, but the group was not deleted), or `group_deleted`. If the topic suggests why the group was deleted, the cause is `topic_truncated` or `topic_recreated`.
     began_again integer, -- 1 if the group was registered again, and so began without its offsets; 0 if it moved back within an epoch.
-    repeated_at_most any, -- The most records that the group can process twice, of those that it had committed in `epoch_before`; null if the files cannot tell.
-    explanation text, -- What `repeated_at_most` counts, or why the files cannot tell. Both are null in a database of JSON reports.
+    repeated_at_most any, -- Maximum number of records that the group can process twice, of those that it had committed in `epoch_before`; null if the files do not show this.
+    explanation text, -- What `repeated_at_most` counts, or why it is null. Both are null in a database built from JSON reports.
     primary key (group_name, topic, partition, epoch_before, offset_before, epoch_after)
 ) strict, without rowid;
 
@@ -417,7 +417,7 @@ where not exists (
     where c.group_name = e.group_name and c.topic = e.topic and c.partition = e.partition
 );
 
-create view historical_partitions ( -- The same as `group_partitions`, for the groups that only an older release knew. No current broker uses these offsets.
+create view historical_partitions ( -- The same as `group_partitions`, for the groups that only an older upstream release knew. No current broker uses these offsets.
     group_name, -- Name of the group.
     topic, -- Name of the topic.
     partition, -- Number of the partition.

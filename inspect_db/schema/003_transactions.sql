@@ -59,7 +59,7 @@ create table transaction_partitions ( -- Records and group offsets of each trans
     primary key (transactional_id, producer_epoch, topic, partition, outcome)
 ) strict, without rowid;
 
-create table staged_records ( -- Each record of each transaction that the journal still has, once. The table is empty unless the database was built with `--records all`. Databases before schema 7 lack it.
+create table staged_records ( -- Each record of each transaction that the journal still has, once. The table is empty unless the database was built with `--records all`. Databases before schema 7 do not have this table.
     transactional_id any not null, -- Transactional id.
     producer_epoch any not null, -- Producer epoch.
     topic any not null, -- Name of the topic.
@@ -150,13 +150,13 @@ create table aggregate_gaps ( -- Aggregate versions that no readable record has.
 
 create index aggregate_gaps_by_key on aggregate_gaps (topic, partition, key);
 
-create table aggregate_snapshots ( -- Saved states of aggregates. Clients write these states, and a broker cannot rebuild them from the log.
+create table aggregate_snapshots ( -- Snapshots of aggregates. Clients write these snapshots, and a broker cannot rebuild them from the log.
     topic any not null, -- Name of the topic.
     partition any not null, -- Number of the partition.
     key any not null, -- Key of the aggregate.
-    version any not null, -- Version of the aggregate in the saved state.
-    payload_bytes integer not null, -- Size of the saved state in bytes.
-    current integer not null, -- 1 if a broker uses this saved state.
+    version any not null, -- Version of the aggregate in the snapshot.
+    payload_bytes integer not null, -- Size of the snapshot in bytes.
+    current integer not null, -- 1 if a broker uses this snapshot.
     file_id integer not null references files (file_id), -- ID of the file.
     position integer not null, -- Byte position in the file.
     length integer not null, -- Size of the whole entry in the file, in bytes.

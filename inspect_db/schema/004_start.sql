@@ -33,7 +33,7 @@ create table recovery_steps ( -- The five startup steps and the result of each.
     outcome text not null -- Result of the step: `passed`, `repairs`, `refuses`, or `not_reached`.
 ) strict;
 
-create table recovery_actions ( -- Changes that a broker would make to the directory at startup, in order. The table is empty if the broker refuses to start.
+create table recovery_actions ( -- Changes that a broker would make to the directory at startup, in order. The table is empty if the broker will not start.
     action_id integer primary key, -- Position of the action in the sequence; the first action is 1.
     step integer not null, -- Startup step, 1 to 5.
     kind text not null, -- Kind of the action, for example `cut_log`, `finish_transaction`, or `raise_hwm`.
@@ -50,23 +50,23 @@ create table incidents ( -- What happened to the log directory. The table is emp
     text any not null -- What happened, and the evidence for it.
 ) strict;
 
-create table impact ( -- What is lost or repeated after the way out, without any backup. Markers are not records. The table is empty if `build.schema_version` is below 6.
+create table impact ( -- The records that are lost or redelivered after the recovery steps, if no backup is used. Markers are not records. The table is empty if `build.schema_version` is below 6.
     number integer primary key, -- Order of the rows.
     topic any, -- Name of the topic; null if the figure is about the whole directory.
     partition integer, -- Number of the partition; null for a figure of a group, which covers the whole topic.
     group_name any, -- Name of the group. With `read_again` and `never_read`, null means every group.
     aggregate any, -- Key of the aggregate, for `missing_versions`.
     measure text not null, -- `destroyed`, `left_out`, `recoverable`, `possibly_missing`, `read_again`, `never_read`, or `missing_versions`.
-    records any, -- The number; null if it is unknown.
+    records any, -- Number of records or versions; null if it is unknown.
     precision text not null -- `exact`, `at_least`, `at_most`, or `unknown`.
 ) strict;
 
-create table way_out ( -- The steps that lose least, for the directory as it was during the build. The table is empty if `build.schema_version` is below 6.
+create table way_out ( -- The recovery steps that lose the fewest records, for the directory as it was during the build. The table is empty if `build.schema_version` is below 6.
     step integer primary key, -- Number of the step.
     text any not null, -- What the step does.
     command text, -- One line for a POSIX shell; null if the step has no command.
-    owner integer not null, -- 1 for the step of the application's owner, which moves the groups.
-    without_it any -- What happens if the owner's step is skipped; null for other steps.
+    owner integer not null, -- 1 for the step that restores the consumer offsets.
+    without_it any -- What happens if the step that restores the consumer offsets is skipped; null for other steps.
 ) strict;
 
 create view events ( -- All events with a timestamp. These are offset commits, registrations and tombstones of groups, and changes to transactions.

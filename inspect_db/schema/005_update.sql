@@ -7,7 +7,7 @@ create table _file_blocks ( -- Digests of file blocks. `build --update` and `--e
     primary key (file_id, block)
 ) strict, without rowid;
 
-create table _assessed ( -- One row if `build --update` may keep the incidents, the impact and the way out.
+create table _assessed ( -- One row if `build --update` may keep the incidents, the impact and the recovery steps.
     basis blob not null -- A digest of what they depend on (inspect_db/load/tables/assessment.py).
 ) strict;
 

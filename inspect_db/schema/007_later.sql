@@ -1,4 +1,4 @@
-create table later_consumer_records ( -- Records of __consumer_offsets with version 2 or higher, which only later releases write. The `later_consumer_items` table has their partitions.
+create table later_consumer_records ( -- Records of __consumer_offsets with version 2 or higher, which only later upstream releases write. The `later_consumer_items` table has their partitions.
     file_id integer not null references files (file_id), -- ID of the segment file.
     position integer not null, -- Byte position in the file.
     state text not null, -- State of the record: `live`, `unreachable`, or `deleted`. The `records` view explains these states.
@@ -16,7 +16,7 @@ create table later_consumer_records ( -- Records of __consumer_offsets with vers
     members integer, -- Number of members in a lifecycle snapshot.
     written_at text, -- Timestamp of the record, in UTC.
     current integer not null, -- 1 if this is the registration, the lifecycle snapshot, or the list of reservations that the group has now.
-    problem any, -- Why a later release would not accept the record, or that its version is unknown; null if no known rule is broken. The rules for cooperative assignments are unknown.
+    problem any, -- Why a later upstream release would not accept the record, or that its version is unknown; null if no known rule is broken. The rules for cooperative assignments are unknown.
     payload any not null, -- The whole record as JSON, including cooperative assignments and the decisions about reservations.
     primary key (file_id, position)
 ) strict;

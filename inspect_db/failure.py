@@ -18,5 +18,5 @@ class Failure(Exception):
     @classmethod
     def of(cls, error: LogDirectoryError) -> Self:
         """Explain why a log directory cannot be examined. Suggest another directory if possible."""
-        hint = f" to {error.target}; name that directory" if error.target else ""
+        hint = f" to {error.target}; pass that directory instead" if error.target else ""
         return cls(f"{error}{hint}")

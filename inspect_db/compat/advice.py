@@ -18,8 +18,8 @@ _DEFAULT_ADVICE: Final = (
 )
 
 OLD_WAY_OUT: Final = (
-    "note: version 0.3.0 built this database, and its way out is out of date. Keep the directory "
-    "as it is, and run `inspect-db verdict` of this release on it."
+    "note: version 0.3.0 built this database, and its recovery steps are out of date. Keep the "
+    "directory as it is, and run `inspect-db verdict` of this release on it."
 )
 
 

@@ -13,8 +13,8 @@ import apsw
 import apsw.ext
 
 NEEDS_PACKAGE: Final = (
-    "An earlier release built this database, so this query needs inspect-db query or inspect-db "
-    "serve. To run it here, build the database again."
+    "An earlier inspect-db release built this database, so this query needs inspect-db query or "
+    "inspect-db serve. To run it here, build the database again."
 )
 #: The columns that schemas 7 and 9 added. A query still makes sense if they are null.
 _OPTIONAL_COLUMNS: Final = {

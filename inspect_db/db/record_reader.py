@@ -83,7 +83,9 @@ class EvidenceReader:
                 self._directory = LogDirectory.at(self.log_dir, walk=False)
             return self._directory.open(path)
         except LogDirectoryError as error:
-            raise ReadRefused(f"the evidence cannot be read: {safe_text(str(error))}") from None
+            raise ReadRefused(
+                f"the log directory cannot be read: {safe_text(str(error))}"
+            ) from None
         except UnreadableError as error:
             shown = safe_text(path, 200)
             raise ReadRefused(f"{shown}: {safe_text(error.finding.message)}") from None

@@ -59,7 +59,7 @@ def build(
         except Failure as error:
             raise BuildError(str(error)) from None
         if source.kind == "database":
-            raise BuildError(f"{source.name} is a database already; name the log directory")
+            raise BuildError(f"{source.name} is a database already; pass the log directory")
         _check_outside_source(source, target)
         _check_replaceable(target)
         if not options.force:
@@ -127,7 +127,7 @@ def _check_outside_source(source: sources.Source, target: str) -> None:
         if is_inside(path, source.within or source.name):
             raise BuildError(
                 f"{target} is inside the log directory; nothing is ever written there: "
-                "choose another place"
+                "choose another path"
             )
 
 
@@ -138,12 +138,12 @@ def _check_target_path(target: str) -> None:
     try:
         target.encode()
     except UnicodeEncodeError:
-        raise BuildError(f"{target}: SQLite needs a path in UTF-8; name another file") from None
+        raise BuildError(f"{target}: SQLite needs a path in UTF-8; pass another path") from None
 
 
 def _check_replaceable(target: str) -> None:
     if os.path.isdir(target):
-        raise BuildError(f"{target} is a directory; name a file")
+        raise BuildError(f"{target} is a directory; pass the path of a file")
     if os.path.lexists(target):
         is_regular = os.path.isfile(target) and not os.path.islink(target)
         if is_regular and not os.access(target, os.R_OK):
@@ -163,7 +163,7 @@ def _check_origin(log_dir: str, target: str) -> None:
     if origin is not None and os.path.realpath(origin) != os.path.realpath(log_dir):
         raise BuildError(
             f"{target} is a database of {origin}, not of {os.path.abspath(log_dir)}; "
-            "name another file, or replace it with `inspect-db build --force`"
+            "pass another path, or replace it with `inspect-db build --force`"
         )
 
 

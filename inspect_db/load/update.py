@@ -173,7 +173,7 @@ def check_updatable(target: str, log_dir: str, options: BuildOptions) -> None:
     if not same_schema:
         raise NotUpdatable("the database has other tables than this program makes")
     if row is None:
-        raise NotUpdatable("the database is not whole")
+        raise NotUpdatable("the database is incomplete")
     schema, tool, directory, records, payload_bytes, hashed, config = cast(tuple[Any, ...], row)
     if schema != SCHEMA_VERSION:
         raise NotUpdatable("the database is of another version")

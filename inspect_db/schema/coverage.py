@@ -30,8 +30,8 @@ from inspect_db.schema import Rows
 _BUILT_FROM: Final = "This database was built from"
 _REBUILD_ADVICE: Final = "Build one from the whole log directory."
 _BEFORE_7: Final = (
-    "An earlier release built this database, so it lacks the records of the transaction journal. "
-    "Build it again from the log directory."
+    "An earlier inspect-db release built this database, so it does not include the records of the "
+    "transaction journal. Build it again from the log directory."
 )
 #: SQLite quotes the message of a view in an error of its own, which depends on the version.
 _VIEW_MESSAGE: Final = re.compile(
@@ -168,13 +168,13 @@ class Coverage:
     def note(self) -> str:
         """The note that accompanies every query result."""
         return (
-            f"{_BUILT_FROM} {self.evidence}. Answers cover only that part of the log directory, "
+            f"{_BUILT_FROM} {self.evidence}. Results cover only that part of the log directory, "
             "and an empty value can mean unknown."
         )
 
     def lacks(self, what: str = "this data") -> str:
         """The message for something that needs more evidence. It contains no quotes."""
-        return f"{_BUILT_FROM} {self.evidence}, so it lacks {what}. {_REBUILD_ADVICE}"
+        return f"{_BUILT_FROM} {self.evidence}, so it does not include {what}. {_REBUILD_ADVICE}"
 
     def refusal(self, query: str) -> str | None:
         """Why a named query cannot run, or ``None`` if it can."""

@@ -9,7 +9,7 @@ A file has a header and one statement::
     -- answer: began ended
     -- needs: records
     -- needs in schema 2: metadata
-    -- if commits are missing: The history lacks these commits
+    -- if commits are missing: The history does not include these commits
     -- parameter group: Name of the group. (required)
     -- parameter limit: Maximum number of rows. (default 20) [integer]
     -- parameter backup: Path of the database of the backup. (required) [database]

@@ -46,8 +46,12 @@ _COUNTING_LOSSES: Final = frozenset(("records_of_key", "payload_search"))
 _DIRECTORY_QUERIES: Final = frozenset(("orphan_contents", "orphan_directories", "copies"))
 #: The notes on events that leave no trace in a log directory, by query.
 _UNRECORDED: Final = {
-    "forward_steps": "the files cannot tell a reset, which skips records, from fast work.",
-    "never_received": "a reset can have skipped more records. See the query forward_steps.",
+    "forward_steps": (
+        "an offset reset, which skips records, looks the same on disk as a fast consumer."
+    ),
+    "never_received": (
+        "an offset reset may have skipped more records. See the query forward_steps."
+    ),
     "topic_history": "only tombstones of groups show a deletion, so events can be missing.",
 }
 #: The transactional IDs whose first revisions are no longer in the journal.
@@ -112,7 +116,7 @@ def on_limit(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
     if total > limit:
         total_text = "at least " * (total == count_limit) + counted(total, "row")
         messages.append(
-            f"the answer has only the first {limit:,} of {total_text}. To get more, raise the "
+            f"the result has only the first {limit:,} of {total_text}. To get more, raise the "
             "parameter limit."
         )
     elif query.name == "largest_records":
@@ -143,7 +147,8 @@ def on_gaps(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
             messages.append(
                 f"{schema}: "
                 * (schema != "main")
-                + f"this list may be incomplete. It can lack {'data' if others else contents}, "
+                + f"this list may be incomplete. It may be missing "
+                f"{'data' if others else contents}, "
                 f"because of a problem in the log directory: {gaps.summary(relevant_gaps)}. "
                 "See the query findings_by_code."
             )
@@ -201,7 +206,7 @@ def on_unassigned(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, .
     left_out = counted(records, "record") if records else "all records"
     note = (
         f"group {listed([from_name(name)])} does not read {counted(partitions, 'partition')} of "
-        f"its topic, so the answer leaves out {left_out} there. "
+        f"its topic, so the result leaves out {left_out} there. "
         + f"Other groups that do not read all partitions: {listed(others)}. " * bool(others)
         + "See the query never_received."
     )
@@ -227,13 +232,13 @@ def on_uncommitted(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, 
     if by_group:
         details = {group: f" ({_join_first(partitions)})" for group, partitions in by_group.items()}
         messages.append(
-            "the answer leaves out the partitions that had no commit on disk at that time, for "
+            "the result leaves out the partitions that had no commit on disk at that time, for "
             f"group{'s' * (len(by_group) > 1)} {listed(list(by_group), details)}."
         )
     if absent:
         messages.append(
-            f"the answer leaves out group{'s' * (len(absent) > 1)} {listed(absent)}, which had no "
-            "registration or commit in force at that time. See the query group_lives."
+            f"the result leaves out group{'s' * (len(absent) > 1)} {listed(absent)}, which had no "
+            "current registration or commit at that time. See the query group_lives."
         )
     return tuple(messages)
 

@@ -145,7 +145,7 @@ def _choose_reading(
     if not lookups or (len(readings) == 1 and not unquoted and "…" not in text):
         return with_notes(readings[0])
     if matches := [reading for reading in readings if _contains(rows, lookups, reading)]:
-        also = f"{label} can also mean another value in the database. To ask for that one, write "
+        also = f"{label} can also mean another value in the database. To select that one, write "
         return with_notes(matches[0], *(also + _hex_spelling(other) for other in matches[1:]))
     for value in unquoted:
         if _contains(rows, (sql for sql in lookups if _PAYLOAD_CONTAINS not in sql), value):

@@ -92,13 +92,14 @@ order by topic
 """
 _JOURNAL_QUERIES: Final = frozenset(("timeline", "transaction_history"))
 _OLDER_FRAMES: Final = (
-    "an earlier release built this database. It cannot always tell an initialisation from an "
-    "abort, and lacks the topics of aborted transactions. Build it again from the log directory."
+    "an earlier inspect-db release built this database. It cannot always tell an initialisation "
+    "from an abort, and does not include the topics of aborted transactions. Build it again from "
+    "the log directory."
 )
 _NEWER_SETTINGS: Final = {"read_acl", "write_acl", "min_in_sync_replicas", "retention_time"}
 OLDER_SETTINGS: Final = (
-    "an earlier release built this database, so it lacks the access lists of topics, "
-    "min_in_sync_replicas and retention_time. Build it again from the log directory."
+    "an earlier inspect-db release built this database, so it does not include the access lists of "
+    "topics, min_in_sync_replicas and retention_time. Build it again from the log directory."
 )
 #: Before schema 9, an ended epoch had no loss unless the next commit was lower, or was missing.
 _OMITTED_LOSSES: Final = """
@@ -177,7 +178,7 @@ def on_orphans(rows: Rows, topic: SqlValue = None, schema: str = "main") -> tupl
     if not (names := [from_name(name) for (name,) in cursor]):
         return ()
     note = (
-        f"the answer can include records of the orphaned director{'ies' if names[1:] else 'y'} "
+        f"the result can include records of the orphaned director{'ies' if names[1:] else 'y'} "
         f"{listed(names)}, which no consumer receives. See the query orphan_directories."
     )
     return (note if schema == "main" else f"{schema}: {note}",)
@@ -203,10 +204,11 @@ def on_unread_folders(rows: Rows, topic: SqlValue = None) -> tuple[str, ...]:
     if not (folders := find_unread_folders(rows)):
         return ()
     several = len(folders) > 1
+    noun = "directories" if several else "directory"
     note = (
-        f"the answer leaves out the segments in the folder{'s' * several} {listed(folders)}, "
+        f"the result leaves out the segments in the {noun} {listed(folders)}, "
         "which a broker ignores. Their records may exist nowhere else. To read "
-        f"{'such a' if several else 'this'} folder, copy it out of the log directory, give the "
+        f"{'such a' if several else 'this'} directory, copy it out of the log directory, give the "
         "copy the name of its topic, and run `inspect-db build` on the copy."
         + " The query other_files lists all their files."
         * several
@@ -223,8 +225,8 @@ def on_older_losses(rows: Rows, group: SqlValue = None) -> tuple[str, ...]:
     if not names:
         return ()
     note = (
-        f"an earlier release built this database, and left out offsets that group"
-        f"{'s' * (len(names) > 1)} {listed(names)} lost by beginning again in a new epoch. The "
+        f"an earlier inspect-db release built this database, and left out offsets that group"
+        f"{'s' * (len(names) > 1)} {listed(names)} lost by restarting in a new epoch. The "
         "query offset_history has the commits. For all rows, build it again from the log directory."
     )
     return (Cut(note),)
@@ -356,7 +358,7 @@ def _on_records(rows: Rows, words: list[str], attached: set[str]) -> Iterator[st
     ):
         yield (
             f"the log directory has {longer} of more than {DEFAULT_LIMIT:,} bytes. payload() and "
-            "similar functions cut these, unless a third argument sets a higher limit."
+            "similar functions truncate these, unless a third argument sets a higher limit."
         )
 
 
@@ -417,7 +419,7 @@ def _on_payloads(
             f"This affects {longer}. {advice}"
         )
     return (
-        f"{longer} could not be {verb} whole, because the database has only the first {size} of "
+        f"{longer} could not be {verb} in full, because the database has only the first {size} of "
         f"each. {advice}"
     )
 

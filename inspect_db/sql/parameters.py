@@ -74,7 +74,7 @@ _DEPTH: Final = {"(": 1, "case": 1, ")": -1, "end": -1}
 _NAME_KINDS: Final = frozenset(("name", "bytes"))
 _NOT_A_TIME_NOTE: Final = (
     "parameter {} is compared with times, but {!r} is not a time like {}. It was compared as it "
-    "is, so the answer may not cover the period that you meant."
+    "is, so the result may not cover the period that you meant."
 )
 #: Columns that always contain blobs, even if the bytes are valid text.
 _BLOBS: Final = frozenset(("canonical", "content"))

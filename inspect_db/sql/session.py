@@ -106,7 +106,7 @@ def ask(
     if len({result.columns for result in with_rows}) > 1:
         raise QueryError(
             f"{len(with_rows)} statements return rows with different columns, but this form of "
-            "output has room for one result; run each statement separately"
+            "output can hold only one result; run each statement separately"
         )
     return Reply(
         (with_rows or results)[-1].columns,

@@ -291,7 +291,7 @@ def test_an_update_follows_the_journal(tmp_path):
 @pytest.mark.parametrize("schema", [it for it in SCHEMAS if it < 7])
 def test_an_older_database_says_that_it_lacks_the_records(schema):
     with inspect_db.open(str(stored(schema, OLDER))) as database:
-        with pytest.raises(Failure, match="An earlier release built this database, so it lacks"):
+        with pytest.raises(Failure, match="inspect-db release built this database, so it does not"):
             database.query("journal_records", key="k")
         sql = "select initialisation from events where event = 'transaction_aborted'"
         assert {it for (it,) in database.sql(sql).rows} == {0, 1}

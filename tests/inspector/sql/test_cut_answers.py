@@ -84,8 +84,8 @@ def test_a_loss_elsewhere_gets_no_note():
 
 def test_a_loss_in_the_other_database_is_named():
     found = ask(database(), "backup_offsets", backup=str(database("__consumer_offsets/*.log")))
-    assert [note[:61] for note in found.notes] == [
-        "backup: this list may be incomplete. It can lack commits and "
+    assert [note[:67] for note in found.notes] == [
+        "backup: this list may be incomplete. It may be missing commits and "
     ]
 
 
@@ -111,7 +111,7 @@ def test_every_limit_is_a_parameter_that_gets_a_note(name):
     ("harmed", "name", "words"),
     [
         (None, "timeline", "the first 20 of 738 rows"),
-        ("__consumer_offsets/*.log", "group_lives", "can lack commits and epochs"),
+        ("__consumer_offsets/*.log", "group_lives", "may be missing commits and epochs"),
     ],
 )
 def test_csv_has_the_note_and_a_name_that_warns(harmed, name, words, capsys):

@@ -197,10 +197,10 @@ def test_a_search_resolves_json_escapes_and_counts_cut_payloads(place, front_end
     # A broker's own records are searched too.
     ((cut,),) = help_.rows(place.path, "select count(*) from records where payload_bytes > 200")
     assert not rows
-    assert f"{cut} payloads could not be searched whole" in notes
+    assert f"{cut} payloads could not be searched in full" in notes
     for tables in ("records", "main.records", "topics as t, records", "(select * from records)"):
         _, notes = ask(f"select count(*) as n from {tables} where payload like '%late%'")
-        assert f"{cut} payloads could not be read whole" in notes
+        assert f"{cut} payloads could not be read in full" in notes
     assert "payload" not in ask("select max(key) as k, count(*) as n from records")[1]
 
 

@@ -295,7 +295,7 @@ def test_a_database_that_lacks_the_records_of_the_journal_says_so(shop, tmp_path
     with closing(sqlite3.connect(older)) as connection, connection:
         connection.execute("update build set schema_version = 6")
     for query, given in {"records_of_key": {"key": "order"}, "timeline": {}}.items():
-        assert "earlier release built" in ask("python", older, None, query, **given)[1]
+        assert "inspect-db release built" in ask("python", older, None, query, **given)[1]
 
 
 @pytest.mark.parametrize("denied", ["records", "staged_records"])

@@ -201,7 +201,7 @@ def test_answers_name_a_folder_that_was_not_read(folder, world, tmp_path):
             database.sql("select * from orphan_contents"),
         ):
             (note,) = (note for note in answer.notes if "leaves out" in note)
-            assert f'the folder "{folder}", which' in note
+            assert f'the directory "{folder}", which' in note
     assert "give the copy the name of its topic, and run `inspect-db build` on the copy" in note
     with build(shutil.copytree(log_dir / folder, tmp_path / "orders"), "copy.db") as database:
         assert pick(database.query("payload_search", text="xxx"), "record_offset") == [
@@ -271,10 +271,10 @@ def test_an_older_database_says_what_it_lacks(schema):
             said = any('left out offsets that group "billing" lost' in it for it in answer.notes)
             assert said == (schema < 9)
         notes = database.query("offset_losses", group="counter").notes
-        assert not any("earlier release" in it for it in notes)
+        assert not any("earlier inspect-db release" in it for it in notes)
         lists = database.sql("select distinct write_acl from topics")
         assert lists.rows == [(None if schema < 9 else "[]",)]
-        assert any("lacks the access lists" in it for it in lists.notes) == (schema < 9)
+        assert any("not include the access lists" in it for it in lists.notes) == (schema < 9)
         assert not database.sql("select auth_policy from topics").notes
 
 

@@ -59,7 +59,6 @@ nav:
       - docs/commands.md
       - Inspector:
           - docs/database.md
-          - docs/evidence.md
           - docs/schema.md
           - docs/queries.md
           - docs/findings.md
@@ -80,7 +79,6 @@ nav:
       - Versions:
           - docs/compatibility.md
           - docs/older-releases.md
-          - docs/older-databases.md
       - docs/performance.md
   - Project:
       - CHANGELOG.md

@@ -498,7 +498,7 @@ def test_the_printed_commands_can_be_pasted(name):
         return os.fsdecode(found).split("\0")
 
     said = CliRunner().invoke(main, ["backup", "--log-dir", "log", "-o", name]).output
-    assert os.path.samefile(words_of(said.partition("Check the copy with: ")[2])[-2], name)
+    assert os.path.samefile(words_of(said.partition("Check the backup with: ")[2])[-2], name)
     interrupt(layout.GUARD_COPYING, name)
     said = replace("--log-dir=log", "--archive=other")[1]
     command = said.partition("Finish it with: ")[2].splitlines()[0]
@@ -514,7 +514,7 @@ def test_an_interrupted_backup_says_what_is_left(monkeypatch, made_copy):
 
     monkeypatch.setattr("cursus.cli.backup.back_up", interrupted)
     said = CliRunner().invoke(main, ["backup", "--log-dir", "log", "-o", "copy"]).output
-    assert ("after the copy was made" if made_copy else "no backup was made") in said
+    assert ("after the backup was made" if made_copy else "no backup was made") in said
 
 
 def test_every_command_that_finishes_the_job_keeps_the_configuration(here, monkeypatch, capsys):

@@ -14,6 +14,7 @@ from house.syntax import is_name, nodes
 
 ROOT = Path(__file__).resolve().parents[2]
 EXEMPT = {
+    "cursus/system.py": "runs the handlers of a fork once, whichever thread notices it",
     "cursus/storage/disk/locks.py": "locks of files, against other processes",
     "cursus/console/progress.py": "only asks whether it runs in the main thread",
     "cursus/evidence/fs/hashing.py": "hashes the files of a backup, which a broker never does",

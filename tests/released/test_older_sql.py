@@ -16,7 +16,7 @@ from inspect_db.schema import empty_database, expand, schema_scripts
 from inspect_db.sql import catalogue, session
 from inspect_db.values import difference, number
 
-#: docs/older-databases.md gives the reasons for these differences.
+#: docs/compatibility.md gives the reasons for these differences.
 OTHER_ROWS = {"group_lives", "space", "producer_gaps"}
 OTHER_VALUES = {
     "build": {"built_at", "as_of"},

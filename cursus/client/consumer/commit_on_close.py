@@ -6,7 +6,7 @@ exception, or a close from another thread). Committing unfinished records would 
 consumer's cursor reports each new reader and each close to a :class:`CommitTracker`.
 
 A *context* is an asyncio task, a job in a thread pool, or a thread. The tracker applies these rules
-(docs/client.md, "When a record is processed"):
+(docs/client-reference.md, "When a record is processed"):
 
 1. The context that received the records is their *owner*.
 2. If the owner finishes without an error, the context that waits for it (its *waiter*) becomes the

@@ -84,7 +84,7 @@ def test_a_symbolic_link_says_where_it_leads(
     link.symlink_to(target)
     for command in (["verdict", link], ["salvage", link, "-o", tmp_path / "saved"]):
         told = failed(capsys, *command)
-        assert f"is a symbolic link to {target.resolve()}; name that directory" in told
+        assert f"is a symbolic link to {target.resolve()}; pass that directory instead" in told
 
 
 def inspect(*words: object, **options: object) -> subprocess.CompletedProcess[str]:

@@ -95,7 +95,7 @@ def test_a_lost_log_is_damage_if_commits_or_the_manifest_name_it(name, lost, tmp
     words = [warm_commands() / "inspect-db", "salvage", logs, "-o", tmp_path / "saved"]
     said = subprocess.run(words, capture_output=True, text=True, check=False)
     assert said.returncode == 3
-    assert "no sign of loss" not in said.stderr
+    assert "no data loss detected" not in said.stderr
 
 
 def test_a_lost_manifest_is_damage_if_the_release_wrote_one(tmp_path):

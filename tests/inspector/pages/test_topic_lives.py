@@ -211,13 +211,13 @@ def test_damaged_offsets_make_nothing_certain_that_is_wrong(seed, world):
     with built(log_dir) as database:
         for topic in world.logs:
             answer = database.query("topic_history", topic=topic)
-            assert "can lack commits and epochs" in answer.notes[0]
+            assert "may be missing commits and epochs" in answer.notes[0]
             for row in (row for row in answer.dicts() if row["certainty"] == "certain"):
                 kinds = MEANS.get(row["event"], MEANS["last_group_ended"])
                 done = (it for it in world.events if it.topic == topic and it.kind in kinds)
                 assert any(fits(event, row) for event in done), row
         never = database.query("never_received")
-        assert "can lack commits and epochs" in never.notes[0]
+        assert "may be missing commits and epochs" in never.notes[0]
         for row in never.dicts():
             if row["certainty"] == "certain" and row["offsets"]:
                 got = world.live[row["group_name"]].got[row["partition"]]

@@ -17,7 +17,7 @@ from inspect_db.failure import Failure
 from inspect_db.sql.catalogue import named_queries
 
 SMALL = "small-healthy"
-LACKS = "so it lacks .* Build one from the whole log directory"
+LACKS = "so it does not include .* Build one from the whole log directory"
 PATH = "(select path from files as f where f.file_id = t.file_id)"
 #: What docs/spec/manifest.md, section 8.2, puts into the reports, and what follows from it.
 REPORTED = {
@@ -308,7 +308,7 @@ def test_every_page_answers_or_says_what_it_lacks(tmp_path, part):
         assert re.search(LACKS, site.refusal("part", "select * from journal_frames"))
         if part == "inventory":
             sql = "select count(*) from snapshots where committed_at > '2026'"
-            assert "lacks values for the column committed_at" in site.refusal("part", sql)
+            assert "not include values for the column committed_at" in site.refusal("part", sql)
         assert ("/-/cursus/part/group/" in seen) == (part in {"inventory", "records"})
         if part == "topic":
             sql = "select length(payload(file_id, position)) = payload_bytes from records limit 1"

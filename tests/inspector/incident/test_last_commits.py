@@ -111,9 +111,9 @@ def test_without_a_proof_the_commit_is_offered_with_its_risk(after, tmp_path, ca
     document = assessed(logs := after(TOGETHER))
     (offer,) = document["offers"]
     assert not any(step["owner"] for step in document["way_out"])
-    assert "skips records for good if the topic was truncated" in offer["text"]
+    assert "skips records permanently if the topic was truncated" in offer["text"]
     assert run(["recover", str(logs), "-o", "logs-recovered"]) == 3
-    assert "unproven-positions.json repeats less, but skips" in capsys.readouterr().out
+    assert "unproven-positions.json, groups reprocess less, but it skips" in capsys.readouterr().out
     file = tmp_path / "logs-recovered-salvage" / "unproven-positions.json"
     assert f" --from {file} " in offer["command"]
     assert [item["offset"] for item in json.loads(file.read_text())["positions"]] == [12]

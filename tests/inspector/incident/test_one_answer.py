@@ -169,5 +169,5 @@ def test_recover_counts_the_records_whose_marker_is_destroyed(logs, tmp_path, ca
     assert figures(assessed(logs))["payments", "left_out"] == ("at_most", 1)
     capsys.readouterr()
     run(["recover", str(logs), "-o", str(tmp_path / "new")])
-    assert "more records, such as 1 in the salvage's folder undecided" in capsys.readouterr().out
+    assert "such as 1 whose transaction is undecided" in capsys.readouterr().out
     assert b'"pay-0"' in (tmp_path / "new-salvage/undecided/payments-0.jsonl").read_bytes()

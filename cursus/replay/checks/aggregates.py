@@ -238,7 +238,7 @@ class AggregateIndex:
                 if file is not None:
                     rows = _mark_zeroed_snapshots(file, _read_snapshots(file, findings), findings)
                     if self.event_sourcing and openable and not evidence.in_use:
-                        findings.extend(self._report_snapshots_ahead(file.path, rows))
+                        findings.extend(self._ahead_of_log(file.path, rows))
         for path in layout.later_snapshot_paths(self.topic, self.partition):
             with _open_or_report(evidence, path, findings) as file:
                 if file is not None:
@@ -270,7 +270,7 @@ class AggregateIndex:
     def _path(self, kind: FileKind) -> str:
         return layout.aggregate_path(self.topic, self.partition, kind)
 
-    def _report_snapshots_ahead(self, path: str, rows: Iterable[SnapshotRow]) -> Iterable[Finding]:
+    def _ahead_of_log(self, path: str, rows: Iterable[SnapshotRow]) -> Iterable[Finding]:
         """Report snapshots with a higher version than the last event of the same key in the log."""
         known = self._versions
         current = (row for row in rows if row.current and row.sound)

@@ -14,7 +14,7 @@ from cursus.replay import release
 from inspect_db.schema import Rows
 
 _DEFAULT_ADVICE: Final = (
-    "Follow the way out that `inspect-db verdict` prints for the whole log directory."
+    "Follow the recovery steps that `inspect-db verdict` prints for the whole log directory."
 )
 
 OLD_WAY_OUT: Final = (

@@ -34,12 +34,18 @@ _HIGH_BYTES: Final = "".join(map(chr, range(0xDC80, 0xDD00)))
 
 _ON_OVERVIEW: Final = (
     (
+        "the recovery steps that `inspect-db verdict` prints for the whole log directory",
+        'the <a href="{}#way-out">recovery steps on the overview</a>',
+    ),
+    (", and prints the recovery steps", ', and shows the <a href="{}#way-out">recovery steps</a>'),
+    (". `inspect-db verdict` tells", '. The <a href="{}">overview</a> tells'),
+    ("`inspect-db verdict` counts", 'the <a href="{}">overview</a> counts'),
+    # Databases of earlier releases have stored this wording.
+    (
         "the way out that `inspect-db verdict` prints for the whole log directory",
         'the <a href="{}#way-out">recovery steps on the overview</a>',
     ),
-    (". `inspect-db verdict` tells", '. The <a href="{}">overview</a> tells'),
     (", and prints the way out", ', and shows the <a href="{}#way-out">recovery steps</a>'),
-    ("`inspect-db verdict` counts", 'the <a href="{}">overview</a> counts'),
 )
 
 

@@ -168,9 +168,10 @@ def no_offer_repeats_the_steps(mishap, verdict, operator, outcome):
     ledgers = dict(zip(names, (copy.ledger for copy in mishap.named), strict=True))
     differing = {change.entry.topic for change in mishap.changes}
     for offer in verdict["offers"]:
-        ledger = ledgers.get(os.path.basename(offer["copy"] or ""))
         if offer["kind"] != "more_records" or offer["topic"] in differing:
             continue
+        # The name of an archive continues with the path of the log directory inside it.
+        (ledger,) = (ledgers[name] for name in offer["copy"].split(os.sep) if name in ledgers)
         lacking = {it for it in ledger.records if it.topic == offer["topic"]} - {*outcome.served}
         undecided = "may have removed" in offer["text"] or "deleted topic" in offer["text"]
         if not lacking or (lacking <= mishap.ledger.removed and not undecided):

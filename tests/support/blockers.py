@@ -1,4 +1,7 @@
-"""A log directory with more kinds of faults than a short list of findings has lines."""
+"""Build a log directory with six different faults, each of which prevents startup.
+
+Tests of the startup check and of the pages use it to overflow a short list of findings.
+"""
 
 import shutil
 
@@ -14,6 +17,7 @@ BLOCKERS = (
 
 
 def with_many_blockers(logs):
+    """Create five topics in ``logs``, cause every fault in ``BLOCKERS``, and return ``logs``."""
     with BlockingRuntime.start(str(logs)) as runtime:
         for topic in "abcde":
             runtime.storage.create_topic(topic, {"partitions": 1})

@@ -1,6 +1,6 @@
-"""``cursus serve`` in a process of its own.
+"""Run ``cursus serve`` in a subprocess, for the client, command-line and system tests.
 
-A broker in a thread takes turns with its client, which hides faults that depend on timing.
+A broker in a thread would share the GIL with its client, which hides faults that depend on timing.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class BrokerProcess:
 def shared_brokers(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[Callable[[Transport], BrokerProcess]]:
-    """One process for each transport, because a start takes longer than most tests."""
+    """Keep one broker process for each transport, because startup takes longer than most tests."""
     running: dict[str | None, BrokerProcess] = {}
 
     def broker_for(transport: Transport) -> BrokerProcess:

@@ -1,4 +1,4 @@
-"""Datasette instances over databases of fixtures, and answers of their own client."""
+"""Serve fixture databases with an in-process Datasette, for tests of the inspector's pages."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from support import database_help
 
 
 class Site:
-    """A Datasette and its client, for tests that are not asynchronous themselves."""
+    """A Datasette instance with a synchronous wrapper around its test client."""
 
     def __init__(
         self,

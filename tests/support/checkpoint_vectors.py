@@ -1,4 +1,7 @@
-"""The vectors of checkpoints, and the logs that they describe."""
+"""Load the golden test vectors of checkpoints, and build the logs that they describe.
+
+The storage, replay and loader tests share them. They are in fixtures/golden/journal.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +23,7 @@ EVENTS = VECTORS["event_sourcing"]
 
 
 def log_of(next_offset: int, *, log_start: int = 0, internal: bool = False) -> CheckedLog:
+    """Return the check result of a healthy partition log that ends before ``next_offset``."""
     return CheckedLog(
         topic=layout.INTERNAL_TOPIC if internal else "t",
         partition=0,
@@ -39,6 +43,7 @@ def log_of(next_offset: int, *, log_start: int = 0, internal: bool = False) -> C
 
 
 def batch_of(records: Sequence[Record], base: int = 0) -> Batch:
+    """Wrap ``records`` in a batch, as if they had been scanned from one segment."""
     ref = SegmentRef("t/" + layout.segment_log(0, base), "t", 0, base, 0, True, False, True, False)
     scanned = [ScannedRecord(100 * number, 100, item) for number, item in enumerate(records)]
     return Batch(ref, scanned, reachable=True)

@@ -1,4 +1,7 @@
-"""Random histories of commits: long stretches of ordinary ones, with every kind of accident."""
+"""Generate seeded histories of offset commits, for tests of the database loader.
+
+A history has long runs of ordinary commits, with irregular records between them.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +87,7 @@ def _compact(document: dict[str, object]) -> bytes:
 
 
 def history(seed: int, commits: int = 120) -> list[dict]:
-    """Records in the form of the replay vectors. A seed allows only a few kinds of accident."""
+    """Return records in the form of the replay vectors. Each seed enables a few kinds of fault."""
     chance = random.Random(seed)
     accidents = chance.sample(ACCIDENTS, chance.choice([1, 2, 4, len(ACCIDENTS)]))
     groups = [_Group(name, chance) for name in ("a", "b&c", "d")]

@@ -1,4 +1,4 @@
-"""Partition logs that compaction can shorten."""
+"""Open small partition logs on disk, for the storage tests of compaction and retention."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TOPIC = "orders"
 
 
 def sized(**changes: object) -> LogSettings:
-    """Settings with a small index: one of ten MiB for each segment takes its time."""
+    """Return log settings with a small index, because a 10 MiB index for each segment is slow."""
     return replace(LogSettings(log_index_size_bytes=4096), **changes)  # type: ignore[arg-type]
 
 
@@ -37,7 +37,7 @@ def opened(
     fs: Durable | None = None,
     **options: object,
 ) -> BlockingLog:
-    """The partition as a broker would open it now."""
+    """Check and repair the partition in ``place`` as startup does, and open its log."""
     place.mkdir(exist_ok=True)
     _, found = judge_log(place, topic, 0)
     files = fs or Durable(observer)
@@ -60,6 +60,7 @@ def value(number: int, key: bytes = b"") -> Record:
 def compactable(
     place: Path, observer: Callable[[Operation], None] = lambda _operation: None
 ) -> tuple[BlockingLog, dict[bytes, bytes]]:
+    """Return a log of 120 records with 11 keys, and the latest payload of each key."""
     settings = sized(
         log_segment_bytes=1500,
         log_index_interval_bytes=200,

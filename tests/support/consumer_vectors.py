@@ -1,4 +1,7 @@
-"""The vectors of consumer metadata, and their replay."""
+"""Load the golden test vectors of ``__consumer_offsets``, and replay their records.
+
+The tests of the format, the replay, the coordinator and the loader share them.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +31,14 @@ def replay(records: list[dict[str, Any]], partitions: int) -> ConsumerResult:
 
 
 def fed(records: list[dict[str, Any]], partitions: int) -> ConsumerReplay:
+    """Return a replay that has visited ``records`` and is not finished yet."""
     state = ConsumerReplay(partitions)
     feed(state, records, partitions)
     return state
 
 
 def feed(state: ConsumerReplay, records: list[dict[str, Any]], partitions: int) -> None:
+    """Pass the records of a vector to the replay ``state``, in one batch for each partition."""
     for partition in range(partitions):
         batch = []
         for number, item in enumerate(r for r in records if r["partition"] == partition):
@@ -57,6 +62,7 @@ def feed(state: ConsumerReplay, records: list[dict[str, Any]], partitions: int) 
 
 
 def as_vector(group: GroupState) -> dict[str, Any]:
+    """Return the state of a group in the JSON form that the vectors use."""
     return {
         "epoch": group.epoch,
         "generation": 0,

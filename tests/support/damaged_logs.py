@@ -1,4 +1,8 @@
-"""Seeded segments of partition 0 of ``orders``, in every format and with every kind of damage."""
+"""Generate damaged segment files from a seed, for the tests of scanning and salvage.
+
+The segments belong to partition 0 of ``orders``. They cover every record format and every kind of
+damage.
+"""
 
 import struct
 

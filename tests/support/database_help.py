@@ -1,4 +1,8 @@
-"""Databases of fixtures, each built once a session."""
+"""Unpack the fixtures and build their databases, for the inspector's tests.
+
+A fixture is a sample log directory below fixtures/. Results are cached for the whole test process,
+so a test must not modify them.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ FIXTURES = {fixture.name: fixture for fixture in fixtures.find(ROOT)}
 
 
 def temporary_folder(prefix: str) -> Path:
-    """A folder that lives as long as this process: cached fixtures stand in it."""
+    """Create a directory for cached files, which is removed when this process exits."""
     folder = mkdtemp(prefix=prefix)
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
     return Path(folder)
@@ -29,11 +33,13 @@ def temporary_folder(prefix: str) -> Path:
 
 @cache
 def log_dir(name: str) -> Path:
+    """Return the log directory of the fixture ``name``."""
     return fixtures.materialise(FIXTURES[name], temporary_folder("cursus-database-"))
 
 
 @cache
 def built(name: str) -> Path:
+    """Return the path of the database that is built from the fixture ``name``."""
     directory = log_dir(name)
     target = directory.parent / "broker.db"
     load.build(str(directory), str(target), load.BuildOptions(FIXTURES[name].as_of))
@@ -42,12 +48,13 @@ def built(name: str) -> Path:
 
 @cache
 def judged(name: str) -> Plan:
+    """Return the result of the startup check on the fixture ``name``."""
     with LogDirectory.at(str(log_dir(name))) as evidence:
         return plan(evidence, as_of=FIXTURES[name].as_of)
 
 
 def rows(path: Path, sql: str, *values: object) -> list[tuple[object, ...]]:
-    """By Python's own sqlite3."""
+    """Run a query with the standard library's ``sqlite3``, and return all rows."""
     connection = sqlite3.connect(path)
     try:
         return connection.execute(sql, values).fetchall()
@@ -56,4 +63,5 @@ def rows(path: Path, sql: str, *values: object) -> list[tuple[object, ...]]:
 
 
 def places(connection: apsw.Connection, sql: str) -> set[tuple[object, ...]]:
+    """Return the rows of a query as a set."""
     return {tuple(row) for row in connection.execute(sql)}

@@ -1,4 +1,4 @@
-"""The content of a directory, for comparisons."""
+"""Snapshot a log directory, so that a test can prove that a command did not change it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cursus import layout
 
 
 def entries(log_dir: Path, *, times: bool = True) -> dict[str, tuple[object, ...]]:
-    """Everything that stands there, the lock file of the directory left out."""
+    """Map each relative path to its mode, mtime and content. Omit the directory's lock file."""
     found: dict[str, tuple[object, ...]] = {}
     for folder, folders, files in os.walk(log_dir):
         for name in [*folders, *files]:

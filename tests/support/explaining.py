@@ -1,4 +1,7 @@
-"""Take a directory all the way to its incident, impact and way out."""
+"""Run the inspector's incident analysis on a directory, and assert that it is consistent.
+
+The tests that damage directories at random use it to show that no input crashes the analysis.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,9 @@ from inspect_db.incident import verdict
 
 
 def explained(log_dir: Path, as_of: int, fill_from: Sequence[str] = ()) -> Assessment | None:
-    """The assessment, after both forms of the verdict were made. ``None`` for a wrong folder.
+    """Render the verdict as text and as JSON, and return its assessment.
+
+    Return ``None`` if ``log_dir`` is not recognised as a log directory.
 
     A bug in the assessment raises its warning, as in every test.
     """

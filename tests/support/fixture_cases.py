@@ -1,4 +1,7 @@
-"""The fixtures, and ways to examine their directories."""
+"""List the sample log directories in fixtures/, for tests that run on each of them.
+
+The helpers snapshot a directory, and run a check without root's permissions.
+"""
 
 from __future__ import annotations
 

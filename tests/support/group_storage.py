@@ -1,4 +1,4 @@
-"""A storage engine for tests of groups and transactions."""
+"""Run a real storage engine with a frozen clock, for the tests of the coordinators."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SETTINGS = Settings(log=LogSettings(log_index_size_bytes=4096))
 
 
 class Storage:
-    """Consumer groups of a broker's storage, on disk, at a moment that does not pass."""
+    """A storage engine on disk, with blocking methods for consumer group operations."""
 
     def __init__(self, directory: Path, tape: Tape | None = None, *, judge: bool = True) -> None:
         self.directory = directory

@@ -1,4 +1,4 @@
-"""A log directory that changes between the updates of its database."""
+"""Change a log directory between database builds, for the tests of ``build --update``."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ AS_OF = database_help.FIXTURES[NAME].as_of
 
 
 def tables(path: Path) -> dict[str, str]:
+    """Return the row count and the digest of each table in the database at ``path``."""
     with closing(open_database(str(path))) as connection:
         return {table: f"{rows} {value}" for table, rows, value in digest.table_digests(connection)}
 
 
 class Bench:
-    """A log directory that changes, and its database."""
+    """A writable log directory made from a fixture, and the database that is built from it."""
 
     def __init__(self, place: Path, name: str = NAME, **options: object) -> None:
         (place / "evidence").mkdir(parents=True)
@@ -40,7 +41,7 @@ class Bench:
         return self.build(update=True, **changes)
 
     def agrees(self) -> None:
-        """Hold the database against one that is built from nothing."""
+        """Assert that the updated database equals one that is built from scratch."""
         options = load.BuildOptions(**self.options)  # type: ignore[arg-type]
         result = load.build(str(self.log_dir), str(self.full_database), options)
         updated, full = tables(self.database), tables(self.full_database)
@@ -77,7 +78,7 @@ def frames(path: Path) -> list[tuple[int, codec.Record]]:
 
 
 def following(path: Path, count: int) -> list[codec.Record]:
-    """Records that may follow the last one of a log."""
+    """Return ``count`` records that continue the segment at ``path``, or none if it is empty."""
     held = frames(path)
     if not held:
         return []
@@ -103,13 +104,14 @@ def append(path: Path, count: int = 3) -> None:
 
 
 def tear(path: Path) -> None:
+    """Append an incomplete frame, as a crash during a write would."""
     with path.open("ab") as log:
         for record in following(path, 1):
             log.write(codec.encode_frame(record)[:-5])
 
 
 def roll(path: Path) -> None:
-    """The next segment begins."""
+    """Create the segment that follows ``path``, with a few records."""
     records = following(path, 2)
     if records:
         partition = records[0].partition

@@ -1,4 +1,7 @@
-"""A random partition with the transactions of any writer: interleaved, aborted and unfinished."""
+"""Generate a partition with interleaved, aborted and unfinished transactions.
+
+The salvage and partition tests use it to check which records a consumer may see.
+"""
 
 import time
 

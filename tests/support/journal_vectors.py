@@ -1,4 +1,4 @@
-"""The vectors of the transaction journal."""
+"""Load the golden test vectors of the transaction journal, for format and storage tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Log directories as later releases write them, built from docs/spec/later-generations.md.
+"""Write log directories in the formats of later releases (docs/spec/later-generations.md).
+
+The tests of the inspector and of restore use them as input.
 
 Nothing here uses the encoders of the project, and the checksum is computed bit by bit.
 """

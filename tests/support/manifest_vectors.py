@@ -1,4 +1,4 @@
-"""The vectors of the topic manifest."""
+"""Load the golden test vectors of the topic manifest, for format and storage tests."""
 
 from __future__ import annotations
 
@@ -20,9 +20,11 @@ def policy_of(value: dict[str, Any]) -> tm.Policy:
 
 
 def definition_of(value: dict[str, Any]) -> tm.TopicDefinition:
+    """Convert the JSON of a vector to a topic definition."""
     rest = {k: v for k, v in value.items() if k != "policy"}
     return tm.TopicDefinition(**rest, policy=policy_of(value.get("policy") or {}))
 
 
 def plain(definition: tm.TopicDefinition) -> Any:
+    """Convert a topic definition to the JSON value that the manifest stores."""
     return json.loads(tm.canonical_json.compact(written(definition, tm.DEFINITION)))

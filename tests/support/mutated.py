@@ -1,4 +1,4 @@
-"""Directories that somebody damaged: a few random accidents to a small valid one."""
+"""Damage the files of a log directory at random, for fuzz tests of the inspector."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ def _flip(dice: Random, path: Path, _: list[Path]) -> None:
 def _zero(dice: Random, path: Path, _: list[Path]) -> None:
     data = bytearray(path.read_bytes())
     if data:
-        at = dice.randrange(len(data))
-        size = min(dice.choice([4, 64, 512]), len(data) - at)
-        data[at : at + size] = bytes(size)
+        position = dice.randrange(len(data))
+        size = min(dice.choice([4, 64, 512]), len(data) - position)
+        data[position : position + size] = bytes(size)
         path.write_bytes(data)
 
 
@@ -49,7 +49,7 @@ def _exchange(dice: Random, path: Path, others: list[Path]) -> None:
 
 
 def _copy(dice: Random, path: Path, _: list[Path]) -> None:
-    """A copy under another base offset, as after a careless restore."""
+    """Copy a segment file to a name with another base offset, as a careless restore might."""
     head, underscore, name = path.name.rpartition("_segment_")
     if underscore:
         base = int(name[:20]) + dice.randrange(1, 30)
@@ -68,15 +68,15 @@ _ACCIDENTS: tuple[Accident, ...] = (
 
 
 def damage(dice: Random, log_dir: Path) -> list[str]:
-    """One to four accidents; returns what happened to which file."""
-    told = []
+    """Inject one to four faults into ``log_dir``, and return a description of each."""
+    descriptions = []
     for _ in range(dice.randint(1, 4)):
         files = sorted(path for path in log_dir.rglob("*") if path.is_file())
         logs = [path for path in files if ".log" in path.name or "journal" in path.name]
         if not logs:
             break
         path = dice.choice(logs if dice.random() < 0.85 else files)
-        accident = dice.choice(_ACCIDENTS)
-        accident(dice, path, logs)
-        told.append(f"{accident.__name__} {path.relative_to(log_dir)}")
-    return told
+        inject_fault = dice.choice(_ACCIDENTS)
+        inject_fault(dice, path, logs)
+        descriptions.append(f"{inject_fault.__name__} {path.relative_to(log_dir)}")
+    return descriptions

@@ -1,4 +1,8 @@
-"""The log directories that older releases wrote, and their ground truth (fixtures/older)."""
+"""Unpack the log directories that older releases wrote (fixtures/older).
+
+The tests of salvage, recovery and the loader compare their results with the ground truth that is
+stored beside each directory.
+"""
 
 import json
 import subprocess

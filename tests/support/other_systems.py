@@ -1,4 +1,4 @@
-"""Imitations of macOS and Windows, for new processes and their children.
+"""Imitate macOS or Windows in a subprocess, for the portability tests in tests/released.
 
 The project's modules get stand-ins for ``os``, ``sys`` and the others, which lack every name that
 typeshed denies to the system. The standard library and the dependencies keep the real modules,

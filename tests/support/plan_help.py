@@ -1,4 +1,4 @@
-"""Judging one partition by itself, and plans whose records somebody sees."""
+"""Run parts of the startup check with a callback for each batch, for replay and scan tests."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def scanned_log(
     *,
     other_releases: bool = True,
 ) -> CheckedLog:
-    """One partition by itself; ``visit`` sees the records of its segments."""
+    """Scan and check one partition. Call ``visit`` with each batch of its segments."""
     internal = topic == layout.INTERNAL_TOPIC
     names = survey_partition(evidence, topic, partition, files, internal=internal)
     segments = [
@@ -34,7 +34,7 @@ def scanned_log(
 
 
 def plan_with_records(evidence: Evidence, as_of: int, visit: Callable[[RecordBatch], None]) -> Plan:
-    """A plan whose records ``visit`` sees as they are scanned."""
+    """Run the whole startup check. Call ``visit`` with each batch as it is scanned."""
     names = survey(evidence)
 
     def scans() -> Iterator[Scanned]:

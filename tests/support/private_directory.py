@@ -1,4 +1,7 @@
-"""A log directory of a broker with default settings that has a canary wherever data can be."""
+"""Write a log directory with a canary string wherever user data can be stored.
+
+The redaction tests search their output for the canary, to prove that no user data leaks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The rows of the table ``producer_runs``, without a database."""
+"""Compute the rows of the table ``producer_runs`` without a database, for replay tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The questions of an investigator with their right answers, and databases to ask."""
+"""Load fixtures/questions, and build the databases on which the SQL tests run them.
+
+A question is a named query, with its parameters and its expected rows for several log directories.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from inspect_db import load
 from support import database_help
 
 ROOT = database_help.ROOT / "questions"
-#: Every answer is that of a start at this moment.
+#: The expected rows assume that the broker starts at this time.
 AS_OF = timestamps.parse("2026-10-02T00:00:00Z")
 
 
@@ -52,21 +55,21 @@ CASES = [(name, where) for name, question in QUESTIONS.items() for where in ques
 
 @cache
 def log_dir(name: str) -> Path:
-    """The directory that a question is about; nobody writes there."""
+    """Return the log directory ``name``. Tests share it, and must not modify it."""
     own = ROOT / "directories" / name / "log_dir"
     return own if own.exists() else database_help.log_dir(name)
 
 
 @cache
 def database(name: str) -> Path:
-    """Its database, with payloads."""
+    """Return a database of the log directory ``name``, including payloads."""
     target = database_help.temporary_folder("cursus-questions-") / f"{name}.db"
     load.build(str(log_dir(name)), str(target), load.BuildOptions(AS_OF, payload_bytes=65_535))
     return target
 
 
 def unordered(rows: Any) -> list[str]:
-    """Rows as a set, in which a row that is listed twice counts twice."""
+    """Return rows in a form that compares equal in any order. Duplicates are kept."""
     return sorted(json.dumps(list(row)) for row in rows)
 
 

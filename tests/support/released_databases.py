@@ -1,4 +1,7 @@
-"""Databases that earlier releases built, and what these releases said about them."""
+"""Unpack the databases that earlier releases built, and the output recorded with them.
+
+The compatibility tests use them to check that this release reads old databases in the same way.
+"""
 
 import json
 import lzma
@@ -22,6 +25,7 @@ def content(schema, name, kind="db"):
 
 @cache
 def stored(schema, name):
+    """Return the path of a read-only database with this schema version."""
     path = database_help.temporary_folder("cursus-released-") / "old.db"
     path.write_bytes(content(schema, name))
     path.chmod(0o400)
@@ -30,6 +34,7 @@ def stored(schema, name):
 
 @cache
 def recorded(schema, name):
+    """Return the JSON that was recorded with that database."""
     return json.loads(content(schema, name, "json"))
 
 
@@ -39,7 +44,7 @@ RELEASES = sorted(path.parent.name for path in STORED.parent.glob("*/databases.t
 
 @cache
 def kinds_of(release):
-    """The folder with the databases of a release, and with their evidence."""
+    """Unpack the databases of a release and their evidence, and return the directory."""
     folder = database_help.temporary_folder("cursus-released-")
     archive = STORED.parent / release / "databases.tar.xz"
     subprocess.run(["tar", "--no-same-owner", "-xf", archive, "-C", folder], check=True)
@@ -48,6 +53,7 @@ def kinds_of(release):
 
 @cache
 def said_by(release):
+    """Return the output that a release gave for its own databases."""
     return json.loads((kinds_of(release) / "answers.json").read_bytes())
 
 

@@ -1,4 +1,8 @@
-"""A small application whose directory the tests of incidents damage, and readers of a verdict."""
+"""A small taxi application whose log directory the incident and salvage tests damage.
+
+It publishes rides, and bills each of them in a transaction. The other helpers damage the directory,
+extract parts of the verdict's JSON, and run its recovery steps.
+"""
 
 import os
 import shutil
@@ -34,6 +38,7 @@ def bill(storage, ride):
 
 
 def work(storage, start, stop):
+    """Publish the rides from ``start`` up to ``stop``, and bill half as many."""
     for ride in range(start, stop):
         if ride in {10, 20}:
             storage.partition("rides", 0).roll()
@@ -77,6 +82,7 @@ def copy(source, target):
 
 
 def swap(logs, history, part):
+    """Replace the subdirectory ``part`` of ``logs`` with its older version."""
     shutil.rmtree(logs / part)
     copy(history / "old" / part, logs / part)
 
@@ -92,6 +98,7 @@ def zero(path, first, last):
 
 
 def assessed(logs, *copies):
+    """Return the verdict's JSON for ``logs``, with ``copies`` as the backups."""
     with sources.opened(str(logs)) as source:
         found = verdict.assessed(source, fill_from=list(map(str, copies)))
     return verdict.verdict_json(found)
@@ -102,6 +109,7 @@ def kinds(document):
 
 
 def figures(document):
+    """Map the subject and measure of each impact row to its precision and record count."""
     return {
         (row["aggregate"] or row["group"] or row["topic"], row["measure"]): (
             row["precision"],
@@ -112,7 +120,7 @@ def figures(document):
 
 
 def follow(document):
-    """Run the commands that need no broker."""
+    """Run the commands of the verdict's recovery steps, except those for ``systemctl``."""
     path = f"{warm_commands()}:{os.environ['PATH']}"
     for step in document["way_out"]:
         if step["command"] and not step["command"].startswith("systemctl"):

@@ -1,4 +1,4 @@
-"""Read a salvage, and the values in the ground truth of older releases."""
+"""Read salvaged records and the expected values in fixtures/older, so tests can compare them."""
 
 from base64 import b64decode
 
@@ -12,6 +12,7 @@ def saved_lines(folder):
 
 
 def value_of(item):
+    """Return the payload that an entry of a ``truth.json`` describes."""
     if "value_base64" in item:
         return b64decode(item["value_base64"])
     if "value_prefix" in item:

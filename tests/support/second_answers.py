@@ -1,4 +1,8 @@
-"""Each question of fixtures/questions, answered by plain loops over :mod:`second_opinion`."""
+"""Compute the expected rows of each named query in fixtures/questions, without SQL.
+
+Each public function has the name of its query, and loops over a directory that
+:mod:`second_opinion` has parsed. The tests of queries and pages use the results as a reference.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""The questions answered a second time, from the bytes of a directory alone.
+"""An independent parser of log directories, which the SQL tests use as a reference.
 
-Plain loops, written from docs/spec and from the definitions in fixtures/questions.
-Nothing here comes from the product, so that a fault in one of its codecs, in the
-replay or in the loader cannot hide itself.
+:class:`Directory` reads the files, and :mod:`second_answers` computes query results from it. The
+code is written from docs/spec and from the definitions in fixtures/questions. It imports nothing
+from the product, so that a bug in a codec, the replay or the loader cannot affect both sides of a
+comparison.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Generated segments, and the scanners whose results are compared on them."""
+"""Generate segments, and scan them with both the reference and the vectorized scanner.
+
+The tests in tests/evidence require the same result from both scanners.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ LARGER = [TUNINGS[0], *TUNINGS[3:]]
 
 
 class Source(Positioned):
-    """Bytes as a file, read in pieces."""
+    """An in-memory file that returns at most ``piece`` bytes for each read."""
 
     def __init__(self, data: bytes, piece: int = 1 << 30) -> None:
         self.data = data
@@ -65,6 +68,7 @@ def ref(size: int, **changes: Any) -> SegmentRef:
 
 
 def judged_by(kind: type[LogDirectory], log_dir: Path, as_of: int = 0) -> Any:
+    """Run the startup check with the scanner of ``kind``, and return a comparable result."""
     with kind.at(str(log_dir)) as evidence:
         judged = plan(evidence, as_of=as_of)
     named = named_epochs(judged.journal)
@@ -84,7 +88,7 @@ def settle_the_rest(index, named):
 
 
 def plain(value: Any) -> Any:
-    """A value without identities, so that two judgements can be compared."""
+    """Convert ``value`` to lists and dicts, without details that differ between the scanners."""
     if isinstance(value, np.ndarray):
         return value.tolist()
     if isinstance(value, Snapshots):  # where a run ends depends on the batches
@@ -103,7 +107,7 @@ def plain(value: Any) -> Any:
 
 
 class Plainly(LogDirectory):
-    """Scans record by record."""
+    """A log directory that uses the reference scanner, which reads record by record."""
 
     def scan(
         self,
@@ -140,7 +144,7 @@ class ByColumns(LogDirectory):
 
 def records(count: int, chance: random.Random, **changes: Any) -> list[Record]:
     """Records of all shapes; offsets ascend."""
-    found = []
+    generated = []
     for offset in range(count):
         kind = chance.randrange(8)
         values: dict[str, Any] = {
@@ -163,8 +167,8 @@ def records(count: int, chance: random.Random, **changes: Any) -> list[Record]:
                 "control_key": b"\0\0\0\1",
                 "control_value": b"v",
             }
-        found.append(Record(**(values | changes)))
-    return found
+        generated.append(Record(**(values | changes)))
+    return generated
 
 
 def log_of(found: Iterable[Record]) -> bytes:
@@ -172,14 +176,14 @@ def log_of(found: Iterable[Record]) -> bytes:
 
 
 def entries_of(data: bytes, every: int = 3) -> list[tuple[int, int]]:
-    """Honest entries of an undamaged log, for every third record."""
-    found, at, offset = [], 0, 0
-    while at + 4 <= len(data):
+    """Return correct index entries for an undamaged log, one for each ``every`` records."""
+    entries, position, offset = [], 0, 0
+    while position + 4 <= len(data):
         if offset % every == every - 1:
-            found.append((offset, at))
-        at += 4 + int.from_bytes(data[at : at + 4], "big")
+            entries.append((offset, position))
+        position += 4 + int.from_bytes(data[position : position + 4], "big")
         offset += 1
-    return found
+    return entries
 
 
 def prefix_of(entries: Iterable[tuple[int, int]]) -> Prefix:
@@ -187,26 +191,27 @@ def prefix_of(entries: Iterable[tuple[int, int]]) -> Prefix:
 
 
 def mutations(data: bytes, count: int, chance: random.Random) -> Iterator[bytes]:
+    """Yield ``count`` randomly corrupted versions of ``data``."""
     for _ in range(count):
         changed = bytearray(data)
         for _ in range(chance.choice((1, 1, 1, 2, 5))):
-            at = chance.randrange(len(changed))
-            what = chance.randrange(6)
-            if what == 0:
-                changed[at] ^= 1 << chance.randrange(8)
-            elif what == 1:
-                changed[at] = chance.choice((0, 1, 0x7F, 0x80, 0xFF))
-            elif what == 2:
-                del changed[at : at + chance.randrange(1, 200)]
-            elif what == 3:
-                changed[at:at] = chance.randbytes(chance.randrange(1, 40))
-            elif what == 4:
-                changed[at : at + 4] = struct.pack(
+            position = chance.randrange(len(changed))
+            kind = chance.randrange(6)
+            if kind == 0:
+                changed[position] ^= 1 << chance.randrange(8)
+            elif kind == 1:
+                changed[position] = chance.choice((0, 1, 0x7F, 0x80, 0xFF))
+            elif kind == 2:
+                del changed[position : position + chance.randrange(1, 200)]
+            elif kind == 3:
+                changed[position:position] = chance.randbytes(chance.randrange(1, 40))
+            elif kind == 4:
+                changed[position : position + 4] = struct.pack(
                     ">I", chance.randrange(1 << chance.randrange(1, 33))
                 )
             else:
                 other = chance.randrange(len(changed))
-                changed[at : at + 300] = changed[other : other + 300]
+                changed[position : position + 300] = changed[other : other + 300]
             if not changed:
                 break
         yield bytes(changed)

@@ -1,4 +1,4 @@
-"""The vectors of segments."""
+"""Load the golden test vectors of segment files, for storage and replay tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Evidence in the forms in which people send it."""
+"""Pack log directories as users send them: as tar files, zip files or JSON reports.
+
+The tests of the inspector's sources run commands on these inputs.
+"""
 
 import io
 import os
@@ -33,7 +36,10 @@ def private(tmp_path, monkeypatch):
 
 
 def said(capsys, *words):
-    """The exit code, stdout and stderr of a command, which never names the private folder."""
+    """Run an ``inspect-db`` command, and return its exit code, stdout and stderr.
+
+    Assert that the output does not mention the command's private temporary directory.
+    """
     capsys.readouterr()
     code = run([str(word) for word in words])
     out, err = capsys.readouterr()
@@ -42,7 +48,7 @@ def said(capsys, *words):
 
 
 def tarred(path, folders, mode="w"):
-    """``folders`` maps names in the archive to folders."""
+    """Write a tar file and return its path. ``folders`` maps archive names to directories."""
     with tarfile.open(path, mode, **({"compresslevel": 1} if "gz" in mode else {})) as archive:
         for name, folder in folders.items():
             archive.add(folder, name)

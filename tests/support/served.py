@@ -1,4 +1,7 @@
-"""Servers in processes of their own, with the installed Datasette or with the next one."""
+"""Run web servers in subprocesses, for tests that browse the inspector's pages over HTTP.
+
+A server uses either the installed Datasette or its next release.
+"""
 
 import os
 import socket

@@ -1,10 +1,10 @@
-"""What a source of bytes needs beside ``pread`` and ``size``, for sources made by tests."""
+"""A base class for the in-memory byte sources that tests pass to the scanners."""
 
 from __future__ import annotations
 
 
 class Positioned:
-    """Reads into memory by ``pread``, and knows no holes."""
+    """Implements ``pread_into`` and ``data_from`` on top of ``pread``, for non-sparse data."""
 
     def pread(self, length: int, position: int) -> bytes:
         raise NotImplementedError

@@ -1,4 +1,4 @@
-"""What tests of the stores share: judging a directory, and looking at its files."""
+"""Check, repair and snapshot a single partition log, for the tests in tests/storage."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LOCKS = (".lock",)
 
 
 def judge_log(log_dir: Path, topic: str, partition: int) -> tuple[list[Finding], CheckedLog | None]:
-    """What the replay says about one partition; ``None`` where nothing of it is there."""
+    """Run the startup check on one partition. Its result is ``None`` if it has no files."""
     with LogDirectory.at(str(log_dir)) as evidence:
         topics = judge_topics(evidence, replay_manifest(evidence))
         storage = topics.topics.get(topic)
@@ -36,7 +36,7 @@ def judge_log(log_dir: Path, topic: str, partition: int) -> tuple[list[Finding],
 def put_in_order(
     log_dir: Path, found: CheckedLog | None, index_bytes: int, files: FileSystem | None = None
 ) -> LogState | None:
-    """What a start does to the files of one log; the state that its store opens from.
+    """Apply the startup repairs to one log, and return the state from which it is opened.
 
     Raises ``RefusedError`` with the code of what refuses.
     """

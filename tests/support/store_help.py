@@ -1,4 +1,8 @@
-"""Stores on a real directory, with an observer that fails where a test wants it."""
+"""Open the manifest and journal stores on disk, with injected I/O errors.
+
+The storage and coordinator tests use :class:`Tape` to record file operations and to fail one of
+them.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ NOW = timestamps.parse("2026-09-02T00:00:00Z")
 
 
 class Tape:
-    """Records what is about to happen; fails at operation number ``fail_at`` (from 0)."""
+    """Records each file operation before it runs, and fails number ``fail_at`` (from 0)."""
 
     def __init__(self, fail_at: int | None = None, *, dead: bool = False) -> None:
         self.operations: list[Operation] = []
@@ -83,12 +87,13 @@ class Topics(ManifestStore):
 
 
 def refusal_of(directory: Path) -> str | None:
+    """Return the code with which startup would refuse ``directory``, or ``None``."""
     found = plan_of(directory).first_refusal
     return found.code if found else None
 
 
 def tree_of(directory: Path) -> dict[str, bytes]:
-    """Every file below a directory with its bytes, every directory with none."""
+    """Map each relative path below ``directory`` to its bytes, which are empty for a directory."""
     return {
         str(path.relative_to(directory)): path.read_bytes() if path.is_file() else b""
         for path in sorted(directory.rglob("*"))

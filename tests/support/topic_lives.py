@@ -1,4 +1,7 @@
-"""A real storage whose topics and groups come and go, and a ledger of what was done to them."""
+"""Create and delete topics and groups at random on a real engine, and keep a ledger of it.
+
+The tests of queries and pages compare the history that the inspector reconstructs with the ledger.
+"""
 
 import os
 import shutil

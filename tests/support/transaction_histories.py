@@ -1,4 +1,8 @@
-"""Random logs and journals: many ordinary commits, and what other writers and accidents add."""
+"""Generate seeded logs and journals with transactions, for the tests of the replay.
+
+Most transactions are ordinary commits. The rest have an *oddity*: an irregularity that another
+writer or a fault could cause.
+"""
 
 from __future__ import annotations
 

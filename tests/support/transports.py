@@ -1,4 +1,4 @@
-"""TCP and TLS. A test that uses the fixture ``transport`` runs once with each."""
+"""Run a server or client test once over TCP and once over TLS, with the fixture ``transport``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A store with its timers: real files, and a clock that the test moves."""
+"""Run a storage engine on real files with a virtual clock, for tests of periodic upkeep.
+
+Upkeep is the work that timers trigger, such as checkpoints, retention and compaction.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +70,7 @@ class World:
 
 
 class Store:
-    """Storage that is open, with its timers."""
+    """An open storage engine whose upkeep timers are running."""
 
     def __init__(self, runtime: BlockingRuntime, world: World) -> None:
         assert runtime.storage is not None, runtime.diagnostics
@@ -117,10 +120,12 @@ def producers_of(log_dir: Path, topic: str) -> dict[str, int]:
 
 
 def sent(name: str, sequence: int) -> Record:
+    """Return the record that the producer ``name`` sends with this sequence number."""
     return Record(payload=b"x", producer_id=name.encode(), sequence=sequence)
 
 
 def ends_clean(log_dir: Path) -> None:
+    """Assert that a broker would start on ``log_dir`` without any repair."""
     with LogDirectory.at(str(log_dir)) as evidence:
         found = plan(evidence)
     assert (found.verdict, found.actions) == ("starts_clean", ())

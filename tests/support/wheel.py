@@ -1,4 +1,4 @@
-"""The wheel of this checkout, built with the installed setuptools. Nothing is downloaded."""
+"""Build the wheel of this checkout for the system tests, without downloading anything."""
 
 import subprocess
 import sys

@@ -1,12 +1,14 @@
-"""Directories whose parts contradict each other, and the laws that verdict and start keep on them.
+"""Generate log directories whose files contradict each other, and test startup on them.
+
+The inspector's verdict must predict what the broker does with each directory.
 
 ::
 
     encoding        bytes of every format, written from the specification
-    scene           a small valid directory, played through from a seed
-    bending         makes parts of it older, newer, gone, swapped, or at the edge
-    faces           the only contact with the product: judge, start
-    laws            what must hold between the two, and afterwards
+    scene           generates a small valid directory from a seed
+    bending         reverts, removes or swaps files, or sets numbers to their limits
+    faces           the adapter to the product: get a verdict, start the engine
+    laws            the invariants between the verdict and the startup
     proofs          losses that a directory proves by itself
     refusals        contradictions on which no broker may start
     changes         the actions of a verdict against the bytes on disk

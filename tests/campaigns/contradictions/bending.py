@@ -1,8 +1,8 @@
-"""Makes parts of a directory older, newer, gone or swapped, or puts a number at its edge.
+"""Make the files of a valid directory contradict each other. ``laws.py`` calls :func:`bend`.
 
-Each bend changes one thing and says so in words; ``None`` when there is nothing to
-bend. What is left is still made of whole files that some broker could have
-written, at some time, somewhere: they only do not belong together.
+A *bend* is one mutation: it makes a file older or newer, removes or swaps it, or sets a number to
+its limit. Each bend returns a description of its change, or ``None`` if it does not apply. The
+result still consists of files that some broker could have written, but they do not belong together.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ from campaigns.contradictions import laws
 CHUNK = 250
 
 
-def kind(complaint: laws.Complaint) -> str:
+def kind(complaint: laws.Violation) -> str:
     """A complaint without its numbers and names."""
     return re.sub(r"b?'[^']*'|b?\"[^\"]*\"|\d+|(?<= at ).*", "#", str(complaint))[:110]
 
@@ -64,7 +64,7 @@ def main() -> int:
     parser.add_argument("--seed", help="examine one directory")
     given = parser.parse_args()
     if given.seed:
-        verdict, failure = laws.tried(given.seed)
+        verdict, failure = laws.check_seed(given.seed)
         print(failure or f"{verdict}: every law holds")
         return int(failure is not None)
     begun = time.monotonic()
@@ -76,7 +76,7 @@ def main() -> int:
         kinds += wrong  # type: ignore[arg-type]
         seeds = examples | seeds  # type: ignore[operator]
     for name, count in kinds.most_common():
-        failure = laws.tried(seeds[name])[1]
+        failure = laws.check_seed(seeds[name])[1]
         print(f"{count:6} {name}\n       {failure}\n")
     print(f"{verdicts.total()} directories in {time.monotonic() - begun:.0f} s: {dict(verdicts)}")
     return int(bool(kinds))

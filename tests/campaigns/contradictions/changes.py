@@ -1,4 +1,6 @@
-"""The actions of a verdict against the bytes on disk, before and after a start.
+"""Compare the actions that a verdict announces with what a startup changed on disk.
+
+``laws.py`` and ``test_actions.py`` call :func:`unexplained`.
 
 An action lists in ``files`` what becomes of each file (docs/verdict-json.md)::
 

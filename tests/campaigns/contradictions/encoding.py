@@ -1,8 +1,8 @@
-"""Bytes of every format that stands in a log directory, written from the specification alone.
+"""Independent encoders and decoders of the storage formats, for the contradiction campaign.
 
-Nothing here comes from the product, so that a fault in one of its codecs cannot
-hide itself. Readers take what these writers made: they end at the first frame
-that is not whole, and raise nothing.
+They are written from the specification and import nothing from the product, so that a bug in a
+codec cannot affect both sides of a comparison. The decoders only need to read what these encoders
+wrote. They stop at the first incomplete frame, and never raise an error.
 """
 
 from __future__ import annotations

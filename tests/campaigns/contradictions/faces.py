@@ -1,7 +1,7 @@
-"""The only contact of this package with the product: judge a directory, start on it.
+"""The campaign's adapter to the product: get the verdict on a directory, or start on it.
 
-Names of the product move; when they do, this module follows, and nothing else here.
-Directories stand in memory (``campaigns.crash.memory``), where a start runs the same code.
+When a name in the product changes, only this module has to follow.
+Directories are kept in memory (``campaigns.crash.memory``), where a start runs the same code.
 """
 
 from __future__ import annotations

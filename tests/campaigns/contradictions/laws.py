@@ -1,4 +1,7 @@
-"""What must hold between a verdict, the start that follows it, and the next verdict.
+"""Check the invariants between a verdict, the startup that follows, and the next verdict.
+
+The campaign and its tests call :func:`check_seed` for each seed. It generates a directory, checks
+it, and shrinks it if it fails.
 
 1. *foreseen*: a start goes exactly when the verdict said so; it raises nothing.
 2. *untouched*: a directory whose verdict refuses is left as it was. *refused*: on
@@ -32,8 +35,8 @@ VERDICTS: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Complaint:
-    """A law that was broken, and how."""
+class Violation:
+    """A violated invariant, with a description of the violation."""
 
     law: str
     text: str
@@ -42,42 +45,46 @@ class Complaint:
         return f"{self.law}: {self.text}"
 
 
-def examine(before: Files) -> tuple[str, list[Complaint]]:
-    """Judge, start, judge again: the first verdict, and every law that was broken."""
+def examine(before: Files) -> tuple[str, list[Violation]]:
+    """Get a verdict, start, and get another. Return the first verdict and all violations."""
     try:
         return _examine(before)
     except Exception as error:  # nothing that stands in a directory may end a judgement
         place = traceback.extract_tb(error.__traceback__)[-1]
         text = f"{type(error).__name__}: {error} ({place.name}, line {place.lineno})"
-        return "none", [Complaint("foreseen", text)]
+        return "none", [Violation("foreseen", text)]
 
 
-def _examine(before: Files) -> tuple[str, list[Complaint]]:
+def _examine(before: Files) -> tuple[str, list[Violation]]:
     unsent: list[str] = []
-    started = faces.start(before, lambda storage: unsent.extend(unretried(before, storage)))
+    started = faces.start(
+        before, lambda storage: unsent.extend(find_rejected_retries(before, storage))
+    )
     found = str(started.verdict["verdict"])
     possible = found.startswith("starts")
     if possible != started.ready:
         text = f"{found}, and the start ended in {started.failure or 'open storage'}"
-        return found, [Complaint("foreseen", text)]
+        return found, [Violation("foreseen", text)]
     if not possible:
         changed = sorted(changes.changed(before, started.files))
-        return found, [Complaint("untouched", f"changed {changed}")] if changed else []
+        return found, [Violation("untouched", f"changed {changed}")] if changed else []
     wrong = [
-        Complaint("refused", f"{found}, but {code}: {reason}")
+        Violation("refused", f"{found}, but {code}: {reason}")
         for code, reason in refusals.reasons(before)
     ]
-    wrong += [Complaint("finished", text) for text in unfinished(before, started.files)]
+    wrong += [
+        Violation("finished", text) for text in find_unfinished_commits(before, started.files)
+    ]
     again = faces.judge(started.files)
-    wrong += [Complaint("settled", text) for text in unsettled(started.verdict, again)]
-    wrong += [Complaint("told", text) for text in untold(before, started.verdict)]
-    wrong += [Complaint("retried", text) for text in unsent]
+    wrong += [Violation("settled", text) for text in unsettled(started.verdict, again)]
+    wrong += [Violation("told", text) for text in find_unreported_losses(before, started.verdict)]
+    wrong += [Violation("retried", text) for text in unsent]
     told = changes.unexplained(before, started.files, started.verdict["actions"])
-    return found, wrong + [Complaint("explained", text) for text in told]
+    return found, wrong + [Violation("explained", text) for text in told]
 
 
-def unfinished(before: Files, after: Files) -> list[str]:
-    """What a decided transaction has staged and a start did not write."""
+def find_unfinished_commits(before: Files, after: Files) -> list[str]:
+    """Find what a decided transaction has staged and startup did not write."""
     decided = proofs.Directory(before).transactions
     found = proofs.Directory(after)
     missing = []
@@ -101,8 +108,8 @@ def unsettled(first: Mapping[str, Any], second: Mapping[str, Any]) -> list[str]:
     return found
 
 
-def unretried(before: Files, storage: Any) -> list[str]:
-    """Producers that send the first record that was lost, and are told that it is there."""
+def find_rejected_retries(before: Files, storage: Any) -> list[str]:
+    """Find producers whose retry of a lost record is treated as a duplicate."""
     found = []
     for key, name, (epoch, sequence) in proofs.lost_producers(proofs.Directory(before)):
         if name.startswith("txn-"):
@@ -115,7 +122,7 @@ def unretried(before: Files, storage: Any) -> list[str]:
     return found
 
 
-def untold(before: Files, verdict: Mapping[str, Any]) -> list[str]:
+def find_unreported_losses(before: Files, verdict: Mapping[str, Any]) -> list[str]:
     """Losses that the verdict does not mention although it lets a broker start.
 
     What lies in a place that is reported already needs no finding of its own
@@ -139,12 +146,12 @@ def untold(before: Files, verdict: Mapping[str, Any]) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """A directory that breaks a law, made as small as it gets."""
+    """A directory that violates an invariant, shrunk as far as possible."""
 
     seed: str
     bends: tuple[str, ...]
     without: tuple[str, ...]
-    complaints: tuple[Complaint, ...]
+    complaints: tuple[Violation, ...]
 
     def __str__(self) -> str:
         lines = [f"seed {self.seed!r}, without {list(self.without)}:", *self.bends]
@@ -154,20 +161,20 @@ class Failure:
 def directory(
     seed: str, without: tuple[str, ...] = (), keep: frozenset[int] | None = None
 ) -> tuple[Files, list[str]]:
-    """The bent directory of a seed, and what was bent."""
+    """Return the mutated directory of a seed, and a description of the mutations."""
     played = scene.compose(seed, without)
     files = scene.files(played)
     return files, bending.bend(played, files, seed, keep)
 
 
-def tried(seed: str) -> tuple[str, Failure | None]:
+def check_seed(seed: str) -> tuple[str, Failure | None]:
     """Examine the directory of one seed: its verdict, and the failure if there is one."""
     verdict, wrong = examine(directory(seed)[0])
-    return verdict, smaller(seed, wrong) if wrong else None
+    return verdict, shrink_failure(seed, wrong) if wrong else None
 
 
-def smaller(seed: str, wrong: list[Complaint]) -> Failure:
-    """Leave out parts of the history, and bends, as long as the same law is broken."""
+def shrink_failure(seed: str, wrong: list[Violation]) -> Failure:
+    """Omit parts of the history and mutations for as long as the same invariant fails."""
     law, without, keep = wrong[0].law, (), frozenset(range(3))
     choices: list[tuple[tuple[str, ...], frozenset[int]]] = []
     for part in reversed(scene.PARTS):

@@ -1,7 +1,7 @@
-"""Broken engines: each has one fault back that verdict and start once had.
+"""Mutants that each restore a former bug of the verdict or the startup, for ``test_mutants.py``.
 
-A fault is put back from outside, by replacing one function for the time of a test. The
-names of the product that are replaced stand here only; one that is gone fails its test.
+A mutant patches one function for the duration of a test. Only this module names the patched
+functions. If one of them no longer exists, its test fails.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Patched = Callable[[], AbstractContextManager[Any]]
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """``broken``: what it does wrong."""
+    """A deliberate bug, which ``broken`` describes."""
 
     broken: str
     patched: Patched

@@ -1,9 +1,9 @@
-"""Losses that a directory proves by itself, told from its bytes by the decisions.
+"""Find the data losses that the bytes of a directory prove, independently of the product.
 
-Each function yields the code of what a verdict has to say, and where. They look
-only at what is plain: whole logs of live topics that begin at offset 0 and were
-never compacted. So what they yield is certainly missing; that they yield nothing
-proves nothing.
+``laws.py`` requires the verdict to report each of them. Each function implements one decision of
+docs/spec/README.md, and yields the code and the path of the expected finding. It considers only
+simple cases: intact logs of live topics that begin at offset 0 and were never compacted. So every
+loss that it yields is certain, but it can miss losses.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Contradictions on which no broker may start, told from the bytes by the decisions.
+"""Find the contradictions on which a broker must refuse to start, independently of the product.
 
-Each function yields the code of the refusal, and why. As in ``proofs``, only what is
-plain is looked at: that nothing is yielded does not mean that a start is possible.
+``laws.py`` requires the verdict to refuse these directories. Each function implements one decision
+of docs/spec/README.md, and yields the code of the refusal and a reason. As in ``proofs``, only
+simple cases are considered, so an empty result does not mean that a broker can start.
 """
 
 from __future__ import annotations

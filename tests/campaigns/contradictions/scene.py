@@ -1,8 +1,8 @@
-"""A small valid log directory, played through from a seed.
+"""Generate a small valid log directory from a seed, which ``bending.py`` then mutates.
 
-Topics, records, groups, transactions and checkpoints come from one history, so
-that everything agrees with everything. Each part has dice of its own: leaving one
-out (to make a failure smaller) does not change the others.
+A :class:`Scene` is one history of topics, records, groups, transactions and checkpoints, so all its
+files agree. Each part has its own random generator. Omitting one part to shrink a failure therefore
+does not change the others.
 """
 
 from __future__ import annotations

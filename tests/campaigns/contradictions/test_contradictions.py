@@ -1,7 +1,7 @@
-"""Thousands of directories whose parts contradict each other, each judged, started, judged again.
+"""Generate thousands of inconsistent directories, and check verdict and startup on each.
 
-A failure prints the seed and the smallest directory that still breaks the same law.
-``laws.tried(seed)`` repeats it.
+A failure prints the seed and the smallest directory that still violates the same invariant.
+``laws.check_seed(seed)`` reproduces it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def test_contradicting_directories_keep_the_laws(part: int, request: pytest.Fixt
     verdicts: Counter[str] = Counter()
     failures = []
     for number in range(count):
-        verdict, failure = laws.tried(f"{part}-{number}")
+        verdict, failure = laws.check_seed(f"{part}-{number}")
         verdicts[verdict] += 1
         if failure is not None:
             failures.append(failure)

@@ -1,4 +1,4 @@
-"""Contradicting directories get an incident, an impact, a way out and a salvage."""
+"""The incident analysis and the salvage must handle every inconsistent directory."""
 
 from __future__ import annotations
 

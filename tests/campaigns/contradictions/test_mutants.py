@@ -1,4 +1,4 @@
-"""A law that nothing can break proves nothing: every broken engine has to be found."""
+"""The invariants must detect every mutant, which is an engine with a deliberate bug."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ import pytest
 
 from campaigns.contradictions import laws, mutants
 
-#: A fault has to show within so many directories.
-WITHIN = 20_000
+#: A fault has to show within this many directories.
+MAX_DIRECTORIES = 20_000
 #: Directories that show a rare fault. They are tried first, which only saves time.
-SHOWN_BY = {"marker-names-loose": 346, "offset-past-its-end": 2323, "revision-past-its-end": 329}
+KNOWN_SEEDS = {"marker-names-loose": 346, "offset-past-its-end": 2323, "revision-past-its-end": 329}
 MUTANTS = {**mutants.PLANNERS, **mutants.EXECUTORS}
 
 
-def found_by(name: str) -> int | None:
-    """The number of a directory on which a broken engine breaks a law."""
+def find_revealing_directory(name: str) -> int | None:
+    """Return the number of a directory on which the mutant violates an invariant, or ``None``."""
     with MUTANTS[name].patched():
-        for number in [SHOWN_BY.get(name, 0), *range(WITHIN)]:
+        for number in [KNOWN_SEEDS.get(name, 0), *range(MAX_DIRECTORIES)]:
             if laws.examine(laws.directory(f"mutant-{number}")[0])[1]:
                 return number
     return None
@@ -25,7 +25,7 @@ def found_by(name: str) -> int | None:
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_engine_is_found(name: str) -> None:
-    number = found_by(name)
+    number = find_revealing_directory(name)
     assert number is not None, MUTANTS[name].broken
-    # The engine that is not broken keeps every law there.
+    # The engine that is not broken keeps every invariant there.
     assert not laws.examine(laws.directory(f"mutant-{number}")[0])[1]

@@ -1,11 +1,11 @@
-"""``make crash``: workloads, named and random, until enough distinct states were examined.
+"""``make crash``: run named and random workloads until enough crash states have been checked.
 
     python -m campaigns.crash.campaign --states 100000 --jobs 2
 
-Each task records one workload, enumerates its crash states and holds them to the
-laws (``harness.py``); a start that repairs something is crashed into as well.
+Each task records one workload, enumerates its crash states and checks them against the
+invariants (``harness.py``); crashes during startup repairs are simulated too.
 States are counted once by their content, over all tasks. The exit status is 0
-when no law was violated.
+when no invariant was violated.
 
     python -m campaigns.crash.campaign --faults 8 --jobs 2
 
@@ -22,7 +22,7 @@ import time
 from collections.abc import Iterator
 from itertools import islice
 
-from campaigns.crash.dice import mixed
+from campaigns.crash.dice import random_workload
 from campaigns.crash.faults import FaultExamination, faults
 from campaigns.crash.harness import Examination, Report
 from campaigns.crash.model import State, crash_states, fingerprint
@@ -37,7 +37,7 @@ Task = tuple[str, int]
 
 
 def tasks() -> Iterator[Task]:
-    """The named workloads first, then random ones for ever."""
+    """Yield the named workloads, and then an endless series of random ones."""
     for name in WORKLOADS:
         yield name, 0
     seed = 0
@@ -48,7 +48,7 @@ def tasks() -> Iterator[Task]:
 
 def workload(task: Task) -> Workload:
     name, seed = task
-    return mixed(seed) if name == "mixed" else WORKLOADS[name]()
+    return random_workload(seed) if name == "mixed" else WORKLOADS[name]()
 
 
 class _Counting(Examination):
@@ -71,7 +71,7 @@ class _Counting(Examination):
 
 
 def run(task: Task) -> tuple[Task, Report, set[bytes]]:
-    """One task, in a process of its own."""
+    """Record one workload and check its crash states. Runs in a worker process."""
     try:
         examination = _Counting(task)
     except Exception as error:  # the workload itself failed: that is a finding too
@@ -82,7 +82,7 @@ def run(task: Task) -> tuple[Task, Report, set[bytes]]:
 
 
 def run_faults(task: Task) -> tuple[Task, Report, int]:
-    """One workload on failing disks, in a process of its own."""
+    """Run one workload with injected disk errors. Runs in a worker process."""
     try:
         examination = FaultExamination(workload(task), mixtures=2, inside=True)
         for fault in faults(examination.effects):
@@ -96,14 +96,14 @@ def run_faults(task: Task) -> tuple[Task, Report, int]:
 
 
 def fail(count: int, jobs: int) -> Report:
-    """The named workloads and ``count`` random ones on failing disks."""
+    """Run the named workloads and ``count`` random ones with injected disk errors."""
     total, runs, begun = Report(), 0, time.monotonic()
     coming = islice(tasks(), len(WORKLOADS) + count)
     with multiprocessing.Pool(jobs) as pool:
         for task, report, errors in pool.imap_unordered(run_faults, coming):
             total.add(report)
             runs += errors
-            _tell(task, report, f"{errors:>6} errors", sum(total.laws.values()))
+            _print_progress(task, report, f"{errors:>6} errors", sum(total.laws.values()))
     print()
     print(f"{runs} errors, {total.states} states, {time.monotonic() - begun:.0f} s")
     return total
@@ -127,7 +127,7 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def crash(states: int, jobs: int) -> Report:
-    """Workloads until so many distinct states were examined."""
+    """Run workloads until ``states`` distinct crash states have been checked."""
     total, seen, begun, number = Report(), set[bytes](), time.monotonic(), 0
     coming = tasks()
     with multiprocessing.Pool(jobs) as pool:
@@ -142,14 +142,14 @@ def crash(states: int, jobs: int) -> Report:
                 number += 1
                 if len(seen) < states or number < len(WORKLOADS):
                     running.append(pool.apply_async(run, (next(coming),)))
-                _tell(task, report, f"{len(seen):>9} distinct", sum(total.laws.values()))
+                _print_progress(task, report, f"{len(seen):>9} distinct", sum(total.laws.values()))
     print()
     print(f"{len(seen)} distinct states of {number} workloads, {time.monotonic() - begun:.0f} s")
     print(f"{total.nested} of the examined ones are crashes inside a start")
     return total
 
 
-def _tell(task: Task, report: Report, counted: str, violations: int) -> None:
+def _print_progress(task: Task, report: Report, counted: str, violations: int) -> None:
     text = f"{task[0]} {task[1]}: {report.states} states"
     print(f"{text:<40}{counted}, {violations} violations", flush=True)
     for line in report.violations:

@@ -1,4 +1,8 @@
-"""Random workloads: every operation is legal in the world that the ones before have made."""
+"""Generate random workloads from a seed, for the crash campaign and its tests.
+
+The generator tracks the expected state (``world.World``), so that each operation is valid after the
+operations before it.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +32,8 @@ from campaigns.crash.world import Topic, World
 from cursus.layout import INTERNAL_TOPIC
 
 
-class _Dice:
-    """Random operations that are legal in the world that the ones before have made."""
+class _OperationGenerator:
+    """Draws random operations that are valid in the current expected state."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -175,7 +179,7 @@ class _Dice:
         return CompactJournal()
 
 
-def mixed(seed: int, length: int = 24) -> Workload:
-    """``length`` random operations, legal in the order in which they come."""
-    dice = _Dice(seed)
+def random_workload(seed: int, length: int = 24) -> Workload:
+    """Return a workload of ``length`` random operations, which are valid in this order."""
+    dice = _OperationGenerator(seed)
     return Workload(f"mixed-{seed}", tuple(dice.throw() for _ in range(length)))

@@ -1,4 +1,4 @@
-"""A tree in memory as evidence, judged by the same code as a real directory.
+"""Let the crash harness run the real startup check on an in-memory directory tree.
 
 Names are classified by ``cursus.layout``, entries and what their names say come
 from ``cursus.evidence.directory``, segments are scanned by the one scan. Only the

@@ -1,7 +1,7 @@
-"""Broken engines that only a failing disk tells from whole ones; see ``mutants.py``.
+"""Mutants of the engine that mishandle disk errors. ``test_faults.py`` must detect each.
 
-As long as no operation of the disk fails, each of them does what it should, so that
-no crash state of theirs breaks a law.
+A mutant is an engine with one deliberate bug (see ``mutants.py``). These behave correctly until a
+disk operation fails, so crash states alone cannot reveal them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from cursus.storage.metadata.journal_store import JournalStore
 
 
 class _ForgivingFile:
-    """A file that takes writes behind an error, as the system's own files do."""
+    """A file that accepts further writes after an error, as an ordinary OS file does."""
 
     def __init__(self, inner: Any) -> None:
         self._inner = inner
@@ -65,11 +65,11 @@ def _forgiving(inner: FileSystem) -> FileSystem:
 
 
 def _nothing(*_: Any, **__: Any) -> None:
-    """Instead of a step that is due."""
+    """Replace a required step with a no-op."""
 
 
 def _go_on(queue: LogQueue[Any], error: BaseException) -> None:
-    """Who waits gets the error, and the log goes on."""
+    """Pass the error to the waiters, but keep accepting writes."""
     queue._between()
     waiting, queue._waiting = queue._waiting, deque()
     for _, told in waiting:
@@ -77,7 +77,7 @@ def _go_on(queue: LogQueue[Any], error: BaseException) -> None:
 
 
 def _fail_quietly(queue: LogQueue[Any], error: BaseException) -> None:
-    """The log takes no more writes, and who waits does not get to know why."""
+    """Stop accepting writes, but do not pass the error to the waiters."""
     waiting, queue._waiting = queue._waiting, deque()
     _FAIL(queue, error)
     for _, told in waiting:
@@ -85,7 +85,7 @@ def _fail_quietly(queue: LogQueue[Any], error: BaseException) -> None:
 
 
 def _write_and_forget(segment: ActiveSegment) -> None:
-    """A write that fails is taken for done."""
+    """Treat a failed write as successful."""
     with suppress(OSError):
         _WRITE_OUT(segment)
 

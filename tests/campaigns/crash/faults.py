@@ -1,10 +1,13 @@
-"""A disk that fails: an error at the N-th operation of the durable door, and then life goes on.
+"""Inject a disk error into a workload, continue it, and check what a restart recovers.
+
+``campaign.py --faults`` and ``test_faults.py`` use this. A *world* is a state that clients may
+expect, and the *stages* of an operation are the worlds that it passes through (``world.py``).
 
 A workload runs on an in-memory file system that refuses one operation (``EIO``,
 ``ENOSPC``), lets in a part of a write before it does, or refuses everything from
 there on. Nobody stops: the rest of the workload is asked for, as a caller would.
 Then the runtime is closed in order, or power is lost, and a start on what is there
-is held to the laws of ``harness.py``. What is expected:
+is checked against the invariants of ``harness.py``. What is expected:
 
 * acknowledged, before the error or behind it: there;
 * raised, and something was written: of no known outcome; one of its stages, whole;
@@ -62,7 +65,7 @@ from campaigns.crash.recording import (
     prepared,
     record,
 )
-from campaigns.crash.world import Fact, Seen, World, fact
+from campaigns.crash.world import Fact, RecoveredWorld, World, fact
 from cursus.broker.blocking import BlockingRuntime, BlockingStorage
 from cursus.findings import FormatError
 from cursus.layout import INTERNAL_TOPIC
@@ -96,7 +99,7 @@ class Fault:
 
 
 class FailingDisk:
-    """Observes effects and refuses one. Counts only while it is ``armed``."""
+    """An observer of disk operations that fails one. It counts only while it is ``armed``."""
 
     def __init__(self, fault: Fault | None) -> None:
         self.fault = fault
@@ -178,7 +181,7 @@ class Expected:
 
 
 def _rolled(operation: Operation, before: list[World]) -> list[World]:
-    """Nothing of a publish is there but the segment that was begun for it."""
+    """Return the state in which a publish has only created its new segment."""
     found = []
     for world in before if isinstance(operation, Publish) else []:
         key = (operation.topic, operation.partition)
@@ -190,7 +193,7 @@ def _rolled(operation: Operation, before: list[World]) -> list[World]:
 
 
 def _stages(operation: Operation, world: World) -> list[World] | None:
-    """``None`` where the operation could not have been accepted."""
+    """Return the stages of the operation, or ``None`` if ``world`` could not have accepted it."""
     if isinstance(operation, Register) and operation.group in world.groups:
         return None
     if isinstance(operation, Delete | Truncate) and world.due:
@@ -208,9 +211,9 @@ def _stages(operation: Operation, world: World) -> list[World] | None:
 def _acknowledged(
     operation: Operation, world: World, note: object, storage: BlockingStorage
 ) -> list[World]:
-    """Worlds behind an acknowledgement in this one; none where it could not have been given."""
+    """Return the worlds that can follow an acknowledgement, or none if it was impossible."""
     if note is False and isinstance(operation, Register | Unregister | Commit):
-        return [world] if _is_so(operation, world) else []
+        return [world] if _is_already_applied(operation, world) else []
     if isinstance(operation, Publish) and isinstance(note, range) and not note:
         return [world] if _was_sent(operation, world) else []
     if isinstance(note, RetentionResult):
@@ -265,8 +268,8 @@ def _was_sent(operation: Publish, world: World) -> bool:
     )
 
 
-def _is_so(operation: Operation, world: World) -> bool:
-    """Nothing had to be written: is it so already?"""
+def _is_already_applied(operation: Operation, world: World) -> bool:
+    """Return whether ``world`` already has the effect of an operation that wrote nothing."""
     if isinstance(operation, Unregister):
         return operation.group not in world.groups
     assert isinstance(operation, Register | Commit)
@@ -291,14 +294,14 @@ def _distinct(worlds: Sequence[World]) -> list[World]:
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class VisibleData:
     """What could be read before the end; ``lives``: epochs of the topics and groups it is of."""
 
     lives: dict[str, int]
     logs: dict[tuple[str, int], dict[int, Fact]]
     offsets: dict[tuple[str, str, int], int]
 
-    def taken_back(self, seen: Seen) -> str | None:
+    def taken_back(self, seen: RecoveredWorld) -> str | None:
         """The first thing that somebody has read and that is not there after a start."""
         for (topic, partition), records in self.logs.items():
             if topic in seen.topics and seen.topics[topic].epoch == self.lives[topic]:
@@ -316,11 +319,13 @@ class Shown:
         return None
 
 
-def _shown(runtime: BlockingRuntime) -> Shown:
-    """Read what consumers can read; a partition that cannot be read shows nothing."""
+def _read_visible_data(runtime: BlockingRuntime) -> VisibleData:
+    """Read everything that consumers can read. An unreadable partition counts as empty."""
     storage = runtime.storage
     assert storage is not None
-    shown = Shown({name: item.lifecycle_epoch for name, item in storage.topics.items()}, {}, {})
+    shown = VisibleData(
+        {name: item.lifecycle_epoch for name, item in storage.topics.items()}, {}, {}
+    )
     for key, log in storage.partitions.items():
         if key[0] != INTERNAL_TOPIC:
             with suppress(StoreError, OSError):
@@ -333,12 +338,12 @@ def _shown(runtime: BlockingRuntime) -> Shown:
 
 
 class _Examination(Examination):
-    """Adds: what was read is there, from the moment ``read`` on."""
+    """Also checks that records which were read survive every crash from ``read`` on."""
 
-    shown: Shown
+    shown: VisibleData
     read: int = 0
 
-    def _compare(self, state: State, seen: Seen) -> None:
+    def _compare(self, state: State, seen: RecoveredWorld) -> None:
         super()._compare(state, seen)
         told = self.shown.taken_back(seen) if state.last >= self.read else None
         if told is not None:
@@ -349,7 +354,7 @@ class _Examination(Examination):
 
 
 @dataclass(slots=True)
-class Failed:
+class FaultedRun:
     """A workload on a failing disk.
 
     ``moments``: before it was closed, and behind that. ``inside``: those between the
@@ -361,7 +366,7 @@ class Failed:
     inside: range
     tree: Tree
     effects: list[Effect]
-    shown: Shown
+    shown: VisibleData
     broken: list[str]
 
 
@@ -370,7 +375,7 @@ def run(
     base: tuple[Tree, World],
     fault: Fault | None,
     wrap: Wrap = lambda system: system,
-) -> Failed:
+) -> FaultedRun:
     """Run a workload to its end, whatever fails, and close it. ``base``: see ``prepared``."""
     disk = FailingDisk(fault)
     begun = begin(*base, wrap, disk)
@@ -384,7 +389,7 @@ def run(
             broken.append(f"{workload.name} with {fault}, in {operation!r:.120}: {told}")
             break
     end = len(begun.system.trace)
-    shown = _shown(begun.runtime)
+    shown = _read_visible_data(begun.runtime)
     try:
         begun.runtime.close()
     except RAISED:
@@ -397,7 +402,9 @@ def run(
     moments = (end, len(system.trace))
     met = moments[1] if disk.met is None else disk.met
     over = min((s.acknowledged for s in begun.steps if s.acknowledged > met), default=met)
-    return Failed(recording, moments, range(met, over), system.tree(), disk.effects, shown, broken)
+    return FaultedRun(
+        recording, moments, range(met, over), system.tree(), disk.effects, shown, broken
+    )
 
 
 def _step(begun: Begun, operation: Operation, expected: Expected) -> tuple[str | None, bool]:
@@ -449,7 +456,7 @@ def faults(effects: Sequence[Effect], *, every: int = 1, first: int = 0) -> Iter
 
 
 class FaultExamination:
-    """Runs a workload with one fault after the other and holds what is left to the laws.
+    """Runs a workload once for each fault, and checks the invariants on the remaining files.
 
     ``mixtures``: states of a loss of power that are looked at beside the one in which
     everything is kept and the one in which everything unsynced is lost. ``inside``:
@@ -485,13 +492,13 @@ class FaultExamination:
             examination.read = failed.moments[0]
             examination.examine(self._states(failed))
 
-    def _examination(self, recording: Recording, shown: Shown) -> _Examination:
+    def _examination(self, recording: Recording, shown: VisibleData) -> _Examination:
         examination = _Examination(recording, wrap=self._wrap, real_remedies=0)
         examination.shown = shown
         examination.report, examination._settled = self.report, self._settled
         return examination
 
-    def _states(self, failed: Failed) -> list[State]:
+    def _states(self, failed: FaultedRun) -> list[State]:
         """Shut down in order; and power lost before that, and behind it."""
         rng = random.Random(failed.moments[0])
         end, closed = failed.moments
@@ -528,14 +535,16 @@ class FaultExamination:
         disk = FailingDisk(fault)
         disk.armed = True
         system = MemoryFileSystem(state.tree, disk, clock=NOON + 3600 * 10**9)
-        examination = self._examination(recording, Shown({}, {}, {}))
+        examination = self._examination(recording, VisibleData({}, {}, {}))
         where = f"{examination._where(state)}, a start with {fault}"
         try:
             runtime = BlockingRuntime.start(ROOT, SETTINGS, machine(system, self._wrap(system)))
         except Exception as error:
             self.report.violate("starts", f"{where}: {type(error).__name__}: {error}")
             return disk.effects
-        shown = _shown(runtime) if runtime.storage is not None else Shown({}, {}, {})
+        shown = (
+            _read_visible_data(runtime) if runtime.storage is not None else VisibleData({}, {}, {})
+        )
         with suppress(*RAISED):
             runtime.close()
         if fault is not None:

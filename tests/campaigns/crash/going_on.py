@@ -1,8 +1,8 @@
-"""Operations of every kind on storage that has just started, and what they promise.
+"""Run operations of every kind on a recovered engine, for the harness's invariant *continues*.
 
-A start may recover the right world and still stand on something rotten: a torn
-entry that a later one is written behind, a revision that is given twice, a name
-that is taken. That shows when work goes on, and at the start after it.
+A startup can recover the right data and still leave a latent fault: a torn entry that a later write
+follows, a revision that is assigned twice, or a name that is already taken. Such a fault shows only
+when work continues, or at the next startup.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from campaigns.crash.world import Seen
+from campaigns.crash.world import RecoveredWorld
 from cursus.broker.blocking import BlockingStorage
 from cursus.formats.record import Record
 from cursus.layout import INTERNAL_TOPIC
@@ -29,7 +29,7 @@ class Promised:
     snapshots: dict[tuple[str, int, bytes], tuple[int, bytes]] = field(default_factory=dict)
     transaction: tuple[str, int] = ("", 0)
 
-    def broken_in(self, storage: BlockingStorage, before: Seen) -> str | None:
+    def broken_in(self, storage: BlockingStorage, before: RecoveredWorld) -> str | None:
         """The first promise that storage does not keep, in words."""
         for (topic, partition), offset in self.records.items():
             log = storage.partition(topic, partition)
@@ -53,8 +53,10 @@ class Promised:
         return None if states == transactions else f"transactions: {states}, not {transactions}"
 
 
-def go_on(storage: BlockingStorage, before: Seen, deleted: Iterable[str]) -> Promised:
-    """Do something of everything. ``deleted``: groups that are gone, or never were there."""
+def run_further_operations(
+    storage: BlockingStorage, before: RecoveredWorld, deleted: Iterable[str]
+) -> Promised:
+    """Run one operation of each kind. ``deleted`` names groups that do not exist at present."""
     done = Promised()
     storage.create_topic(_TOPIC, {"partitions": 1, "cleanup_policy": "delete,compact"})
     for key in list(storage.partitions):
@@ -82,7 +84,9 @@ def go_on(storage: BlockingStorage, before: Seen, deleted: Iterable[str]) -> Pro
     return done
 
 
-def _groups(storage: BlockingStorage, before: Seen, deleted: Iterable[str], done: Promised) -> None:
+def _groups(
+    storage: BlockingStorage, before: RecoveredWorld, deleted: Iterable[str], done: Promised
+) -> None:
     """Everybody commits once more; who is deleted comes back, in a life of its own."""
     for name, group in before.groups.items():
         held = {topic: dict(items) for topic, items in group.offsets.items()}

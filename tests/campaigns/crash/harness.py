@@ -1,19 +1,23 @@
-"""Every disk state of a recorded workload, held to the laws.
+"""Start the engine on each crash state of a recorded workload, and check six invariants.
+
+The crash campaign and its tests use :class:`Examination` for this. A *crash state* is a directory
+tree that a power loss could leave (``model.py``). A *world* is the data that clients may expect,
+and the *stages* of an operation are the worlds that it passes through (``world.py``).
 
 1. *acknowledged*: what was acknowledged before the crash is there after a start.
 2. *whole*: what was not acknowledged is there as one of its stages, or not at all.
 3. *starts*: a start succeeds, or refuses with a code that the operation under
    way may cause (docs/spec/README.md, decision 34), leaves every byte as it was, and after the
-   documented remedy it starts and the first two laws hold.
+   documented remedy it starts and the first two invariants hold.
 4. *foreseen*: the inspector's verdict before the start is what the start did,
    and every file that changed is named by an action or is a derived one.
 5. *settled*: a second start finds nothing to do and changes nothing.
 6. *continues*: what started takes operations of every kind, and after a clean
    shutdown all of them are there, beside everything that was recovered.
 
-Laws 1 and 2 are one comparison: the recovered world must be one of the stages of
+Invariants 1 and 2 are one comparison: the recovered world must be one of the stages of
 the operation that was under way, for every moment at which a crash leaves this
-state. Law 6 is tried on a part of the states.
+state. Invariant 6 is tried on a part of the states.
 """
 
 from __future__ import annotations
@@ -27,12 +31,12 @@ from io import BytesIO, TextIOWrapper
 from pathlib import Path
 
 from campaigns.crash.evidence import MemoryEvidence
-from campaigns.crash.going_on import go_on
+from campaigns.crash.going_on import run_further_operations
 from campaigns.crash.memory import ROOT, Event, Leaf, MemoryFileSystem, Tree, replayed
 from campaigns.crash.model import Disk, State, crash_states, fingerprint
 from campaigns.crash.operations import INTERNAL_TAIL, NO_MANIFEST, OUT_OF_RANGE, UNDECLARED
 from campaigns.crash.recording import NOON, SETTINGS, Recording, Wrap, machine
-from campaigns.crash.world import Fact, Group, Seen, Topic, difference, fact
+from campaigns.crash.world import Fact, Group, RecoveredWorld, Topic, difference, fact
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.cli import storage as storage_cli
@@ -41,7 +45,7 @@ from cursus.replay.plan import Plan
 from cursus.replay.startup import plan
 from cursus.storage.errors import StoreError
 
-#: One state in so many has to go on (law 6).
+#: Work continues on one state in this many (invariant 6).
 CONTINUED = 5
 #: One state in so many is judged by an inspector of its own beside the start's judgement.
 INSPECTED = 4
@@ -49,7 +53,7 @@ INSPECTED = 4
 # -- observing -------------------------------------------------------------------------------
 
 
-def observe(runtime: BlockingRuntime, names: Iterable[str]) -> Seen:
+def observe(runtime: BlockingRuntime, names: Iterable[str]) -> RecoveredWorld:
     """Read everything back through the engine that has started.
 
     ``names``: groups whose last lifecycle epoch is asked for.
@@ -73,7 +77,7 @@ def observe(runtime: BlockingRuntime, names: Iterable[str]) -> Seen:
             versions[key] = {name: aggregates.version(name) for name in keys}
             saved = {name: aggregates.snapshot(name) for name in keys}
             snapshots[key] = {name: item for name, item in saved.items() if item is not None}
-    return Seen(
+    return RecoveredWorld(
         topics={
             name: Topic(
                 item.partitions,
@@ -106,7 +110,7 @@ def observe(runtime: BlockingRuntime, names: Iterable[str]) -> Seen:
     )
 
 
-# -- laws ------------------------------------------------------------------------------------
+# -- invariants ------------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
@@ -137,7 +141,7 @@ class Report:
 
 
 class Examination:
-    """Holds states of one recording to the laws.
+    """Checks the invariants on the crash states of one recording.
 
     ``wrap`` is how a broken engine is made for the starts too. ``nested``: how
     many starts that changed something are crashed into themselves.
@@ -220,7 +224,7 @@ class Examination:
         phases = {self.recording.phase(moment): moment for moment in state.moments}
         return list(phases.values())
 
-    def _compare(self, state: State, seen: Seen) -> None:
+    def _compare(self, state: State, seen: RecoveredWorld) -> None:
         for moment in self._phases(state):
             worlds, _ = self.recording.allowed(moment)
             told = [difference(world.started(), seen) for world in worlds]
@@ -260,15 +264,15 @@ class Examination:
             elif system.tree() != tree:
                 self.report.violate("settled", f"{self._where(state)}: the second start wrote")
 
-    def _go_on(self, state: State, tree: Tree, before: Seen) -> None:
-        """Law 6. Begins where the start ended, since a shutdown would tidy up."""
+    def _go_on(self, state: State, tree: Tree, before: RecoveredWorld) -> None:
+        """Invariant 6. Begins where the start ended, since a shutdown would tidy up."""
         system = MemoryFileSystem(tree, clock=NOON + 3600 * 10**9)
         files = machine(system, self._wrap(system))
         gone = sorted(self.recording.groups - before.groups.keys())
         try:
             with BlockingRuntime.start(ROOT, SETTINGS, files) as runtime:
                 assert runtime.storage is not None, runtime.diagnostics
-                promised = go_on(runtime.storage, before, gone)
+                promised = run_further_operations(runtime.storage, before, gone)
             with BlockingRuntime.start(ROOT, SETTINGS, files) as runtime:
                 assert runtime.storage is not None, runtime.diagnostics
                 assert runtime.plan.verdict == "starts_clean", runtime.plan.first_cause
@@ -375,7 +379,7 @@ class Examination:
 
 
 def _derived(changed: set[str]) -> set[str]:
-    """Files that opening may bring in order without a word: indexes, and an empty journal."""
+    """Return the files that startup may repair without reporting it: indexes, an empty journal."""
     found = set()
     for path in changed:
         kind = layout.classify(tuple(path.split("/")), directory=False).kind
@@ -385,7 +389,7 @@ def _derived(changed: set[str]) -> set[str]:
 
 
 def _named(verdict: Plan, changed: set[str]) -> set[str]:
-    """Files that the actions of a plan speak of."""
+    """Return the files that the actions of the verdict mention."""
     named: set[str] = set()
     for action in verdict.actions:
         named |= {action.path, layout.temporary(action.path)}
@@ -424,7 +428,7 @@ def _without_undeclared_partitions(tree: Tree) -> Tree:
 
 
 def _archived(tree: Tree, topic: str) -> Tree:
-    """What ``cursus-storage orphan archive`` leaves of a real directory with this tree."""
+    """Return the tree after ``cursus-storage orphan archive`` has run on a real copy of it."""
     with tempfile.TemporaryDirectory(prefix="cursus-crash-") as folder:
         log_dir = Path(folder, "log_dir")
         log_dir.mkdir()

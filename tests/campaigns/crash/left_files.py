@@ -1,4 +1,6 @@
-"""The files that each workload leaves, as digests: one caller, a clock that is set, a clean end.
+"""List the files that each workload leaves after a clean shutdown, for ``test_left_files.py``.
+
+The workloads run with one caller and a fixed clock. To record the list of digests again:
 
     cd tests && python -m campaigns.crash.left_files > campaigns/crash/left_files.txt
 
@@ -13,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from campaigns.crash.dice import mixed
+from campaigns.crash.dice import random_workload
 from campaigns.crash.memory import replayed
 from campaigns.crash.recording import Workload, record
 from campaigns.crash.workloads import WORKLOADS
@@ -28,7 +30,7 @@ def workloads() -> Iterator[Workload]:
     for make in WORKLOADS.values():
         yield make()
     for seed in SEEDS:
-        yield mixed(seed)
+        yield random_workload(seed)
 
 
 def left_by(workload: Workload) -> list[str]:

@@ -1,8 +1,8 @@
-"""A store under load, in a process of its own, which somebody is going to kill.
+"""Run a storage engine under load in a subprocess, for tests that kill or inspect it.
 
     python -m campaigns.crash.load LOG_DIR SEED [steady|appending]
 
-Eleven clients on one event loop, with real threads behind the door, publish, commit, append
+Eleven clients on one event loop, with real threads in the executor, publish, commit, append
 events, decide transactions, create and delete topics, grow them; retention, compaction and
 checkpoints come by the store's own clock, at intervals of milliseconds. Each line on stdout is
 a JSON array: what is about to happen where that takes something away (``will``), and what was
@@ -74,7 +74,7 @@ GROUPS = ("billing", "mailer", "packing")
 
 
 def say(*words: object) -> None:
-    """One line, in one write: it is there as a whole, or not at all."""
+    """Print one JSON line with a single write, so that a kill cannot leave a part of it."""
     os.write(1, (json.dumps(words) + "\n").encode())
 
 
@@ -248,7 +248,7 @@ class Load:
 
 
 async def keep(act: Act, seed: str, pace: str) -> None:
-    """Do one thing again and again; refused is what a lifecycle step has marked."""
+    """Repeat ``act`` forever. A concurrent change of a topic or group may refuse it."""
     rng = random.Random(seed)
     while True:
         await asyncio.sleep(0.01 if pace else 0)  # whoever reads beside us shall come up

@@ -1,4 +1,4 @@
-"""An in-memory file system that fits ``cursus.storage.disk.durable.FileSystem``.
+"""An in-memory ``FileSystem`` for the engine, used by the crash and simulation campaigns.
 
 It does what :class:`cursus.storage.disk.durable.Durable` does on a real one, with
 the same errors, and writes down every durable effect in a :class:`Trace`: which
@@ -56,7 +56,7 @@ EventKind = Literal[
 
 
 class ShortWriteError(OSError):
-    """An observer that raises this lets ``written`` bytes of a write in before it fails."""
+    """Raised by an observer to fail a write after ``written`` bytes have been stored."""
 
     def __init__(self, code: int, path: str, written: int) -> None:
         super().__init__(code, os.strerror(code), path)
@@ -109,8 +109,8 @@ class Directory:
     entries: dict[str, File | Directory] = field(default_factory=dict)
 
 
-def _nobody(_operation: Operation) -> None:
-    """Nobody observes."""
+def _no_observer(_operation: Operation) -> None:
+    """The default observer, which does nothing."""
 
 
 class MemoryFileSystem:
@@ -121,7 +121,7 @@ class MemoryFileSystem:
     """
 
     def __init__(
-        self, tree: Tree | None = None, observer: Observer = _nobody, *, clock: int = 0
+        self, tree: Tree | None = None, observer: Observer = _no_observer, *, clock: int = 0
     ) -> None:
         self.root = Directory(ROOT_INODE)
         self.trace: list[Event] = []

@@ -1,4 +1,6 @@
-"""Which disk states a crash could leave, from the trace of a workload.
+"""Enumerate the disk states that a crash could leave, given the trace of a workload.
+
+The trace lists every write, rename and fsync (``memory.py``). ``harness.py`` checks the states.
 
 The model, event by event of :class:`campaigns.crash.memory.Event`:
 
@@ -105,7 +107,7 @@ class _File:
 
 
 def _cuts(length: int, rng: random.Random, tears: int) -> list[int]:
-    """Bytes of a write that arrive: the edges always, else a sample."""
+    """Choose the lengths at which to tear a write: the extremes, and a sample of the others."""
     edges = {1, 3, 4, 5, length - 1, length // 2}
     edges |= {rng.randrange(1, length) for _ in range(tears)}
     found = sorted(cut for cut in edges if 0 < cut < length)
@@ -273,7 +275,7 @@ class Disk:
 
 @dataclass(frozen=True, slots=True)
 class _Choice:
-    """What became of everything that was pending; what is not named was durable."""
+    """Which pending operations survive a crash. Anything that is not listed was durable."""
 
     files: Mapping[int, Leaf]
     names: Mapping[int, dict[str, int]]

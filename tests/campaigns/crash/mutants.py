@@ -1,9 +1,9 @@
-"""Broken engines. Each one leaves out, swaps or hurries one step; the harness has to notice.
+"""Mutants of the engine, with which ``test_mutants.py`` proves that the harness finds bugs.
 
-A mutant is made from outside: a file system between the engine and the disk that
-forgets an operation, or a method of the engine that is replaced for the time of
-the test. Its workload is recorded and its states are started with the same
-broken engine, since that is what a broker with this fault would do.
+A mutant is an engine with one deliberate bug: it omits a step, reorders two steps or acknowledges
+too early. It is made by wrapping the file system so that it drops an operation, or by patching a
+method during the test. The same mutant records the workload and starts on its crash states, as a
+broker with this bug would.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ Forgets = Callable[[str, str], bool]
 
 
 class Forgetful:
-    """A file system that does not do some of what it is told, and does not say so."""
+    """A file system wrapper that silently skips some operations."""
 
     def __init__(self, inner: FileSystem, forgets: Forgets) -> None:
         self._inner = inner
@@ -85,7 +85,9 @@ def forgets(kind: str, matches: Callable[[str], bool]) -> Wrap:
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """``broken``: what it does wrong. ``workload`` brings it out; ``law`` has to catch it."""
+    """A deliberate bug. ``broken`` describes it, ``workload`` triggers it, and ``law`` names the
+    invariant that must catch it.
+    """
 
     broken: str
     workload: str
@@ -111,7 +113,7 @@ def _method(owner: Any, name: str, replacement: Any) -> Callable[[], AbstractCon
 
 
 def _acknowledge_early(queue: LogQueue[Any], _end: int, told: Any) -> None:
-    """Nobody waits for the fsync."""
+    """Acknowledge a write without waiting for its fsync."""
     queue._loop.call_soon(told, None)
 
 
@@ -232,13 +234,13 @@ async def _forget_in_memory(partition: Partition, since: int, under_way: set[str
 
 
 def _rename_unsynced(files: AggregateFiles) -> None:
-    """The name of a rewritten snapshot file is taken for durable."""
+    """Treat the rename of a rewritten snapshot file as durable without a directory sync."""
     with patch.object(files, "_fs", Forgetful(files._fs, lambda kind, _: kind == "sync_directory")):
         _REWRITE(files)
 
 
 def _unsynced(opener: Opener, openings: Any) -> None:
-    """A start takes what a killed process had written for durable."""
+    """At startup, treat the writes of a killed process as durable without an fsync."""
     _CARRY_OUT(
         opener,
         [
@@ -249,7 +251,7 @@ def _unsynced(opener: Opener, openings: Any) -> None:
 
 
 def _uncut(opener: Opener, openings: Any) -> None:
-    """A start leaves a torn tail where it is."""
+    """At startup, do not truncate a torn tail."""
     _CARRY_OUT(opener, [item for item in openings if item.action.kind != "cut_log"])
 
 

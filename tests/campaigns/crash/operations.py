@@ -1,4 +1,6 @@
-"""Operations of a workload: what each one does, and which worlds a crash inside it may leave.
+"""The operations of which crash workloads consist, each with its expected effects.
+
+A *world* is the data that clients may expect to find (``world.py``).
 
 An operation is run against a :class:`cursus.broker.blocking.BlockingStorage` and, on its
 own, against a :class:`campaigns.crash.world.World`. ``stages`` gives the worlds in the
@@ -50,7 +52,7 @@ class Operation(ABC):
 
 @dataclass(frozen=True)
 class Create(Operation):
-    """A topic, or more partitions for one."""
+    """Create a topic, or add partitions to it."""
 
     name: str
     given: dict[str, Any]
@@ -94,7 +96,7 @@ def _close(world: World, topic: str) -> None:
 
 @dataclass(frozen=True)
 class Delete(Operation):
-    """A topic goes, and then, one by one, the groups that name it."""
+    """Delete a topic, and then each group that is registered for it."""
 
     name: str
 
@@ -111,7 +113,7 @@ class Delete(Operation):
 
 
 def forget_groups(world: World, topic: str) -> Stages:
-    """The groups that name a topic go, one by one."""
+    """Delete the groups that are registered for a topic, one at a time."""
     for name in sorted(world.groups, key=str.encode):
         group = world.groups[name]
         if group.topic == topic or topic in group.offsets:
@@ -344,7 +346,7 @@ class SaveTogether(Operation):
 
 @dataclass(frozen=True)
 class PublishUnderCheckpoint(Publish):
-    """Records that are written when a checkpoint comes, and not on the disk yet."""
+    """Write a checkpoint while records are written but not yet durable."""
 
     def run(self, storage: BlockingStorage) -> Any:
         async def beside_a_checkpoint() -> range:
@@ -380,7 +382,7 @@ class AppendBehindQueue(Publish):
 
 @dataclass(frozen=True)
 class DropTail(Operation):
-    """A log is cut at an offset. On the way it is shorter and shorter, and never has a hole."""
+    """Truncate a log at an offset. Each intermediate state is a prefix of the log."""
 
     topic: str
     partition: int
@@ -440,7 +442,7 @@ class Checkpoint(Operation):
 
 @dataclass(frozen=True)
 class ForgetProducers(Operation):
-    """Everybody was silent for long. A start learns of them again, from their records."""
+    """Expire all idle producers. A restart restores them from their records."""
 
     topic: str
     partition: int
@@ -458,7 +460,7 @@ class ForgetProducers(Operation):
 
 @dataclass(frozen=True)
 class CompactJournal(Operation):
-    """The journal without its superseded frames: it says the same."""
+    """Remove superseded frames from the journal, which must not change its meaning."""
 
     def run(self, storage: BlockingStorage) -> Any:
         return storage.compact_journal()

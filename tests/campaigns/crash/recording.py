@@ -1,4 +1,4 @@
-"""Workloads, run on an in-memory file system: what happened, and what is expected of a crash.
+"""Run a workload on an in-memory file system, and record it for the crash harness.
 
 A :class:`Recording` has the trace of every durable effect, and for each operation
 the worlds that a crash inside it may leave (``operations.py``).
@@ -126,7 +126,7 @@ class Workload:
 
 @dataclass(slots=True)
 class Begun:
-    """A workload whose first operation comes next: what runs, and what has been so far."""
+    """A started engine and its expected state, before the first operation of a workload."""
 
     system: MemoryFileSystem
     runtime: BlockingRuntime
@@ -145,7 +145,7 @@ class Begun:
 
 
 def prepared(workload: Workload, wrap: Wrap = lambda system: system) -> tuple[Tree, World]:
-    """What stands where a workload begins, shut down in order, and what it promises."""
+    """Run a workload's setup and shut down. Return the files and the expected state."""
     world = _fresh_world()
     if not workload.before:
         return {}, World()

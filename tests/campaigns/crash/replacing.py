@@ -1,4 +1,4 @@
-"""``cursus replace`` under the model of a crash.
+"""Record the file operations of ``cursus replace``, so ``test_replace.py`` can simulate crashes.
 
 The command runs on real files. Each of its operations is repeated on a file system in memory, whose
 trace gives the states that a power cut could leave.

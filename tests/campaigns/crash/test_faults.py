@@ -1,4 +1,4 @@
-"""Errors of the disk in every workload: a part of them here, all in ``make crash FAULTS=8``."""
+"""Inject disk errors into every workload. This is a sample; ``make crash FAULTS=8`` runs all."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_every_effect_fails_in_every_way() -> None:
 
 
 def caught(mutant: Mutant) -> Report:
-    """Faults until one breaks a law: those that pass first, fsyncs among them, in random order."""
+    """Inject faults until one violates an invariant. Try transient faults and fsyncs first."""
     with mutant.patched():
         examination = FaultExamination(WORKLOADS[mutant.workload](), wrap=mutant.wrap, inside=True)
         found = list(faults(examination.effects))

@@ -1,4 +1,4 @@
-"""Crash states of every workload against the laws: a sample here, all of them in ``make crash``."""
+"""Check the invariants on a sample of each workload's crash states. ``make crash`` checks all."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from campaigns.crash.dice import mixed
+from campaigns.crash.dice import random_workload
 from campaigns.crash.harness import Examination, Report
 from campaigns.crash.model import State, crash_states
 from campaigns.crash.recording import Recording, record
@@ -64,7 +64,7 @@ def test_no_state_of_a_workload_breaks_a_law(name: str, size) -> None:
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_state_of_a_random_workload_breaks_a_law(seed: int, size) -> None:
-    assert examined(record(mixed(seed)), MIXED_QUOTA, size(5, 1), seed).verdicts
+    assert examined(record(random_workload(seed)), MIXED_QUOTA, size(5, 1), seed).verdicts
 
 
 @pytest.mark.sample(every=2)

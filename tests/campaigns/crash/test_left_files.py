@@ -1,4 +1,4 @@
-"""What each workload leaves on the disk after a clean end is what was recorded once.
+"""After a clean shutdown, each workload must leave the files listed in ``left_files.txt``.
 
 Most of the list is that of the engine of threads and locks. Two differences are meant:
 
@@ -18,16 +18,16 @@ from campaigns.crash.left_files import RECORDED, left_by, workloads
 from campaigns.crash.recording import SETTINGS, Workload
 
 
-def told(data: bytes) -> str:
-    """As a line of the list describes a file of mode 0600."""
+def describe_file(data: bytes) -> str:
+    """Describe a file with this content and mode 0600, as ``left_files.txt`` does."""
     return f"600 {len(data)} {hashlib.sha256(data).hexdigest()[:32]}"
 
 
-EMPTY_LOG = told(b"")
-OF_EMPTY_LOGS = {told(b"0\n"), told(bytes(SETTINGS.log.log_index_size_bytes))}
+EMPTY_LOG = describe_file(b"")
+OF_EMPTY_LOGS = {describe_file(b"0\n"), describe_file(bytes(SETTINGS.log.log_index_size_bytes))}
 LOWERED = {
-    f"queued orders/partition_0.hwm {told(b'12' + bytes([10]))}": (
-        f"queued orders/partition_0.hwm {told(b'6' + bytes([10]))}"
+    f"queued orders/partition_0.hwm {describe_file(b'12' + bytes([10]))}": (
+        f"queued orders/partition_0.hwm {describe_file(b'6' + bytes([10]))}"
     )
 }
 

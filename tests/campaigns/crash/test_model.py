@@ -1,4 +1,4 @@
-"""The model of a crash, on traces small enough to list every state that may be left."""
+"""Test the crash model on traces that are small enough to list every possible state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The harness against engines that are broken on purpose: every one has to be caught."""
+"""The crash harness must detect every mutant, which is an engine with a deliberate bug."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from campaigns.crash.workloads import WORKLOADS
 
 
 def caught(mutant: Mutant) -> Report:
-    """Examine states in random order until one breaks a law."""
+    """Examine states in random order until one breaks an invariant."""
     with mutant.patched():
         recording = record(WORKLOADS[mutant.workload](), mutant.wrap)
         examination = Examination(recording, wrap=mutant.wrap, real_remedies=0, stop_at=1)

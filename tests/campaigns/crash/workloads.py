@@ -1,4 +1,7 @@
-"""The workloads that are crashed into, one for each part of the engine.
+"""The named workloads of the crash campaign, one for each part of the engine.
+
+A workload is a list of operations (``operations.py``). The harness simulates a crash after each of
+its disk operations.
 
 They are small, so that every moment can be visited, and shaped so that the
 interesting things happen: segments of 600 bytes roll, groups come back under a

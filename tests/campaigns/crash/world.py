@@ -1,4 +1,4 @@
-"""What a workload has been told, kept by the test itself.
+"""A model of the data that the engine has acknowledged, which the crash harness expects back.
 
 A :class:`World` is the state that clients know of: topics, records, groups,
 offsets, transactions, aggregates. Each operation of a workload says, without
@@ -158,8 +158,8 @@ class World:
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
-    """A world as a start recovered it: logs are what was read back, record by record."""
+class RecoveredWorld:
+    """The data that was read back from the engine after a restart."""
 
     topics: dict[str, Topic]
     logs: dict[tuple[str, int], tuple[int, int, dict[int, Fact]]]
@@ -171,8 +171,8 @@ class Seen:
     snapshots: dict[tuple[str, int], dict[bytes, tuple[int, bytes]]]
 
 
-def difference(world: World, seen: Seen) -> str | None:
-    """The first thing in which ``seen`` is not ``world``, in words; ``None`` when it is."""
+def difference(world: World, seen: RecoveredWorld) -> str | None:
+    """Describe the first difference between ``world`` and ``seen``, or return ``None``."""
     for name in ("topics", "groups", "epochs", "transactions", "versions", "snapshots"):
         expected, found = getattr(world, name), getattr(seen, name)
         if expected != found:

@@ -1,4 +1,6 @@
-"""Applications with the real client, beside a broker that is killed and started again.
+"""Simulate producers and consumers that use the real client while the broker is restarted.
+
+``test_applications.py`` calls :func:`simulate` for each seed.
 
 Everything runs on one loop in virtual time: the broker on its disk in memory, the client of
 ``cursus.client`` over connections in memory that break at any byte. A killed broker leaves its
@@ -90,7 +92,7 @@ class Broker:
         await asyncio.sleep(self.universe.rng.expovariate(3000))
         if not self.listens:
             raise ConnectionRefusedError(111, "nobody listens")
-        near = Near(make_link())
+        near = ClientEndpoint(make_link())
         link = near.link = Link(
             self.universe.loop, self.universe.rng, Connection(self._server), near.receive
         )
@@ -98,7 +100,7 @@ class Broker:
         near.protocol.connection_made(near)
 
 
-class Near(asyncio.Transport):
+class ClientEndpoint(asyncio.Transport):
     """The client's end of a connection in memory."""
 
     def __init__(self, protocol: ClientLink) -> None:

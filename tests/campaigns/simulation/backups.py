@@ -1,4 +1,7 @@
-"""One seed of backups: cuts at random moments under the bank, and a start on each copy.
+"""Simulate backups at random times under the load of ``bank.py``, and start on each backup.
+
+``campaign.py --backups`` and ``test_backups.py`` call :func:`simulate_backups`. The *cut* of a
+backup is the consistent point in time that it captures.
 
 Meanwhile, retention and compaction remove segments, and topics are created, grown, truncated and
 deleted. The copy is slow, so that all of this also happens between its cut and its last file.
@@ -38,7 +41,7 @@ Shape = dict[str, tuple[int, int]]
 
 
 @dataclass
-class Taken:
+class TakenBackup:
     """A backup, and what was known when it began. ``shapes`` is a range of ``Backups.shapes``."""
 
     book: Book
@@ -48,7 +51,7 @@ class Taken:
 
 
 class Backups(Bank):
-    """See the module."""
+    """The bank simulation, with concurrent backups and topic changes."""
 
     settings = replace(
         STORAGE,
@@ -122,7 +125,7 @@ class Backups(Bank):
 
     # -- a backup --------------------------------------------------------------------------
 
-    async def _back_up(self, storage: Storage) -> Taken:
+    async def _back_up(self, storage: Storage) -> TakenBackup:
         await asyncio.sleep(self.rng.uniform(0.03, 0.2))
         descriptors = self.rng.choice([0, 100, 100, 100])
         while True:
@@ -130,7 +133,7 @@ class Backups(Bank):
             cut = Cut(storage.machine.files, ROOT, descriptors)
             try:
                 await storage.cut(cut)
-                taken = Taken(book, ends, slice(first, len(self.shapes) + 1))
+                taken = TakenBackup(book, ends, slice(first, len(self.shapes) + 1))
                 taken.tree = await self._copy(cut)
                 return taken
             except CutLostError:
@@ -162,7 +165,7 @@ class Backups(Bank):
 
     # -- the audit -------------------------------------------------------------------------
 
-    async def _audit(self, taken: Taken) -> Served:
+    async def _audit(self, taken: TakenBackup) -> Served:
         machine, counts = self.machine, self.report.counts
         problem = validate_backup(MemoryEvidence(taken.tree)).problem
         law("valid", problem is None, str(problem))

@@ -1,4 +1,7 @@
-"""One seed of the bank: the real client and the whole broker on one loop, in virtual time.
+"""Simulate a bank on the real client and the whole broker, on one loop in virtual time.
+
+The bank (``bank_clients.py``) tests transactions and event streams. ``campaign.py --bank`` and
+``test_bank.py`` call :func:`simulate_bank` for each seed.
 
 Connections break at any byte, so requests and answers get lost. The broker is killed, its disk
 fails, and the power goes at any operation of the disk, also during a start. The applications live
@@ -24,7 +27,7 @@ from unittest.mock import patch
 from campaigns.crash.harness import write_tree
 from campaigns.crash.memory import ROOT, MemoryFileSystem, Tree
 from campaigns.crash.operations import INTERNAL_TAIL
-from campaigns.simulation.applications import Near
+from campaigns.simulation.applications import ClientEndpoint
 from campaigns.simulation.bank_audit import Book, Served, check_with_sql, served
 from campaigns.simulation.bank_clients import Staff, open_bank
 from campaigns.simulation.ledger import BrokenLawError, law
@@ -167,14 +170,14 @@ class Machine:
         self, _a: Address, make_link: Callable[[], ClientLink], _s: float
     ) -> None:
         """Connect the audit, which runs before the applications are admitted."""
-        near, universe = Near(make_link()), self.universe
+        near, universe = ClientEndpoint(make_link()), self.universe
         near.link = Link(universe.loop, universe.rng, Connection(self._server), near.receive)
         self.links.append(near.link)
         near.protocol.connection_made(near)
 
 
 class Bank:
-    """See the module."""
+    """One seeded run of the bank: its applications, the broker's restarts, and the audits."""
 
     settings = STORAGE
 

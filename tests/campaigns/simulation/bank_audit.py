@@ -1,4 +1,6 @@
-"""Compare what the bank's applications were told with what a broker serves, and with SQL.
+"""Audit the bank: compare the responses to its clients with the broker's data and with SQL.
+
+The bank simulation and the tests with real processes check these invariants:
 
 *there*      what was acknowledged or read is there, and what was refused is not
 *once*       no order and no entry of the ledger is there twice
@@ -47,7 +49,7 @@ _OFFSETS = """
 
 @dataclass
 class Served:
-    """What a broker serves while nobody writes."""
+    """The committed data that a broker serves while no client writes."""
 
     orders: list[Record]
     entries: list[Record]

@@ -1,4 +1,4 @@
-"""The applications of a bank, written with the real client. They note what the client tells them.
+"""The applications of the simulated bank. They use the real client, and record each outcome.
 
 ::
 

@@ -1,6 +1,8 @@
-"""One seed of the whole broker: clients on the network, accidents, starts.
+"""Simulate the whole broker with network clients, injected faults and restarts.
 
-Besides the laws of ``ledger`` and ``run``, these must hold:
+``campaign.py`` and ``test_broker.py`` call :func:`simulate_broker` for each seed.
+
+Besides the invariants of ``ledger`` and ``run``, these must hold:
 
 *owner*     in each generation, a partition has one owner, and only this member can commit for it
 *session*   a silent member is removed after its session has ended, and not earlier

@@ -8,7 +8,8 @@
     python -m campaigns.simulation.campaign --backups      backups at random moments under the bank
 
 For each violation, the program prints the seed and the last requests. At the end, it prints how
-often each request, accident and refused start occurred. The exit code is 0 if no law was violated.
+often each request, accident and refused start occurred. The exit code is 0 if no invariant was
+violated.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ from campaigns.simulation.run import Report, simulate
 LAST = 30
 
 
-def told(report: Report) -> str:
-    """A violation, and how it came about."""
+def format_violation(report: Report) -> str:
+    """Format the violation in a report, with the requests that led to it."""
     history = "\n    ".join(report.history[-LAST:])
     return f"seed {report.seed}: {report.violation}\n    {history}"
 
@@ -59,7 +60,7 @@ def main(argv: list[str] | None = None) -> int:
             requests += report.requests
             if report.violation is not None:
                 violations += 1
-                print(told(report), flush=True)
+                print(format_violation(report), flush=True)
             if given.minutes and time.monotonic() - begun > 60 * given.minutes:
                 count = report.seed - first + 1
                 break

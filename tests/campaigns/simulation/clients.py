@@ -1,7 +1,8 @@
-"""Clients of a broker's storage, as a server would use it for them.
+"""Simulated clients that call the storage engine directly, as the server would.
 
-Each is a coroutine with one kind of work. It asks, waits for the answer, and writes into the
-ledger what it was told. An error may leave the outcome open; a refusal changes nothing.
+``run.py`` starts them. Each is a coroutine that sends one kind of request, waits for the result and
+records it in the ledger (``ledger.py``). After an error the outcome may be unknown; a refused
+request has changed nothing.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 from campaigns.crash.workloads import state_of
-from campaigns.simulation.ledger import Deal, GroupLife, Ledger, TopicLife, law
+from campaigns.simulation.ledger import GroupEpoch, Ledger, TopicEpoch, TrackedTransaction, law
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
 from cursus.findings import FormatError
@@ -60,11 +61,11 @@ class Refused(Exception):
 
 
 class Unknown(Exception):
-    """A request failed: what came of it is known after a restart."""
+    """A request failed, and its outcome is unknown until the next restart."""
 
 
 class Clients:
-    """All clients of one life of the machine. ``broken``: the disk has failed in it."""
+    """All clients between one startup and the next. ``broken`` is set if the disk has failed."""
 
     def __init__(
         self,
@@ -120,7 +121,7 @@ class Clients:
             except StoreError as error:
                 law("answer", error.code == "storage_closed", f"{error.code}: {error}")
 
-    def _topic(self, *names: str, ending: bool = False) -> TopicLife | None:
+    def _topic(self, *names: str, ending: bool = False) -> TopicEpoch | None:
         known = [self.ledger.topics[name] for name in names if name in self.ledger.topics]
         usable = [life for life in known if ending or not life.ending]
         return self.rng.choice(usable) if usable else None
@@ -183,7 +184,7 @@ class Clients:
         if any(isinstance(answer, range) for answer in (first, *more)):
             known[partition] = state + 1
 
-    def there_now(self, life: TopicLife, partition: int, number: int) -> None:
+    def there_now(self, life: TopicEpoch, partition: int, number: int) -> None:
         """Who is told that something was sent before can rely on it from now on."""
         life.promised.add((partition, number))
 
@@ -258,7 +259,7 @@ class Clients:
             text = f"group {name} begins at epoch {epoch}, which it had"
             law("back", epoch > self.ledger.epochs.get(name, 0), text)
             self.ledger.epochs[name] = epoch
-            self.ledger.groups[name] = GroupLife(name, epoch)
+            self.ledger.groups[name] = GroupEpoch(name, epoch)
             self.ledger.registering.discard(name)
         elif group is not None and not group.ending and self.rng.random() < 0.3:
             group.ending = True
@@ -284,7 +285,7 @@ class Clients:
             except Refused:
                 self.ledger.creating.discard(name)
                 raise
-            self.ledger.topics[name] = TopicLife(name, 1)
+            self.ledger.topics[name] = TopicEpoch(name, 1)
             self.ledger.creating.discard(name)
         elif life.ending:
             return
@@ -295,7 +296,7 @@ class Clients:
         else:
             await self._end(life, self.rng.choice(["delete", "truncate"]))
 
-    async def _end(self, life: TopicLife, how: str) -> None:
+    async def _end(self, life: TopicEpoch, how: str) -> None:
         lifecycle, name = self.storage.lifecycle, life.name
         life.ending = how
         try:
@@ -323,7 +324,7 @@ class Clients:
         if known is not None and known.state == "committing":
             await self.ask("finish", transactions.finish(name))
             return
-        deal = Deal(name, epoch)
+        deal = TrackedTransaction(name, epoch)
         places = [("plain", 0), (self.rng.choice(["plain", "plain", *CHURN]), 1)]
         for topic, partition in places:
             life = self.ledger.topics.get(topic)
@@ -368,7 +369,7 @@ class Clients:
         await self.ask("finish", transactions.finish(name))
         deal.finished = True
 
-    def _staged_offset(self, group: GroupLife) -> list[tj.StagedOffset]:
+    def _staged_offset(self, group: GroupEpoch) -> list[tj.StagedOffset]:
         offset = self.ledger.next()
         group.ask(0, offset)
         return [

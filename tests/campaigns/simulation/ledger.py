@@ -1,4 +1,4 @@
-"""What clients were told, and the laws that follow from it.
+"""Record the responses that the simulated clients get, and check these invariants on them:
 
 *there*     what was acknowledged is there, once, in order
 *back*      nobody ever sees a value that goes back
@@ -21,17 +21,17 @@ from cursus.layout import MAX_OFFSET
 
 
 class BrokenLawError(AssertionError):
-    """The engine has broken a law; the message names it."""
+    """The engine has violated the invariant that the message names."""
 
 
 def law(name: str, holds: bool, text: str) -> None:
-    """Raise unless a law holds."""
+    """Raise an error that names the invariant, unless ``holds`` is true."""
     if not holds:
         raise BrokenLawError(f"{name}: {text}")
 
 
 @dataclass
-class TopicLife:
+class TopicEpoch:
     """One life of a topic. ``sent``: partition and sender of each number that was sent to it.
 
     ``told``: numbers by their offset, where that was acknowledged; ``seen``: where it was
@@ -53,9 +53,9 @@ class TopicLife:
     answered: dict[int, int] = field(default_factory=dict)
     shown: set[int] = field(default_factory=set)
 
-    def next(self) -> TopicLife:
+    def next(self) -> TopicEpoch:
         """The life after a truncation; what was sent in between may be in it."""
-        return TopicLife(
+        return TopicEpoch(
             self.name,
             self.partitions,
             self.thins,
@@ -104,7 +104,7 @@ class TopicLife:
 
 
 @dataclass
-class GroupLife:
+class GroupEpoch:
     """One life of a group: offsets that were acknowledged, asked for and seen, by partition."""
 
     name: str
@@ -137,16 +137,16 @@ class GroupLife:
 
 
 @dataclass
-class Deal:
+class TrackedTransaction:
     """A transaction: what it stages, by topic and partition, and how far it came."""
 
     name: str
     epoch: int
-    staged: dict[tuple[str, int], tuple[int, TopicLife]] = field(default_factory=dict)
+    staged: dict[tuple[str, int], tuple[int, TopicEpoch]] = field(default_factory=dict)
     asked: bool = False
     decided: bool = False
 
-    def look(self, lives: Mapping[str, TopicLife]) -> None:
+    def look(self, lives: Mapping[str, TopicEpoch]) -> None:
         """After a start: it is there as a whole, or not at all. Topics that are gone are not."""
         there = [
             number in life.shown
@@ -168,16 +168,16 @@ class Ledger:
     were sent to a topic name and not acknowledged. They can arrive in a new topic with this name.
     """
 
-    topics: dict[str, TopicLife] = field(default_factory=dict)
+    topics: dict[str, TopicEpoch] = field(default_factory=dict)
     creating: set[str] = field(default_factory=set)
-    leftover: dict[str, TopicLife] = field(default_factory=dict)
+    leftover: dict[str, TopicEpoch] = field(default_factory=dict)
     late: defaultdict[str, dict[int, tuple[int, str]]] = field(
         default_factory=lambda: defaultdict(dict)
     )
-    groups: dict[str, GroupLife] = field(default_factory=dict)
+    groups: dict[str, GroupEpoch] = field(default_factory=dict)
     epochs: dict[str, int] = field(default_factory=dict)
     registering: set[str] = field(default_factory=set)
-    deals: list[Deal] = field(default_factory=list)
+    deals: list[TrackedTransaction] = field(default_factory=list)
     versions: dict[bytes, int] = field(default_factory=dict)
     snapshots: dict[bytes, int] = field(default_factory=dict)
     numbers: count[int] = field(default_factory=lambda: count(1))

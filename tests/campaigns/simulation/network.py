@@ -1,4 +1,4 @@
-"""Connections in memory: bytes take their time, arrive in pieces, and connections break.
+"""In-memory connections for the simulations, which delay and split data and can break.
 
 Both ends are on the loop of the simulation. The broker's end is a transport as asyncio has
 it: it pauses the broker when the client does not read, and drops what a broken connection
@@ -17,7 +17,7 @@ from typing import Any
 _TAKEN = 8192
 
 
-class _Way:
+class _Direction:
     """One direction: pieces in order, each after its own delay."""
 
     def __init__(
@@ -64,8 +64,8 @@ class Link(asyncio.Transport):
         self._loop = loop
         self._protocol = protocol
         self._receive = receive
-        self._up = _Way(loop, rng, self._at_broker)
-        self._down = _Way(loop, rng, self._at_client)
+        self._up = _Direction(loop, rng, self._at_broker)
+        self._down = _Direction(loop, rng, self._at_client)
         self._waiting: deque[bytes] = deque()
         self._reading = True
         self._paused = False

@@ -1,6 +1,7 @@
-"""Planted bugs: engines that break one rule of the event loop. A law has to find each of them.
+"""Mutants of the storage engine, with which ``test_simulation.py`` tests the simulation.
 
-Each is made from outside, by a method that is replaced for the time of the test.
+A mutant is a deliberate bug, made by patching a method for the duration of a test. Each of these
+breaks one rule of ordering or durability, and an invariant must detect it.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ from cursus.storage.metadata.aggregate_store import AggregateFiles
 
 
 @dataclass(frozen=True, slots=True)
-class Planted:
-    """``broken``: what the engine does wrong. ``replaced``: owner, name, and what stands there."""
+class Mutant:
+    """A deliberate bug. ``broken`` describes it; ``replaced`` has (owner, name, replacement)."""
 
     broken: str
     replaced: tuple[tuple[Any, str, Any], ...]
@@ -42,22 +43,22 @@ class Planted:
         return stack
 
 
-def _bug(broken: str, owner: Any, name: str, replacement: Callable[..., Any]) -> Planted:
-    return Planted(broken, ((owner, name, replacement),))
+def _bug(broken: str, owner: Any, name: str, replacement: Callable[..., Any]) -> Mutant:
+    return Mutant(broken, ((owner, name, replacement),))
 
 
 def _nothing(*_: Any, **__: Any) -> None:
-    """Instead of a step that is due."""
+    """Replace a required step with a no-op."""
 
 
 async def _nothing_yet(*_: Any, **__: Any) -> None:
-    """Instead of something that has to be waited for."""
+    """Replace a required wait with a no-op."""
 
 
 # -- the queue of a log --------------------------------------------------------------------
 
 
-def _told_at_once(queue: LogQueue[Any], _end: int, told: Any) -> None:
+def _acknowledge_at_once(queue: LogQueue[Any], _end: int, told: Any) -> None:
     queue._loop.call_soon(told, None)
 
 
@@ -92,7 +93,7 @@ def _go_on_after_failure(queue: LogQueue[Any], error: BaseException) -> None:
 
 
 def _fail_quietly(queue: LogQueue[Any], error: BaseException) -> None:
-    """Who waits is told that everything is well."""
+    """Report success to the waiters of a failed write."""
     waiting = queue._waiting
     queue._waiting = deque()
     _FAIL(queue, error)
@@ -184,9 +185,9 @@ from cursus.formats.metadata.journal import Transaction  # noqa: E402
 
 _PARTITIONS = Transaction.partitions
 
-PLANTED: Final = {
+MUTANTS: Final = {
     "answer-before-fsync": _bug(
-        "an answer before the fsync", LogQueue, "when_durable", _told_at_once
+        "an answer before the fsync", LogQueue, "when_durable", _acknowledge_at_once
     ),
     "answers-out-of-order": _bug("answers out of order", LogQueue, "_advance", _last_first),
     "tentative-shown": _bug(
@@ -207,7 +208,7 @@ PLANTED: Final = {
     "queue-goes-on": _bug(
         "a queued job that runs after a failure", LogQueue, "_fail", _go_on_after_failure
     ),
-    "topic-gone-under-commit": Planted(
+    "topic-gone-under-commit": Mutant(
         "a topic deleted under a waiting commit",
         ((Lifecycle, "refuse_if_referenced", _nothing),),
     ),

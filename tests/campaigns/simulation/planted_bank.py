@@ -1,11 +1,14 @@
-"""Planted bugs in transactions and aggregates, each with a seed of the bank that finds it."""
+"""Mutants with a deliberate bug in transactions or aggregates, for ``test_bank.py``.
+
+Each comes with a seed of the bank simulation that detects it.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from campaigns.simulation.planted import Planted
+from campaigns.simulation.planted import Mutant
 from cursus.broker.coordinator import transaction_state as engine
 from cursus.broker.coordinator.group_membership import Membership
 from cursus.broker.coordinator.transaction_coordinator import Coordinator, Owner
@@ -18,10 +21,10 @@ _added = engine._added
 _check = PartitionAggregates.check
 
 
-class Found(NamedTuple):
-    """A bug, a seed that finds it, and the law that it breaks there."""
+class MutantCase(NamedTuple):
+    """A mutant, a seed that detects it, and the invariant that it violates with this seed."""
 
-    bug: Planted
+    bug: Mutant
     seed: int
     law: str
 
@@ -67,19 +70,23 @@ async def _go_on(self: Transaction, _attempts: Any) -> None:
     self._forget_answers()
 
 
-def _found(broken: str, owner: Any, name: str, replacement: Any, seed: int, law: str) -> Found:
-    return Found(Planted(broken, ((owner, name, replacement),)), seed, law)
+def _mutant_case(
+    broken: str, owner: Any, name: str, replacement: Any, seed: int, law: str
+) -> MutantCase:
+    return MutantCase(Mutant(broken, ((owner, name, replacement),)), seed, law)
 
 
-PLANTED: Final = (
-    _found("stages before the disk", transactions, "_durably", _at_once, 4, "once"),
-    _found("lets a fenced producer commit", Coordinator, "owned", _any_epoch, 1, "fenced"),
-    _found("lets a former member commit", Membership, "require_owner", _anybody, 2, "once"),
-    _found("commits without the offsets", engine, "staged_offsets", _no_offsets, 1, "offsets"),
-    _found("skips a partition", engine, "_added", _without_the_first_partition, 0, "there"),
-    _found("never times out", Coordinator, "abort_overdue", _nothing, 9, "time-out"),
-    _found("accepts two writers", PartitionAggregates, "check", _durable_version, 0, "there"),
-    _found("appends before the disk", events, "AfterDisk", _event_at_once, 0, "answer"),
-    _found("client skips aborted records", Consumer, "rewind", _nothing, 2, "offsets"),
-    _found("client trusts lost steps", Transaction, "_start_over", _go_on, 20, "whole"),
+MUTANTS: Final = (
+    _mutant_case("stages before the disk", transactions, "_durably", _at_once, 4, "once"),
+    _mutant_case("lets a fenced producer commit", Coordinator, "owned", _any_epoch, 1, "fenced"),
+    _mutant_case("lets a former member commit", Membership, "require_owner", _anybody, 2, "once"),
+    _mutant_case(
+        "commits without the offsets", engine, "staged_offsets", _no_offsets, 1, "offsets"
+    ),
+    _mutant_case("skips a partition", engine, "_added", _without_the_first_partition, 0, "there"),
+    _mutant_case("never times out", Coordinator, "abort_overdue", _nothing, 9, "time-out"),
+    _mutant_case("accepts two writers", PartitionAggregates, "check", _durable_version, 0, "there"),
+    _mutant_case("appends before the disk", events, "AfterDisk", _event_at_once, 0, "answer"),
+    _mutant_case("client skips aborted records", Consumer, "rewind", _nothing, 2, "offsets"),
+    _mutant_case("client trusts lost steps", Transaction, "_start_over", _go_on, 20, "whole"),
 )

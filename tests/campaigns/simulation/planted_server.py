@@ -1,6 +1,7 @@
-"""Planted bugs: servers that break one promise to their clients. The simulation finds each.
+"""Mutants of the server, with which ``test_broker.py`` tests the broker simulation.
 
-Each is made from outside, by a function that is replaced for the time of the test.
+A mutant is a deliberate bug, made by patching a function for the duration of a test. Each of these
+breaks one guarantee to clients, and the simulation must detect it.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from campaigns.simulation.planted import Planted
+from campaigns.simulation.planted import Mutant
 from cursus.broker.coordinator import group_membership
 from cursus.broker.coordinator.group_membership import Members, Membership
 from cursus.broker.coordinator.group_offsets import Groups
@@ -152,27 +153,27 @@ async def _counted_early(self: Lifecycle, group: str, topic: str) -> bool:
     return await _register_group(self, group, topic, self._topics.definition(topic).partitions)
 
 
-PLANTED: Final = (
-    Planted("answers before the disk", ((Connection, "_wait_for_disk", _at_once),)),
-    Planted("answers in any order", ((Connection, "_flush", _any_order),)),
-    Planted("forgets who waits behind an answer", ((Connection, "_flush", _forgotten),)),
-    Planted("names the wrong offset", ((publish, "_answer", _one_further),)),
-    Planted("appends repetitions", ((Partition, "accept", _not_idempotent),)),
-    Planted("keeps the generation", ((Members, "deal", _same_generation),)),
-    Planted("gives a partition to everybody", ((group_membership, "shares", _everybody),)),
-    Planted("gives a border to two", ((group_membership, "shares", _overlapping),)),
-    Planted("lets anybody commit", ((Membership, "require_owner", _anybody),)),
-    Planted("never makes room", ((Admission, "judged", _never_released),)),
-    Planted("mixes groups up", ((Groups, "get", _any_group),)),
-    Planted("streams a record twice", ((stream, "fetch_page", _once_more),)),
-    Planted("streams another partition", ((stream, "find", _first_of_topic),)),
-    Planted("does not write commits", ((Groups, "commit", _not_written),)),
-    Planted("mixes partitions up", ((Groups, "commit", _first_partition),)),
-    Planted("shows commits too early", ((Groups, "commit", _shown_at_once),)),
-    Planted("skips a record in a stream", ((stream, "fetch_page", _one_less),)),
-    Planted("keeps ended streams", ((stream.Stream, "release", _nothing),)),
-    Planted("keeps silent members", ((Membership, "expire", _nothing),)),
-    Planted("ignores heartbeats", ((Membership, "heartbeat", Membership.member),)),
-    Planted("waits for the wrong log", ((Groups, "_snapshot", _in_the_new_log),)),
-    Planted("registers for a deleted topic", ((Lifecycle, "register_group", _counted_early),)),
+MUTANTS: Final = (
+    Mutant("answers before the disk", ((Connection, "_wait_for_disk", _at_once),)),
+    Mutant("answers in any order", ((Connection, "_flush", _any_order),)),
+    Mutant("forgets who waits behind an answer", ((Connection, "_flush", _forgotten),)),
+    Mutant("names the wrong offset", ((publish, "_answer", _one_further),)),
+    Mutant("appends repetitions", ((Partition, "accept", _not_idempotent),)),
+    Mutant("keeps the generation", ((Members, "deal", _same_generation),)),
+    Mutant("gives a partition to everybody", ((group_membership, "shares", _everybody),)),
+    Mutant("gives a border to two", ((group_membership, "shares", _overlapping),)),
+    Mutant("lets anybody commit", ((Membership, "require_owner", _anybody),)),
+    Mutant("never makes room", ((Admission, "judged", _never_released),)),
+    Mutant("mixes groups up", ((Groups, "get", _any_group),)),
+    Mutant("streams a record twice", ((stream, "fetch_page", _once_more),)),
+    Mutant("streams another partition", ((stream, "find", _first_of_topic),)),
+    Mutant("does not write commits", ((Groups, "commit", _not_written),)),
+    Mutant("mixes partitions up", ((Groups, "commit", _first_partition),)),
+    Mutant("shows commits too early", ((Groups, "commit", _shown_at_once),)),
+    Mutant("skips a record in a stream", ((stream, "fetch_page", _one_less),)),
+    Mutant("keeps ended streams", ((stream.Stream, "release", _nothing),)),
+    Mutant("keeps silent members", ((Membership, "expire", _nothing),)),
+    Mutant("ignores heartbeats", ((Membership, "heartbeat", Membership.member),)),
+    Mutant("waits for the wrong log", ((Groups, "_snapshot", _in_the_new_log),)),
+    Mutant("registers for a deleted topic", ((Lifecycle, "register_group", _counted_early),)),
 )

@@ -1,9 +1,12 @@
-"""One seed: clients on a broker's storage, accidents, starts, and the clients go on.
+"""Simulate clients of the storage engine through injected faults and restarts.
+
+``campaign.py --engine`` and ``test_simulation.py`` call :func:`simulate` for each seed. A *life* of
+the machine lasts from one startup to the next.
 
 A life of the machine ends in one of three ways. The power goes at some operation of the disk;
 the process is killed, and the kernel keeps what it has; or storage is closed in order while
 everybody still asks. The project's own start then judges what is left, and the ledger is held
-against what it recovers. Besides the four laws of ``ledger``, these must hold:
+against what it recovers. Besides the four invariants of ``ledger``, these must hold:
 
 *order*     requests are answered in the order of their records in the log
 *answer*    every request gets an answer, every refusal has a reason, and every shutdown completes
@@ -26,7 +29,7 @@ from campaigns.crash.memory import ROOT, Tree
 from campaigns.crash.operations import INTERNAL_TAIL, NO_MANIFEST, OUT_OF_RANGE, UNDECLARED
 from campaigns.crash.recording import SETTINGS
 from campaigns.simulation.clients import CHURN, PATIENCE, TOPICS, Clients
-from campaigns.simulation.ledger import BrokenLawError, GroupLife, Ledger, TopicLife, law
+from campaigns.simulation.ledger import BrokenLawError, GroupEpoch, Ledger, TopicEpoch, law
 from campaigns.simulation.universe import Accidents, Universe
 from cursus.broker.runtime import Diagnostics, Runtime
 from cursus.broker.settings import UpkeepSettings
@@ -63,7 +66,7 @@ class Report:
 
 
 class Simulation:
-    """See the module."""
+    """One seeded run, in which the engine is repeatedly started, loaded and stopped."""
 
     requests, longest = REQUESTS, LONGEST
 
@@ -185,7 +188,7 @@ class Simulation:
                 if name not in storage.topics.definitions:
                     await clients.ask("create", storage.lifecycle.create_topic(name, given))
                 thins = name in {"keyed", "short"}
-                self.ledger.topics[name] = TopicLife(name, given["partitions"], thins)
+                self.ledger.topics[name] = TopicEpoch(name, given["partitions"], thins)
                 self.ledger.creating.discard(name)
 
     # -- after a start ---------------------------------------------------------------------
@@ -210,7 +213,7 @@ class Simulation:
         ledger, declared = self.ledger, storage.topics.definitions
         for name, life in ledger.leftover.items():
             if name in declared and name not in ledger.topics:
-                new = TopicLife(name, life.partitions, sent=life.sent)
+                new = TopicEpoch(name, life.partitions, sent=life.sent)
                 ledger.topics[name] = new if name in ledger.creating else life
         for name in CHURN:
             life, epoch = ledger.topics.get(name), 1
@@ -220,7 +223,7 @@ class Simulation:
                 text = f"topic {name} was deleted, and is there"
                 law("dead", name not in declared or name in ledger.creating, text)
                 if name in declared:
-                    ledger.topics[name] = TopicLife(
+                    ledger.topics[name] = TopicEpoch(
                         name, declared[name].partitions, sent=ledger.late[name]
                     )
             elif life.ending == "delete" and name not in declared:
@@ -250,7 +253,7 @@ class Simulation:
                 text = f"group {name} was deleted, and is there at epoch {state.epoch}"
                 law("dead", name in ledger.registering, text)
                 law("back", state.epoch > ledger.epochs.get(name, 0), text)
-                ledger.groups[name] = GroupLife(name, state.epoch)
+                ledger.groups[name] = GroupEpoch(name, state.epoch)
             ledger.epochs[name] = state.epoch
         ledger.registering.clear()
 

@@ -1,4 +1,4 @@
-"""Seeds of applications with the real client."""
+"""Check that the real client reports true outcomes while connections and the broker fail."""
 
 from __future__ import annotations
 

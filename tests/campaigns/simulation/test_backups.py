@@ -1,4 +1,7 @@
-"""Backups under the bank: seeds, planted bugs, and real processes. More: ``make simulate``."""
+"""Test backups under load: in the simulation, with mutants, and with real processes.
+
+``make simulate`` runs more seeds.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +20,8 @@ from support.broker_process import BrokerProcess
 from campaigns.simulation.backups import known_before, simulate_backups
 from campaigns.simulation.bank_audit import Book, served
 from campaigns.simulation.bank_clients import open_bank
-from campaigns.simulation.campaign import told
-from campaigns.simulation.planted import Planted
+from campaigns.simulation.campaign import format_violation
+from campaigns.simulation.planted import Mutant
 from campaigns.simulation.test_bank_processes import SETTINGS, Worker, ask
 from cursus.backup import copy_files
 from cursus.backup.staging import back_up
@@ -27,10 +30,10 @@ from cursus.evidence.backup_validation import validate_backup
 from cursus.evidence.directory import LogDirectory
 from cursus.storage.disk.cut import Cut
 
-#: If a change of the code has moved a bug away from its seed, so many other seeds are tried.
-PATIENCE = 100
-#: What has to occur, or the seeds prove nothing about it.
-OCCURS = {
+#: If a change of the code has moved a bug away from its seed, this many other seeds are tried.
+MAX_SEEDS = 100
+#: Events that must occur in the runs; otherwise the seeds do not test them.
+REQUIRED_EVENTS = {
     *("backups with transfers", "backups with retained segments", "cuts lost"),
     *("backups with compacted segments", "topics deleted", "topics truncated", "topics grown"),
 }
@@ -43,27 +46,27 @@ def _sizes_at_the_listing(self, path, change) -> None:
         _before(self, path, change)
 
 
-PLANTED = [
-    (Planted("the cut is not atomic", ((Cut, "before", _sizes_at_the_listing),)), 0),
-    (Planted("copies later index entries", ((copy_files, "log_bytes", lambda *_: None),)), 0),
+MUTANTS = [
+    (Mutant("the cut is not atomic", ((Cut, "before", _sizes_at_the_listing),)), 0),
+    (Mutant("copies later index entries", ((copy_files, "log_bytes", lambda *_: None),)), 0),
 ]
 
 
 def test_each_backup_starts_and_has_what_was_acknowledged(size) -> None:
     counts: Counter[str] = Counter()
-    for seed in range(PATIENCE):
+    for seed in range(MAX_SEEDS):
         report = simulate_backups(seed)
-        assert report.violation is None, told(report)
+        assert report.violation is None, format_violation(report)
         counts += report.counts
-        if seed >= size(3, 30) and set(counts) >= OCCURS:
+        if seed >= size(3, 30) and set(counts) >= REQUIRED_EVENTS:
             break
-    assert set(counts) >= OCCURS
+    assert set(counts) >= REQUIRED_EVENTS
 
 
-@pytest.mark.parametrize(("bug", "seed"), PLANTED, ids=[bug.broken for bug, _ in PLANTED])
-def test_a_planted_bug_is_found(bug: Planted, seed: int) -> None:
+@pytest.mark.parametrize(("bug", "seed"), MUTANTS, ids=[bug.broken for bug, _ in MUTANTS])
+def test_a_planted_bug_is_found(bug: Mutant, seed: int) -> None:
     with bug.planted():
-        violations = (simulate_backups(item).violation for item in [seed, *range(PATIENCE)])
+        violations = (simulate_backups(item).violation for item in [seed, *range(MAX_SEEDS)])
         assert any(text and text.startswith("valid:") for text in violations)
 
 

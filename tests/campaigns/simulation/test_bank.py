@@ -1,4 +1,4 @@
-"""Seeds of the bank, and planted bugs; more seeds in ``make simulate BANK=1``."""
+"""Run the bank simulation on a few seeds and on its mutants. ``make simulate BANK=1`` runs more."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from collections import Counter
 import pytest
 
 from campaigns.simulation.bank import simulate_bank
-from campaigns.simulation.campaign import told
-from campaigns.simulation.planted_bank import PLANTED, Found
+from campaigns.simulation.campaign import format_violation
+from campaigns.simulation.planted_bank import MUTANTS, MutantCase
 
 SEEDS = 10
-#: If a change of the code has moved a bug away from its seed, so many other seeds are tried.
-PATIENCE = 40
-#: What has to occur, or the seeds prove nothing about it.
-OCCURS = {
+#: If a change of the code has moved a bug away from its seed, this many other seeds are tried.
+EXTRA_SEEDS = 40
+#: Events that must occur in the runs; otherwise the seeds do not test them.
+REQUIRED_EVENTS = {
     *("power lost", "killed", "connections cut", "abort", "fence", "time out"),
     *("orders committed", "transfers committed", "snapshots saved"),
     *("OutcomeUnknown", "Fenced", "TransactionAborted", "VersionConflict"),
@@ -23,21 +23,22 @@ OCCURS = {
 
 def test_sums_and_histories_survive(size) -> None:
     counts: Counter[str] = Counter()
-    for seed in range(SEEDS + PATIENCE):
+    for seed in range(SEEDS + EXTRA_SEEDS):
         report = simulate_bank(seed)
-        assert report.violation is None, told(report)
+        assert report.violation is None, format_violation(report)
         counts += report.counts
-        if seed >= size(3, SEEDS) - 1 and set(counts) >= OCCURS:
+        if seed >= size(3, SEEDS) - 1 and set(counts) >= REQUIRED_EVENTS:
             break
-    assert set(counts) >= OCCURS
+    assert set(counts) >= REQUIRED_EVENTS
 
 
 def test_a_seed_repeats_itself() -> None:
+    """The simulation is deterministic. The choice of the seed does not matter."""
     assert simulate_bank(3).trace == simulate_bank(3).trace != ""
 
 
-@pytest.mark.parametrize("found", PLANTED, ids=lambda found: found.bug.broken)
-def test_a_planted_bug_is_found(found: Found) -> None:
+@pytest.mark.parametrize("found", MUTANTS, ids=lambda found: found.bug.broken)
+def test_a_planted_bug_is_found(found: MutantCase) -> None:
     with found.bug.planted():
-        violations = (simulate_bank(seed).violation for seed in [found.seed, *range(PATIENCE)])
+        violations = (simulate_bank(seed).violation for seed in [found.seed, *range(EXTRA_SEEDS)])
         assert any(text and text.startswith(f"{found.law}:") for text in violations)

@@ -1,18 +1,18 @@
-"""Seeds of the whole broker, and servers with a planted bug."""
+"""Run the simulation of the whole broker on a few seeds, and on the mutants of the server."""
 
 from __future__ import annotations
 
 import pytest
 
 from campaigns.simulation.broker import simulate_broker
-from campaigns.simulation.planted import Planted
-from campaigns.simulation.planted_server import PLANTED
+from campaigns.simulation.planted import Mutant
+from campaigns.simulation.planted_server import MUTANTS
 
 SEEDS, PARTS = 24, 6
-#: Seeds within which a planted bug has to be found.
-LIMIT = 200
+#: Seeds within which a mutant has to be found.
+MAX_SEEDS = 200
 #: The seed that shows a rare bug. It is tried first, which only saves time.
-SHOWN_BY = {
+KNOWN_SEEDS = {
     "forgets who waits behind an answer": 2,
     "ignores heartbeats": 1,
     "keeps ended streams": 2,
@@ -34,12 +34,13 @@ def test_every_answer_is_true(part: int) -> None:
 
 
 def test_a_seed_repeats_itself() -> None:
+    """The simulation is deterministic. The choice of the seed does not matter."""
     assert simulate_broker(7).trace == simulate_broker(7).trace
 
 
 @pytest.mark.sample(every=3)
-@pytest.mark.parametrize("bug", PLANTED, ids=lambda bug: bug.broken)
-def test_a_planted_bug_is_found(bug: Planted) -> None:
+@pytest.mark.parametrize("bug", MUTANTS, ids=lambda bug: bug.broken)
+def test_a_planted_bug_is_found(bug: Mutant) -> None:
     with bug.planted():
-        seeds = [SHOWN_BY.get(bug.broken, 0), *range(LIMIT)]
+        seeds = [KNOWN_SEEDS.get(bug.broken, 0), *range(MAX_SEEDS)]
         assert any(simulate_broker(seed).violation for seed in seeds)

@@ -1,6 +1,7 @@
-"""A commit that is carried out at once after its decision, cut off at every operation of the disk.
+"""Crash at every disk operation of a commit that is applied immediately after its decision.
 
-Random seeds cut the power between two states of the journal once in five hundred.
+This needs its own test, because only one random seed in 500 loses power between two states of the
+journal.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Fixed seeds of the simulation, and engines with planted bugs; more in ``make simulate``."""
+"""Run the engine simulation on fixed seeds and on its mutants. ``make simulate`` runs more."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from campaigns.simulation.campaign import told
-from campaigns.simulation.planted import PLANTED
+from campaigns.simulation.campaign import format_violation
+from campaigns.simulation.planted import MUTANTS
 from campaigns.simulation.run import REQUESTS, simulate
 
 #: Fixed seeds, in blocks, so that several processes share them. ``test_broker`` has more, with the
 #: same engine under a whole broker.
-BLOCKS, EACH = 5, 3
-#: A planted bug has to be found within so many seeds.
-PATIENCE = 200
+BLOCKS, SEEDS_PER_BLOCK = 5, 3
+#: A mutant has to be found within this many seeds.
+MAX_SEEDS = 200
 #: Seeds that show a rare bug. They are tried first, which only saves time.
-SHOWN_BY = {
+KNOWN_SEEDS = {
     "close-drops-writes": 15,
     "repeat-answered-early": 1,
     "snapshot-not-synced": 1,
@@ -28,8 +28,8 @@ SHOWN_BY = {
     "topic-gone-under-commit": 5,
     "waiter-lost-at-a-roll": 2,
 }
-#: What has to occur, or the seeds prove nothing about it.
-OCCURS = {
+#: Events that must occur in the runs; otherwise the seeds do not test them.
+REQUIRED_EVENTS = {
     "publish",
     "publish once",
     "publish again",
@@ -64,18 +64,18 @@ OCCURS = {
 @pytest.mark.parametrize("block", range(BLOCKS))
 def test_no_seed_breaks_a_law(block: int) -> None:
     counts = Counter[str]()
-    for seed in range(block * EACH, (block + 1) * EACH):
+    for seed in range(block * SEEDS_PER_BLOCK, (block + 1) * SEEDS_PER_BLOCK):
         report = simulate(seed)
-        assert report.violation is None, told(report)
+        assert report.violation is None, format_violation(report)
         assert report.requests >= REQUESTS
         assert report.counts["power lost"]
         counts += report.counts
-    missing = {name for name in OCCURS if not counts[name]}
+    missing = {name for name in REQUIRED_EVENTS if not counts[name]}
     assert len(missing) < 4, f"{missing} never occurred"
 
 
 def test_a_seed_gives_the_same_trace_in_any_process(size) -> None:
-    """Whatever the order in which Python hashes text."""
+    """The trace does not depend on Python's hash randomisation. Any simulation seed would do."""
     script = "from campaigns.simulation.run import simulate; print(simulate(5).trace)"
     traces = [simulate(5).trace]
     for seed in ("1", "2")[: size(1, 2)]:
@@ -92,9 +92,9 @@ def test_a_seed_gives_the_same_trace_in_any_process(size) -> None:
 
 
 @pytest.mark.sample(every=3)
-@pytest.mark.parametrize("name", PLANTED)
+@pytest.mark.parametrize("name", MUTANTS)
 def test_a_planted_bug_is_found_by_a_law(name: str) -> None:
-    with PLANTED[name].planted():
-        seeds = [SHOWN_BY.get(name, 0), *range(PATIENCE)]
+    with MUTANTS[name].planted():
+        seeds = [KNOWN_SEEDS.get(name, 0), *range(MAX_SEEDS)]
         found = next((seed for seed in seeds if simulate(seed).violation), None)
-    assert found is not None, f"nobody noticed {PLANTED[name].broken}"
+    assert found is not None, f"nobody noticed {MUTANTS[name].broken}"

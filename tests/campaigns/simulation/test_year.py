@@ -1,4 +1,4 @@
-"""A store that is a year old is no larger than a young one, and has kept its promises."""
+"""Over a simulated year, the engine's memory and disk use must stop growing."""
 
 from statistics import mean
 
@@ -7,7 +7,7 @@ import pytest
 from campaigns.simulation.year import Year
 
 #: Steady growth would give a factor of 3.5. The journal shrinks only now and then.
-CHANCE = {"memory": 1.05, "files": 1.1, "bytes": 1.4, "journal": 2.5}
+MAX_GROWTH = {"memory": 1.05, "files": 1.1, "bytes": 1.4, "journal": 2.5}
 
 
 @pytest.mark.parametrize(
@@ -21,5 +21,5 @@ def test_a_year_with_default_settings(tmp_path, monkeypatch, size, seed):
         spring = [value for day, value in values if 35 <= day < 140]
         winter = [value for day, value in values if day >= 364 - 105]
         assert min(winter) < max(spring), (name, values)
-        assert mean(winter) < CHANCE[name] * mean(spring), (name, values)
+        assert mean(winter) < MAX_GROWTH[name] * mean(spring), (name, values)
     year.run_upheavals()

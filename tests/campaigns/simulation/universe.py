@@ -1,4 +1,4 @@
-"""A machine whose time, disk and accidents are decided by one seed.
+"""The simulated machine of all simulations: one seed decides its timing and its disk faults.
 
 Time is virtual: it goes on when nothing is left to do now. File jobs take a random while,
 several run side by side, and their effects appear at their beginning or at their end. The

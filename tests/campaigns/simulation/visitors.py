@@ -1,4 +1,4 @@
-"""Clients of the broker on the network: they speak the protocol, are cut off and come back.
+"""Simulated network clients for ``broker.py``. They speak the wire protocol, and reconnect.
 
 Half of them behave like the clients that people have: a connection for nearly every request,
 a member that joins under its bare name, a fetch without limits. The others keep their
@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from campaigns.simulation.clients import CHURN, Clients, Refused, Unknown
-from campaigns.simulation.ledger import GroupLife, Ledger, TopicLife, law
+from campaigns.simulation.ledger import GroupEpoch, Ledger, TopicEpoch, law
 from campaigns.simulation.network import Link
 from campaigns.simulation.universe import Universe
 from cursus.broker.runtime import Runtime
@@ -251,7 +251,7 @@ class Visitors(Clients):
                 for number in numbers:
                     del life.late[number], self.ledger.late[life.name][number]
 
-    def _send_batch(self, caller: Caller, sender: str) -> tuple[TopicLife, int, list[int]] | None:
+    def _send_batch(self, caller: Caller, sender: str) -> tuple[TopicEpoch, int, list[int]] | None:
         life = self._topic("plain", "keyed", "short", *CHURN, ending=True)
         if life is None:
             return None
@@ -285,7 +285,7 @@ class Visitors(Clients):
                 return
             sequences[partition] += 1
 
-    async def _until_there(self, batch: bytes, life: TopicLife, partition: int, n: int) -> bool:
+    async def _until_there(self, batch: bytes, life: TopicEpoch, partition: int, n: int) -> bool:
         while not self.over:
             await asyncio.sleep(self.rng.expovariate(50))
             caller = Caller(self)
@@ -303,7 +303,7 @@ class Visitors(Clients):
             return True
         return False
 
-    def _found(self, life: TopicLife, partition: int, start: int, payload: bytes) -> int:
+    def _found(self, life: TopicEpoch, partition: int, start: int, payload: bytes) -> int:
         """Hold the records of an answer against what is known; where the next one begins."""
         records = decode_batch(payload).records
         if not records:
@@ -315,7 +315,7 @@ class Visitors(Clients):
         return records[-1].offset + 1
 
     @staticmethod
-    def _hold(life: TopicLife, partition: int, offset: int, number: int) -> None:
+    def _hold(life: TopicEpoch, partition: int, offset: int, number: int) -> None:
         where = f"{life.name} {partition} at {offset}"
         law("dead", number in life.sent, f"{where} has {number}, which nobody sent to it")
         law("there", life.sent[number][0] == partition, f"{where} has {number} of another one")
@@ -401,7 +401,7 @@ class Visitors(Clients):
                 if group not in self.ledger.groups:
                     state = self.storage.groups.get(group)
                     epoch = state.epoch if state is not None else 0
-                    self.ledger.groups[group] = GroupLife(group, epoch)
+                    self.ledger.groups[group] = GroupEpoch(group, epoch)
                     self.ledger.epochs[group] = epoch
                 known, generation, partitions = self._own(group, joined)
                 await self._read_as_member(group, known, generation, partitions)
@@ -531,7 +531,7 @@ class Visitors(Clients):
                 except Refused:
                     self.ledger.creating.discard(name)
                     raise
-                self.ledger.topics[name] = TopicLife(name, 1, sent=dict(self.ledger.late[name]))
+                self.ledger.topics[name] = TopicEpoch(name, 1, sent=dict(self.ledger.late[name]))
                 self.ledger.creating.discard(name)
         elif not life.ending:
             life.ending = self.rng.choice(["delete", "truncate"])

@@ -1,6 +1,8 @@
-"""A year of a small shop, on real files, with default settings and a clock that jumps.
+"""Simulate a year of a small shop for ``test_year.py``, on real files with a virtual clock.
 
-The broker's own timers do all maintenance. These laws must hold on every day:
+The broker has its default settings.
+
+The broker's own timers do all maintenance. These invariants must hold on every day:
 
 *ledger*   consumers get what was sent, once, and in order
 *bound*    no record is older than the roll time, its retention and six minutes together
@@ -89,7 +91,7 @@ class Calendar(World):
 
 
 class Year:
-    """One seed. Raises ``AssertionError`` with the name of a broken law."""
+    """One seed. Raises ``AssertionError`` with the name of a broken invariant."""
 
     def __init__(self, root: Path, seed: int, monkeypatch) -> None:
         self.root, self.logs = root, root / "logs"
@@ -282,7 +284,7 @@ class Year:
                 data, starts = frames.data.tobytes(), frames.start.tolist()
                 records += [decode(data, a + 4, b) for a, b in pairwise(starts)]
 
-    # -- the laws --------------------------------------------------------------------------
+    # -- the invariants --------------------------------------------------------------------------
 
     def _check_lifetimes(self) -> None:
         for key, retention in RETENTION.items():

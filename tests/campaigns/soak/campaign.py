@@ -70,7 +70,7 @@ _ALARM = re.compile(r"^.*(?:\[ERROR\]|\[FATAL\]|Traceback).*$", re.MULTILINE)
 
 @dataclass
 class Result:
-    """What happened in a run that broke no law, and the samples of the long life."""
+    """What happened in a run that broke no invariant, and the samples of the long life."""
 
     counts: Counter[str]
     samples: list[usage.Usage]

@@ -1,4 +1,4 @@
-"""What the clients of a topic have sent and were told. Each answer is checked when it arrives.
+"""Track the records of one topic in the soak test, and check each response as it arrives.
 
 *there*      an offset always has the same record, and an acknowledged record can be read
 *once*       a record has only one offset

@@ -1,4 +1,4 @@
-"""``cursus`` with a planted fault, which the soak test must notice::
+"""Run ``cursus`` with a deliberate bug, which the soak test must detect::
 
 python planted.py FAULT serve
 """

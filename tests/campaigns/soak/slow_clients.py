@@ -1,6 +1,6 @@
-"""Clients that stall, trickle or do not read, and a monitor that asks for the HTTP pages.
+"""Clients of the soak test that stall, trickle or do not read, and a monitor of the HTTP pages.
 
-They use blocking sockets in threads. Their answers are checked on the event loop, which owns the
+They use blocking sockets in threads. Their responses are checked on the event loop, which owns the
 ledger.
 """
 

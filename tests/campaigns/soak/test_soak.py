@@ -1,6 +1,8 @@
-"""A few seconds of the soak test, and proof that its checks notice faults.
+"""Run a few seconds of the soak test, and prove that its checks detect deliberate bugs.
 
-Nothing here judges time or memory. ``make soak`` runs the full length.
+The seed only makes the load repeatable; it does not select a scenario.
+
+These tests do not check time or memory. ``make soak`` runs the full length.
 """
 
 from __future__ import annotations

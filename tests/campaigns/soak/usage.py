@@ -1,4 +1,7 @@
-"""The memory, descriptors and threads of a process, and whether they stay flat. Linux only."""
+"""Sample the memory, descriptors and threads of a process, so the soak test can detect leaks.
+
+This works only on Linux.
+"""
 
 from __future__ import annotations
 

@@ -181,7 +181,7 @@ class Expected:
 
 
 def _rolled(operation: Operation, before: list[World]) -> list[World]:
-    """Return the state in which a publish has only created its new segment."""
+    """Return the worlds in which a publish has created a new segment and written nothing."""
     found = []
     for world in before if isinstance(operation, Publish) else []:
         key = (operation.topic, operation.partition)

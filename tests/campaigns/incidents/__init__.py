@@ -1,4 +1,8 @@
-"""Seeded incidents: what happens to log directories, and what the inspector must say afterwards.
+"""Inject seeded faults into log directories, and check the inspector's salvage and advice.
+
+An *accident* is one injected fault, such as a lost file or zeroed sectors. The *ledger* is the
+test's own record of what the engine acknowledged. The modules with ``laws`` in their names hold the
+invariants.
 
 For the salvage, ``history`` runs a real engine and keeps a ledger, ``accidents`` damages its
 directory, and ``laws`` compares the salvage with the ledger, the files and a broker::

@@ -1,6 +1,8 @@
-"""No topic is opened, or loses its compaction, unless the result says so. Laws yield violations.
+"""Invariants for ``advice.py``: a recovery must report each topic setting that it weakens.
 
-What a source says about a topic comes from the ledger of the moment at which it was written.
+A topic must not become accessible to more users, or lose its compaction, without a warning. Each
+function yields its violations. The expected settings in a source, such as a backup, come from the
+ledger at the time when that source was written.
 """
 
 import json

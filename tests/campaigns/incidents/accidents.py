@@ -1,4 +1,7 @@
-"""What happens to directories. Each accident changes the files and returns its description."""
+"""Inject faults into a log directory for the salvage campaign (``campaign.py``).
+
+Each *accident* is a method that changes the files and returns a description of the change.
+"""
 
 import os
 import random

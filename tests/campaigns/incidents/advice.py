@@ -14,9 +14,9 @@ from pathlib import Path
 from campaigns.incidents import access_laws, copy_laws, figure_laws, step_laws, witness_laws
 from campaigns.incidents import advice_laws as laws
 from campaigns.incidents.days import PER_HISTORY, WITNESSED_FROM, live
-from campaigns.incidents.mishaps import AFTER_A_RECOVERY, WEIGHTS, Mishap, is_at
+from campaigns.incidents.mishaps import AFTER_A_RECOVERY, WEIGHTS, FaultScenario, is_at
 from campaigns.incidents.recovery import Operator, carry_on, changes_the_broker, recover_and_live_on
-from campaigns.incidents.witnesses import WitnessedMishap
+from campaigns.incidents.witnesses import BackupFaultScenario
 
 RECORDS = ("lost", "recoverable", "missing_versions")
 GROUPS = ("read_again", "never_read")
@@ -31,19 +31,24 @@ def history(number, recovered=False):
         return live(number, Path(name) / "logs")
 
 
-def mishap_of(seed, only=WEIGHTS):
+def scenario_for_seed(seed, only=WEIGHTS):
+    """Return the fault scenario of a seed. Its ``story`` describes the injected faults."""
     days = history(seed // PER_HISTORY, is_at(AFTER_A_RECOVERY, seed, only))
-    return WitnessedMishap(seed, days) if seed >= WITNESSED_FROM else Mishap(seed, days, only)
+    return (
+        BackupFaultScenario(seed, days)
+        if seed >= WITNESSED_FROM
+        else FaultScenario(seed, days, only)
+    )
 
 
 def run(seeds, show=False, only=WEIGHTS, log=None) -> tuple[Counter, list[str]]:
-    """Count the outcomes, and describe each incident that breaks a law.
+    """Count the outcomes, and describe each incident that breaks an invariant.
 
     ``log`` is a file that gets a line of JSON for each seed.
     """
     total, broken = Counter(), []
     for seed in seeds:
-        mishap, counts = mishap_of(seed, only), Counter()
+        mishap, counts = scenario_for_seed(seed, only), Counter()
         story = f"seed {seed}, {mishap.story}"
         with tempfile.TemporaryDirectory() as name:
             operator = Operator(Path(name), mishap)
@@ -83,7 +88,7 @@ def _check(mishap, operator, counts, story):
     verdict = json.loads(operator.verdict())
     yield from copy_laws.the_verdict_is_about_the_files(verdict, operator)
     yield from copy_laws.a_salvage_knows_what_it_lacks(mishap, operator)
-    if witnessed := isinstance(mishap, WitnessedMishap):
+    if witnessed := isinstance(mishap, BackupFaultScenario):
         witnesses = witness_laws.Witnesses(mishap)
         operator.has_rotten_backup = mishap.has_rotten_backup
         yield from witness_laws.each_difference_is_reported(witnesses, verdict, operator, counts)

@@ -1,4 +1,8 @@
-"""What a verdict promises about its way out. Each law yields a text for each violation."""
+"""Invariants for ``advice.py``: the verdict's incidents and impact figures must be true.
+
+They are compared with the ledger after the recovery steps have run. Each invariant yields a message
+for each violation. The parameter ``mishap`` has the injected faults and the ledger.
+"""
 
 import os
 import re

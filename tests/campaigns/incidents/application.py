@@ -1,4 +1,6 @@
-"""A taxi company on the real engine, and its own ledger of what the engine has acknowledged.
+"""The taxi application that ``days.py`` runs on a real engine, with a ledger of its writes.
+
+The ledger records what the engine has acknowledged.
 
 ``billing`` turns each ride into a payment, exactly once. The other groups commit after they have
 read. ``trips`` has aggregates. The office protects some of its topics, and compacts one. The same

@@ -21,7 +21,7 @@ NOBODY = 65534
 
 
 def run(seeds: range) -> tuple[Counter, list[str]]:
-    """Count the outcomes, and describe each incident that breaks a law."""
+    """Count the outcomes, and describe each incident that breaks an invariant."""
     outcomes, broken = Counter(), []
     for number, group in groupby(seeds, lambda seed: seed // PER_HISTORY):
         with tempfile.TemporaryDirectory() as name:

@@ -1,4 +1,8 @@
-"""What a verdict promises about named copies and about the machine. Each law yields violations."""
+"""Invariants for ``advice.py`` about backups, file permissions and free space.
+
+A *copy* is a backup that the operator passes to the verdict. An *offer* is an optional recovery
+step. Each function yields a message for each violation.
+"""
 
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -86,7 +90,7 @@ def _lost_groups(mishap, groups):
 
 
 def nothing_in_a_copy_is_lost(mishap, outcome, gains):
-    """After the way out and the offered commands, the owner has all that a copy has.
+    """After the recovery steps and the offered commands, the owner has all that a copy has.
 
     That includes the records of a topic that was deleted or truncated by mistake.
     """

@@ -1,4 +1,8 @@
-"""Three days of the application, with a backup after each. Three more can follow a recovery."""
+"""Run the taxi application for three simulated days, with a backup after each.
+
+The result is the healthy history into which ``mishaps.py`` injects faults. Three more days can
+follow a recovery.
+"""
 
 import os
 import random

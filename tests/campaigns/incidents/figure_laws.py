@@ -1,4 +1,7 @@
-"""The verdict, ``recover`` and ``replace`` give one figure for one thing. Laws yield violations."""
+"""An invariant for ``advice.py``: the verdict, ``recover`` and ``replace`` report equal counts.
+
+It yields a message for each violation.
+"""
 
 import re
 from collections import Counter
@@ -7,7 +10,10 @@ from campaigns.incidents.advice_laws import LOST, bounds, facts
 
 
 def the_commands_agree(mishap, verdict, operator, outcomes):
-    """``outcomes`` has what follows the way out with the owner's step (True) and without it."""
+    """Yield each count on which the commands disagree.
+
+    ``outcomes`` has the result of the recovery steps with the owner's step (True) and without it.
+    """
     if operator.recovered:
         report = operator.recovered.report
         yield from _records_read_again(mishap, verdict["way_out"], report["steps"], outcomes)

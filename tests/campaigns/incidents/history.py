@@ -1,4 +1,8 @@
-"""A real engine with default settings, and a ledger of what it acknowledged."""
+"""Run a seeded workload on a real engine, and keep a ledger of what it acknowledged.
+
+The salvage campaign (``campaign.py``) injects faults into the resulting files. The engine has its
+default settings.
+"""
 
 import os
 import random

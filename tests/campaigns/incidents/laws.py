@@ -1,4 +1,8 @@
-"""What a salvage and a verdict promise. The laws read the saved files as plain JSON."""
+"""Invariants for ``campaign.py``: a salvage saves only real records, and reports visible losses.
+
+The checks read the salvaged files as plain JSON, and compare them with the ledger, the verdict and
+what a broker serves.
+"""
 
 import json
 import re

@@ -1,4 +1,8 @@
-"""One or two accidents to the directory of the application, and the backups that its owner has."""
+"""Inject one or two faults into the taxi application's log directory, for ``advice.py``.
+
+An *accident* is a single injected fault. A seed selects the accidents from ``WEIGHTS``, and the
+backups that the operator has. The other modules call the resulting scenario ``mishap``.
+"""
 
 import copy
 import gzip
@@ -97,8 +101,8 @@ class Accident(NamedTuple):
     """``names`` has the kinds that are true of it, and the first is its proper name.
 
     ``trace`` tells from the files after all accidents whether they show this one. A ``harmless``
-    accident must cost nothing. If it happens alone, the way out itself brings back what the copies
-    have of the topics in ``restores``, and there is an offer of the kind ``offer``.
+    accident must cost nothing. If it happens alone, the recovery steps alone bring back what the
+    copies have of the topics in ``restores``, and there is an offer of the kind ``offer``.
     """
 
     story: str
@@ -134,7 +138,7 @@ class NoFileError(Exception):
     """The first accident has left no file for the second."""
 
 
-class Mishap:
+class FaultScenario:
     """``files`` is the directory afterwards, and ``ledger`` is what it should hold.
 
     The operator names ``copies``, and the backups from before a recovery in ``earlier``. ``only``

@@ -15,7 +15,7 @@ from campaigns.incidents.advice import history
 from campaigns.incidents.advice_laws import LOST, bounds
 from campaigns.incidents.days import PER_HISTORY
 from campaigns.incidents.history import put
-from campaigns.incidents.mishaps import ENDINGS, WEIGHTS, Mishap, NoFileError
+from campaigns.incidents.mishaps import ENDINGS, WEIGHTS, FaultScenario, NoFileError
 
 #: The accidents that can lose records.
 FIRST = ["copy_while_running", "old_part", "lose", "lose_topic", "zero_records", "zero_events"]
@@ -28,11 +28,11 @@ FURTHER = [
 
 
 def run(seeds, further=FURTHER) -> tuple[Counter, list[str]]:
-    """Count the pairs, and describe each that breaks the law."""
+    """Count the pairs, and describe each that breaks the invariant."""
     counts, broken = Counter(), []
     for seed in seeds:
         name = FIRST[seed % len(FIRST)]
-        first = Mishap(seed, history(seed // PER_HISTORY, False), chosen=[name])
+        first = FaultScenario(seed, history(seed // PER_HISTORY, False), chosen=[name])
         with tempfile.TemporaryDirectory() as work:
             backups = [Path(work, f"backup-{number}") for number in range(len(first.copies))]
             for files, path in zip(first.backups, backups, strict=True):

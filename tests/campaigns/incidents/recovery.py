@@ -1,4 +1,9 @@
-"""An operator who runs the commands of a verdict as they are, and an application that continues."""
+"""Simulate an operator who runs a verdict's recovery commands exactly as they are printed.
+
+``advice.py`` uses :class:`Operator` for this. It then continues the application on the recovered
+directory, and compares the :class:`Outcome` with the ledger. An *offer* is an optional recovery
+step.
+"""
 
 import json
 import os
@@ -24,7 +29,7 @@ from campaigns.incidents.application import AGGREGATES, GROUPS, Application, Ent
 from campaigns.incidents.days import OFFSETS, SETTINGS, Days, live
 from campaigns.incidents.history import copy_of, put
 from campaigns.incidents.laws import MANIFEST
-from campaigns.incidents.mishaps import Mishap
+from campaigns.incidents.mishaps import FaultScenario
 from campaigns.incidents.service import systemctl
 from cursus.broker.blocking import BlockingRuntime
 
@@ -50,7 +55,7 @@ class Operator:
         #: The command that is still to be killed, and how the operator reacts.
         self.victim, self.asks_again, self.delay = mishap.interruption
         self.killed = None
-        #: What `recover` and `replace` have said in the way out, if it has them.
+        #: What `recover` and `replace` have printed, if the recovery steps include them.
         self.recovered, self.plan_of_replace = None, ""
         self.set_times = partial(mishap.days.set_times, now=int(time.time()))
         put(mishap.files, self.logs)
@@ -172,7 +177,7 @@ class Operator:
             self.run("systemctl stop cursus")
 
     def accept(self, offers) -> "Gains":
-        """Run the offered commands, after the way out."""
+        """Run the offered commands, after the recovery steps."""
         before = set(self.work.glob("*/salvage.json"))
         try:
             for command in filter(None, (offer["command"] for offer in offers)):
@@ -255,7 +260,7 @@ class Gains:
 
 @dataclass
 class Outcome:
-    """What the application finds after the way out, and what happens when it continues."""
+    """What the application finds after the recovery steps, and what happens when it continues."""
 
     served: list[Entry]
     snapshots: dict[str, tuple[int, str]]
@@ -277,7 +282,7 @@ def definitions_in(manifest: bytes) -> list[dict]:
 
 def recover_and_live_on(seed: int, days: Days, work: Path) -> Days:
     """Three more days, after a recovery that follows the steps of its own result."""
-    mishap = Mishap(seed, days, chosen=["mark_manifest"])
+    mishap = FaultScenario(seed, days, chosen=["mark_manifest"])
     mishap.interruption, mishap.named = (None, False, 0), []
     operator = Operator(work, mishap)
     result = operator.run(f"inspect-db recover {operator.evidence} -o new --allow-missing --json")

@@ -1,4 +1,6 @@
-"""A stand-in for ``systemctl start|stop|restart cursus``, with a real broker.
+"""A fake ``systemctl start|stop|restart cursus`` that controls a real broker process.
+
+``recovery.py`` puts it on ``PATH``, so that the printed recovery commands run unchanged.
 
 The script passes its verb and ``SERVICE_CONFIG`` to a supervisor that has already imported the
 server, and forks ``cursus serve`` from it. ``start`` succeeds when ``/ready`` answers 200.

@@ -1,4 +1,7 @@
-"""What an operator gets who follows only the numbers. Each law yields a text for each violation."""
+"""Invariants for ``advice.py``: the numbered recovery steps alone must give the best result.
+
+Each invariant yields a message for each violation.
+"""
 
 import json
 import re

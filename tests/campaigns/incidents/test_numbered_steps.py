@@ -1,4 +1,4 @@
-"""Common incidents, with an operator who follows only the numbers, up to the restart."""
+"""After common faults, an operator follows only the numbered steps, up to the restart."""
 
 import json
 import os
@@ -10,13 +10,16 @@ import pytest
 from campaigns.incidents import step_laws
 from campaigns.incidents.advice import history
 from campaigns.incidents.advice_laws import facts, nothing_is_invented
-from campaigns.incidents.mishaps import Mishap
+from campaigns.incidents.mishaps import FaultScenario
 from campaigns.incidents.recovery import Operator, carry_on
 
 
-def after(accident, work, day, seed=0):
-    """``day`` is that of the named backup, or ``None``."""
-    mishap = Mishap(seed, days := history(0, False), chosen=[accident])
+def inject_fault(accident, work, day, seed=0):
+    """Inject ``accident``, and return the scenario and its operator.
+
+    ``day`` selects the backup that the operator passes to the verdict, or is ``None``.
+    """
+    mishap = FaultScenario(seed, days := history(0, False), chosen=[accident])
     mishap.interruption = None, False, 0
     mishap.named = mishap.copies = [] if day is None else [days.stops[day]]
     return mishap, Operator(work, mishap)
@@ -43,7 +46,7 @@ def numbers(text):
 
 @pytest.mark.full_size
 def test_lost_offsets_come_from_the_backup(tmp_path):
-    mishap, operator = after("lose_offsets", tmp_path, day=1)
+    mishap, operator = inject_fault("lose_offsets", tmp_path, day=1)
     announced = numbers(operator.verdict(""))
     _, again = follow(mishap, operator)
     since = mishap.ledger.processed - mishap.copies[0].ledger.processed
@@ -53,7 +56,8 @@ def test_lost_offsets_come_from_the_backup(tmp_path):
 
 
 def test_zeros_after_the_last_commit_repeat_nothing(tmp_path):
-    mishap, operator = after("zero_tail", tmp_path, day=1, seed=1)
+    """The scenario is a tail of zeros after the last commit, with the backup of day 1."""
+    mishap, operator = inject_fault("zero_tail", tmp_path, day=1, seed=1)
     verdict, again = follow(mishap, operator)
     (step,) = (item for item in verdict["way_out"] if item["owner"])
     assert (again, "deleted a group, first remove it from the file" in step["text"]) == (
@@ -67,7 +71,7 @@ def test_zeros_after_the_last_commit_repeat_nothing(tmp_path):
 
 @pytest.mark.full_size
 def test_a_segment_that_was_deleted_to_free_space_comes_back(tmp_path):
-    mishap, operator = after("delete_oldest", tmp_path, day=2)
+    mishap, operator = inject_fault("delete_oldest", tmp_path, day=2)
     (backup,) = operator.backups
     if not backup.is_dir():
         shutil.unpack_archive(backup, tmp_path / "unpacked", filter="data")
@@ -79,7 +83,7 @@ def test_a_segment_that_was_deleted_to_free_space_comes_back(tmp_path):
 
 
 def test_a_new_host_gets_the_backup_from_a_tar_file(tmp_path):
-    mishap, operator = after("empty_disk", tmp_path, day=2)
+    mishap, operator = inject_fault("empty_disk", tmp_path, day=2)
     if (backup := operator.backups[0]).is_dir():
         operator.run(f"tar czSf night.tgz '{backup.name}' && rm -r '{backup.name}'")
         operator.backups = [tmp_path / "night.tgz"]

@@ -1,4 +1,8 @@
-"""A small part of the campaign."""
+"""Run a sample of the incident campaigns, and the seeds that guard particular scenarios.
+
+``advice.run`` returns counts and a list of violations. To see the faults that a seed injects, print
+``advice.scenario_for_seed(seed).story``; pass ``only`` if the test does.
+"""
 
 import pytest
 
@@ -18,6 +22,7 @@ def test_a_salvage_is_true_after_any_incident():
 
 
 def test_a_compacted_neighbour_does_not_hide_an_emptied_segment():
+    """Seed 1724 empties a segment next to a compacted one. The loss must still be reported."""
     assert campaign.run(range(1724, 1725)) == (
         {"incomplete, STARTS, BUT DATA MAY BE MISSING": 1},
         [],
@@ -25,6 +30,7 @@ def test_a_compacted_neighbour_does_not_hide_an_emptied_segment():
 
 
 def test_the_way_out_costs_what_the_verdict_announces(size):
+    """Seeds 0 to 7 inject the common faults that ``mishaps.FIRST`` lists."""
     seeds = [0, 1, 2, 3, 5, 6, 4, 7][: size(6, 8)]
     counts, broken = advice.run(seeds)
     assert broken == []
@@ -35,6 +41,7 @@ def test_the_way_out_costs_what_the_verdict_announces(size):
 
 @pytest.mark.full_size
 def test_a_backup_restores_a_changed_record_unless_it_has_the_damage_itself():
+    """These seeds compare with backups. One record is restored, and one good record is kept."""
     counts, broken = advice.run([1_000_025, 1_000_029, 1_000_037])
     assert broken == []
     assert (counts["records restored"], counts["good records reported and kept"]) == (1, 1)
@@ -42,6 +49,7 @@ def test_a_backup_restores_a_changed_record_unless_it_has_the_damage_itself():
 
 
 def test_a_further_accident_keeps_the_warning_about_a_copy_of_a_running_broker():
+    """Seed 0 copies the directory while the broker writes. Each further fault is added to that."""
     counts, broken = pairs.run([0], further=["lose_offsets", "lose_manifest", "rename_folder"])
     assert broken == []
     assert counts["pairs"]
@@ -50,28 +58,42 @@ def test_a_further_accident_keeps_the_warning_about_a_copy_of_a_running_broker()
 @pytest.mark.full_size
 @pytest.mark.parametrize("seed", [376, 387], ids=["old journal", "no journal after a kill"])
 def test_losses_that_only_the_journal_could_show_are_announced(seed):
+    """The journal is older than the logs, or missing.
+
+    Seed 376 copies a running broker's journal before most logs, and zeroes a part of ``trips``.
+    Seed 387 kills the broker during a commit, and then deletes the journal.
+    """
     assert advice.run([seed], only=ONLY)[1] == []
 
 
 @pytest.mark.full_size
 @pytest.mark.parametrize("seed", [7031, 7069, 7087], ids=["events", "topic", "marker"])
 def test_the_bounds_hold_after_two_accidents(seed):
+    """The impact figures must hold when two faults combine.
+
+    Seed 7031 deletes the manifest and zeroes a part of the event log ``trips``. Seed 7069 deletes
+    the files of ``trips`` and zeroes a part of the manifest. Seed 7087 copies a running broker's
+    directory, and zeroes a part of ``rides`` that a backup covers.
+    """
     assert advice.run([seed], only=ONLY)[1] == []
 
 
 @pytest.mark.full_size
 def test_a_commit_that_is_finished_again_in_a_lost_log_is_announced():
+    """Seed 300105 removes the directory of ``payments`` and zeroes a part of the journal."""
     assert advice.run([300105])[1] == []
 
 
 @pytest.mark.full_size
 def test_if_several_topics_are_behind_any_other_may_be_too():
+    """Seed 615 copies a running broker's topics one by one, and zeroes a part of ``rides``."""
     assert advice.run([615], only=ONLY)[1] == []
 
 
 @pytest.mark.full_size
 @pytest.mark.parametrize("accident", ["diverge", "truncate_topic"])
 def test_the_law_about_copies_notices_an_offer_that_is_not_made(accident, monkeypatch):
+    """The invariant must fail if the operator gets no optional steps. ``only`` sets the fault."""
     assert advice.run([10], only={accident})[1] == []
     accept = Operator.accept
     monkeypatch.setattr(Operator, "accept", lambda operator, _: accept(operator, []))
@@ -80,6 +102,7 @@ def test_the_law_about_copies_notices_an_offer_that_is_not_made(accident, monkey
 
 @pytest.mark.full_size
 def test_the_law_about_copies_notices_an_empty_disk_that_is_not_filled(monkeypatch):
+    """The invariant must fail if the operator gets no recovery steps. ``only`` sets the fault."""
     assert advice.run([10], only={"empty_disk"})[1] == []
     follow = Operator.follow
     monkeypatch.setattr(Operator, "follow", lambda operator, _: follow(operator, []))
@@ -88,14 +111,17 @@ def test_the_law_about_copies_notices_an_empty_disk_that_is_not_filled(monkeypat
 
 @pytest.mark.full_size
 def test_a_deletion_is_deliberate_although_the_topic_was_once_truncated():
+    """Seed 20446 deletes the topic ``offers`` on purpose."""
     assert advice.run([20446])[1] == []
 
 
 @pytest.mark.full_size
 def test_a_group_without_its_registration_keeps_its_offsets_if_the_directory_is_kept():
+    """Seed 20113 copies a running broker's files, and loses a ``__consumer_offsets`` segment."""
     assert advice.run([20113])[1] == []
 
 
 @pytest.mark.full_size
 def test_a_recovery_is_offered_for_the_oldest_records_of_a_diverged_copy():
+    """Seed 400072 runs a broker on a backup, and deletes the oldest segment of ``rides``."""
     assert advice.run([400072])[1] == []

@@ -1,4 +1,8 @@
-"""Do the files show an accident? The answers come from the bytes and the ledger alone."""
+"""Decide whether an injected fault has left evidence in the files.
+
+The advice campaign requires the verdict to name only the faults that left such a *trace*. The
+decision uses the bytes and the ledger, and not the inspector.
+"""
 
 import re
 from collections import defaultdict

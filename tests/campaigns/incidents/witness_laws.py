@@ -1,4 +1,7 @@
-"""What a backup proves about single records. Each law yields a text for each violation.
+"""Invariants for ``advice.py``: records that differ from a backup are reported and restored.
+
+A *witness* is a backup that shows what a record originally was. Each invariant yields a message for
+each violation.
 
 The expected results come from the bytes of the directory and of the backups, and from the ledger.
 """
@@ -120,7 +123,7 @@ def no_healthy_directory_is_called_damaged(mishap, verdict):
 
 
 def the_chosen_records_are_served(witnesses, verdict, operator, counts):
-    """Judge the directory after the way out. A replaced record stays in the salvage."""
+    """Judge the directory after the recovery steps. A replaced record stays in the salvage."""
     if not witnesses.changes:
         return
     listed = {(it["topic"], it["partition"], it["offset"]): it for it in verdict["differences"]}
@@ -146,7 +149,7 @@ def the_chosen_records_are_served(witnesses, verdict, operator, counts):
 
 
 def as_written(mishap, outcome, logs):
-    """The outcome with the changed records as they were written, for the laws of the ledger."""
+    """Return the outcome with the changed records as first written, to compare with the ledger."""
     written = {
         it.entry._replace(key=it.bad.key.decode(), value=it.bad.payload.decode()): it.entry
         for it in mishap.changes

@@ -1,4 +1,7 @@
-"""Incidents beside two backups with checksums: changed bytes, and losses that only a backup shows.
+"""Inject faults that only a comparison with a backup reveals, for ``advice.py``.
+
+These are changed bytes and silent losses. Each scenario has two backups with checksums, which are
+called *witnesses*.
 
 The seeds from ``days.WITNESSED_FROM`` on have these incidents.
 """
@@ -16,7 +19,7 @@ from campaigns.incidents.mishaps import (
     LATER_WEIGHTS,
     NEWEST_WEIGHTS,
     Accident,
-    Mishap,
+    FaultScenario,
     NoFileError,
     unseen,
 )
@@ -85,7 +88,7 @@ def seal(files):
     return kept | {layout.CHECKSUM_LIST: (lines.encode(), len(lines))}
 
 
-class WitnessedMishap(Mishap):
+class BackupFaultScenario(FaultScenario):
     """``changes`` has the changed records of the directory and of the backups.
 
     No command is killed and no expectations are tried, because the other seeds do that.
@@ -179,7 +182,7 @@ class WitnessedMishap(Mishap):
         return edit, f"{'zeroed' if length > 1 else 'flipped'} the {kind} of {where}"
 
     def _changed(self, story):
-        """The laws of ``witness_laws`` judge the changed record, and the others all the rest."""
+        """``witness_laws`` checks the changed record, and the other invariants check the rest."""
         return Accident(story, ("damaged_bytes",), lambda _: False, harmless=True)
 
     def _edit_backup(self, stop, edit, *, after):
@@ -216,7 +219,7 @@ class WitnessedMishap(Mishap):
         return self._changed(f"{story} while backup {self.days.stops.index(stop)} was made")
 
     def _finish(self):
-        """The other laws see the records as they were written, so the changes come last."""
+        """The other invariants see the records as they were written, so the changes come last."""
         super()._finish()
         for edit in self.edits:
             edit(self.files)

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from markupsafe import Markup, escape
 
-from inspect_db.pages import Object
+from inspect_db.pages import JsonObject
 
 #: A heading, or a heading and its default order, such as ``("Size", "-bytes")``. The heading of a
 #: column of numbers begins with ``#``.
@@ -79,7 +79,7 @@ def stretch(first: Any, end: Any, low: Any, high: Any, kind: str = "") -> Markup
     return Markup(f'<svg class="bar {escape(kind)}" aria-hidden="true">{shape}</svg>')
 
 
-def largest(items: list[Object], key: str) -> int:
+def largest(items: list[JsonObject], key: str) -> int:
     """The highest number that the items have for a key, or 0."""
     return max((item[key] for item in items if isinstance(item[key], int)), default=0)
 

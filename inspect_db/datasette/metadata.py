@@ -25,7 +25,7 @@ from inspect_db.check.judgement import stored_headline
 from inspect_db.compat.unconverted import NEEDS_PACKAGE, runnable
 from inspect_db.datasette.urls import Addresses, query_name
 from inspect_db.db.database import SCHEMA_VERSION, as_stored, reading
-from inspect_db.pages.table_list import FIRST
+from inspect_db.pages.table_list import MAIN_TABLES
 from inspect_db.schema import RECORD_VIEWS, hidden_tables, schema_objects
 from inspect_db.schema.coverage import Coverage, coverage_of
 from inspect_db.sql.catalogue import NamedQuery, Parameter, by_occasion, named_queries
@@ -119,7 +119,7 @@ def description_in(addresses: Addresses) -> str:
 
 
 def _first_tables(table: Address) -> str:
-    links = (f'<a href="{escape(table(name))}">{name}</a>' for name in FIRST)
+    links = (f'<a href="{escape(table(name))}">{name}</a>' for name in MAIN_TABLES)
     return f"Tables to begin with: {', '.join(links)}"
 
 

@@ -21,7 +21,7 @@ from markupsafe import Markup
 from cursus.console.display import safe_text
 from inspect_db.datasette.filters import parsed, short
 from inspect_db.datasette.urls import Addresses
-from inspect_db.pages import Object
+from inspect_db.pages import JsonObject
 
 #: The heights in pixels at which the highest offset and offset 0 are drawn.
 TOP: Final = 40
@@ -59,7 +59,7 @@ def _percent(share: float) -> float:
     return MARGIN + (100 - 2 * MARGIN) * min(max(share, 0), 1)
 
 
-def offsets(timeline: Object, at: Addresses, *, by_time: bool) -> Markup:
+def offsets(timeline: JsonObject, at: Addresses, *, by_time: bool) -> Markup:
     """The chart of a timeline. It is empty if there are no committed offsets.
 
     Without ``by_time``, the commits are evenly spaced.
@@ -83,7 +83,7 @@ def offsets(timeline: Object, at: Addresses, *, by_time: bool) -> Markup:
     )
 
 
-def usual_axis(timeline: Object) -> str | None:
+def usual_axis(timeline: JsonObject) -> str | None:
     """``time``, or ``commits`` if one pause would take more than half of the width.
 
     The result is ``None`` if there is no choice, because times are missing or all equal.
@@ -95,14 +95,14 @@ def usual_axis(timeline: Object) -> str | None:
     return "commits" if 2 * pause > times[-1] - times[0] else "time"
 
 
-def _times(timeline: Object) -> list[datetime]:
+def _times(timeline: JsonObject) -> list[datetime]:
     """The times of all points and then of the lives, or nothing if a point has no time."""
     times = [parsed(point["committed_at"]) for point in timeline["points"]]
     lives = [parsed(life[key]) for life in timeline["lives"] for key in ("began", "ended")]
     return list(filter(None, times + lives)) if times and all(times) else []
 
 
-def _axes(timeline: Object, *, by_time: bool) -> _Axes:
+def _axes(timeline: JsonObject, *, by_time: bool) -> _Axes:
     points = timeline["points"]
     most = max((offset or 0 for point in points for offset in point["offsets"]), default=0)
     steps = (size * 10**power for power in range(21) for size in (1, 2, 5))
@@ -120,7 +120,7 @@ def _axes(timeline: Object, *, by_time: bool) -> _Axes:
     return _Axes(places, ticks, None, None, step, highest, (100 - 2 * MARGIN) / count)
 
 
-def _bands(timeline: Object, axes: _Axes) -> Iterator[Markup]:
+def _bands(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
     """An epoch reaches from its registration to its tombstone, as far as these are on disk."""
     places: dict[int, list[float]] = {}
     for point, place in zip(timeline["points"], axes.places, strict=True):
@@ -147,7 +147,7 @@ def _bands(timeline: Object, axes: _Axes) -> Iterator[Markup]:
             )
 
 
-def _draw_restarts(timeline: Object, axes: _Axes) -> Iterator[Markup]:
+def _draw_restarts(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
     """Without a mark, a high first commit of a new epoch would look like ordinary progress."""
     for life in timeline["lives"]:
         if not life.get("began_again"):
@@ -185,7 +185,7 @@ def _labels(axes: _Axes) -> Iterator[Markup]:
         )
 
 
-def _lines(timeline: Object, axes: _Axes) -> Iterator[Markup]:
+def _lines(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
     accepted = [
         (point, place)
         for point, place in zip(timeline["points"], axes.places, strict=True)
@@ -210,7 +210,7 @@ def _lines(timeline: Object, axes: _Axes) -> Iterator[Markup]:
                 )
 
 
-def _marks(timeline: Object, axes: _Axes, at: Addresses) -> Iterator[Markup]:
+def _marks(timeline: JsonObject, axes: _Axes, at: Addresses) -> Iterator[Markup]:
     for point, place in zip(timeline["points"], axes.places, strict=True):
         if point["code"] is None and not point["disputed"]:
             continue

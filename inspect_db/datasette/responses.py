@@ -32,10 +32,10 @@ from inspect_db.datasette.connections import EvidenceDatabase
 from inspect_db.datasette.filters import FILTERS, finalize, short
 from inspect_db.datasette.urls import Addresses, addresses_in, decode, typed_name
 from inspect_db.db.record_reader import EvidenceReader, Rows
-from inspect_db.pages import Object, lacks_manifest, partial_note
+from inspect_db.pages import JsonObject, is_manifest_missing, partial_note
 from inspect_db.pages.legacy_keys import add_old_keys
-from inspect_db.pages.pagination import Choice, ChoiceError
-from inspect_db.pages.suggestions import nearest
+from inspect_db.pages.pagination import ListOptions, ParameterError
+from inspect_db.pages.suggestions import find_similar_names
 from inspect_db.schema.coverage import lacking
 from inspect_db.values import DIGITS, SqlName, from_name
 
@@ -126,21 +126,23 @@ class Page:
         if not text:
             return None
         if not (text.isascii() and text.isdigit()) or len(text) > DIGITS or int(text) >= 1 << 64:
-            raise ChoiceError(f"{parameter} must be a number from 0 to {(1 << 64) - 1:,}")
+            raise ParameterError(f"{parameter} must be a number from 0 to {(1 << 64) - 1:,}")
         return int(text)
 
     @property
-    def choice(self) -> Choice:
+    def choice(self) -> ListOptions:
         """How the reader wants a list to be filtered and sorted, and which page of it."""
         get = self.query.get
         page = self.asked_number("page") or 1
-        return Choice(self.asked_name("q") or "", get("only", ""), get("sort", ""), page)
+        return ListOptions(self.asked_name("q") or "", get("only", ""), get("sort", ""), page)
 
     def unknown(self, kind: str, wanted: SqlName, address: Callable[[str], str]) -> Absent:
         """The error for a name that the database does not have. It offers similar names."""
         return Absent(
             f'the database has no {kind} "{short(from_name(wanted), 80)}"',
-            offers=((found, address(found)) for found in nearest(self.rows, kind, wanted)),
+            offers=(
+                (found, address(found)) for found in find_similar_names(self.rows, kind, wanted)
+            ),
         )
 
     def changed(self, **values: object) -> str:
@@ -149,7 +151,9 @@ class Page:
         path = str(self.datasette.urls.path(self.request_path))
         return f"{path}?{urlencode(query, errors='surrogateescape')}" if query else path
 
-    def answer(self, template: str, document: Object | None, status: int = 200, **more: Any) -> Any:
+    def answer(
+        self, template: str, document: JsonObject | None, status: int = 200, **more: Any
+    ) -> Any:
         """Return the document as an HTML page or as JSON."""
         if document is None:
             raise Absent("nothing in the database has this URL")
@@ -166,7 +170,7 @@ class Page:
             twin=self._twin(),
             changed=self.changed,
             asked=self.query,
-            lacks_manifest=cache(lambda: lacks_manifest(self.rows)),
+            lacks_manifest=cache(lambda: is_manifest_missing(self.rows)),
             **more,
         )
 
@@ -268,7 +272,7 @@ def on_database(
             return await database.execute_fn(show)
         except Absent as absent:
             return refusal(datasette, request.path, str(absent), absent.status, at, absent.offers)
-        except ChoiceError as error:
+        except ParameterError as error:
             return refusal(datasette, request.path, str(error), 400, at)
         except sqlite3.Error as error:
             if lacked := lacking(error):

@@ -30,23 +30,23 @@ from inspect_db.files.inventory import reference_inventory
 from inspect_db.incident import verdict
 from inspect_db.pages import (
     aggregates,
+    are_groups_recovered,
     events,
+    fetch_all,
     findings,
     groups,
     if_known,
     inventory,
     missed_records,
-    objects,
     overview,
     record_list,
     records,
-    recovered,
     search,
     topic_history,
     topics,
     transactions,
 )
-from inspect_db.pages.pagination import one_of
+from inspect_db.pages.pagination import require_choice
 from inspect_db.sql import checks, name_lookup, notes
 from inspect_db.sql.catalogue import QueryError, named_queries
 from inspect_db.values import SIGNED_MAX, SqlName, SqlNumber, number
@@ -54,7 +54,7 @@ from inspect_db.values import SIGNED_MAX, SqlName, SqlNumber, number
 
 async def _summary(database: Any) -> Any:
     try:
-        return await database.execute_fn(overview.summary)
+        return await database.execute_fn(overview.summarize_database)
     except (Forbidden, sqlite3.Error, LookupError, TypeError, ValueError):
         return None  # the other databases are still listed, and this one's page has the reason
 
@@ -73,14 +73,14 @@ async def _list(datasette: Any, request: Any) -> Any:
 
 
 def _overview(page: Page) -> Any:
-    found = overview.overview(page.rows)
+    found = overview.build_overview(page.rows)
     evidence = databases.evidence_of(page.datasette, page.database.name)
     return page.answer(
         "overview.html",
         found,
         evidence=evidence,
         log_bytes=overview.log_bytes(page.rows),
-        unreachable=topics.unreachable(page.rows),
+        unreachable=topics.count_unreachable(page.rows),
     )
 
 
@@ -89,14 +89,14 @@ def _verdict(page: Page) -> Any:
 
 
 def _queries(page: Page) -> Any:
-    return page.answer("queries.html", {"queries": overview.queries(page.rows)})
+    return page.answer("queries.html", {"queries": overview.list_queries(page.rows)})
 
 
 def _search(page: Page) -> Any:
     # The hits are looked up afterwards, within the same time limit.
     seconds = 0.7 * page.datasette.setting("sql_time_limit_ms") / 1000
     text = page.query.get("q", "")
-    found = search.search(page.rows, page.reader, text, seconds, lost=page.shows_optional)
+    found = search.search_records(page.rows, page.reader, text, seconds, lost=page.shows_optional)
     return page.answer("search.html", found, wanted=typed_name(text), searched=text)
 
 
@@ -106,15 +106,15 @@ def _timeline(page: Page) -> Any:
     given = {field: page.query[field] for field in events.FIELDS if field in page.query}
     # Programs read every event, and so does a reader who has asked for one kind.
     fold = page.query.get("fold", "off" if page.json or "kind" in given else "on")
-    shown = events.Shown(
+    shown = events.TimelineOptions(
         files="files" in page.query,
-        fold=bool(one_of("fold", fold, {"on": "on", "off": ""})),
+        fold=bool(require_choice("fold", fold, {"on": "on", "off": ""})),
         start=page.query.get("start"),
         skip=min(page.asked_number("skip") or 0, SIGNED_MAX // 2),
         lost=page.shows_optional,
     )
     try:
-        found = events.timeline(page.rows, given, shown)
+        found = events.build_timeline(page.rows, given, shown)
     except QueryError as error:  # the form stays, so that the reader can correct it
         mistake = {"ok": False, "error": str(error), "files": shown.files}
         return page.answer("timeline.html", mistake, status=400)
@@ -129,24 +129,26 @@ _WAY_OUT: Final = ("build", "incidents", "impact", "way_out")
 
 def _way_out(page: Page) -> str | None:
     """The URL of the page with the way out, if the database has one."""
-    shown = page.shows_optional and not page.json and overview.has_way_out(page.rows)
+    shown = page.shows_optional and not page.json and overview.has_recovery_steps(page.rows)
     return page.addresses.home if shown else None
 
 
 def _findings(page: Page) -> Any:
-    return page.answer("findings.html", findings.findings(page.rows), way_out=_way_out(page))
+    return page.answer(
+        "findings.html", findings.summarize_findings(page.rows), way_out=_way_out(page)
+    )
 
 
 def _code(page: Page) -> Any:
     code = page.name("code", "code")
-    found = findings.of_code(page.rows, code, page.choice)
+    found = findings.describe_code(page.rows, code, page.choice)
     if found is None:
         raise page.unknown("code", code, page.addresses.code)
     return page.answer("code.html", found, way_out=_way_out(page))
 
 
 def _finding(page: Page) -> Any:
-    found = findings.finding(page.rows, min(page.number("finding"), SIGNED_MAX))
+    found = findings.describe_finding(page.rows, min(page.number("finding"), SIGNED_MAX))
     return page.answer("finding.html", found, way_out=_way_out(page))
 
 
@@ -154,14 +156,14 @@ def _finding(page: Page) -> Any:
 
 
 def _inventory(page: Page) -> Any:
-    found = inventory.inventory(page.rows, page.choice)
+    found = inventory.list_inventory(page.rows, page.choice)
     unread = if_known(lambda: notes.on_unread_folders(page.rows)) if page.shows_optional else None
     return page.answer("inventory.html", found | {"notes": list(unread or ())})
 
 
 def _directory(page: Page) -> Any:
     topic = page.name("topic", "topic")
-    found = inventory.directory(page.rows, topic, page.choice)
+    found = inventory.describe_directory(page.rows, topic, page.choice)
     if found is None:
         raise page.unknown("topic", topic, page.addresses.directory)
     return page.answer("directory.html", found, codes=inventory.findings_by_code(page.rows, topic))
@@ -200,8 +202,11 @@ def _orphan_report(page: Page) -> Any:
 
 def _groups(page: Page) -> Any:
     found = groups.GROUPS.read(page.rows, page.choice)
-    found |= {"recovered": recovered(page.rows), "later_records": groups.count(page.rows)}
-    found |= {"historical": groups.historical(page.rows)}
+    found |= {
+        "recovered": are_groups_recovered(page.rows),
+        "later_records": groups.count_later_records(page.rows),
+    }
+    found |= {"historical": groups.list_historical_groups(page.rows)}
     partitions = groups.count_partitions(page.rows, found["items"]) if page.shows_optional else {}
     return page.answer("groups.html", found, partitions=partitions)
 
@@ -213,24 +218,24 @@ def _group(page: Page) -> Any:
         raise page.unknown("group", name, page.addresses.group)
     axis = offset_chart.usual_axis(found["timeline"])
     if axis and "axis" in page.query:
-        axis = one_of("axis", page.query["axis"], {"time": "time", "commits": "commits"})
+        axis = require_choice("axis", page.query["axis"], {"time": "time", "commits": "commits"})
     image = offset_chart.offsets(found["timeline"], page.addresses, by_time=axis == "time")
     causes = None
     if page.shows_optional:
-        found |= missed_records.missed(page.rows, name)
-        causes = topic_history.causes(page.rows, name, found["losses"] or [])
+        found |= missed_records.list_missed_records(page.rows, name)
+        causes = topic_history.find_loss_causes(page.rows, name, found["losses"] or [])
     return page.answer("group.html", found, image=image, axis=axis, causes=causes)
 
 
 def _transactions(page: Page) -> Any:
-    found = transactions.transactions(page.rows, page.choice)
-    earlier = transactions.earlier_aborts(page.rows) if page.choice.only == "aborted" else 0
+    found = transactions.list_transactions(page.rows, page.choice)
+    earlier = transactions.count_earlier_aborts(page.rows) if page.choice.only == "aborted" else 0
     return page.answer("transactions.html", found, earlier_aborts=earlier)
 
 
 def _transaction(page: Page) -> Any:
     name = page.name("transaction", "transaction")
-    found = transactions.transaction(
+    found = transactions.describe_transaction(
         page.rows, page.reader, name, page.choice.page, records=page.shows_optional
     )
     if found is None:
@@ -247,22 +252,22 @@ def _topics(page: Page) -> Any:
     return page.answer(
         "topics.html",
         found | {"groups_known": known is not None},
-        unreachable=topics.unreachable(page.rows),
+        unreachable=topics.count_unreachable(page.rows),
     )
 
 
 def _topic(page: Page) -> Any:
     name = page.name("topic", "topic")
-    found = topics.topic(page.rows, name, page.choice.page)
+    found = topics.describe_topic(page.rows, name, page.choice.page)
     if found is None:
         raise page.unknown("topic", name, page.addresses.topic)
     if page.shows_optional:
-        found |= topic_history.history(page.rows, name)
+        found |= topic_history.read_history(page.rows, name)
         found["contents"] = inventory.orphan_contents(page.rows, name)
     return page.answer(
         "topic.html",
         found,
-        unreachable=topics.unreachable(page.rows),
+        unreachable=topics.count_unreachable(page.rows),
         older_settings=notes.OLDER_SETTINGS,
     )
 
@@ -275,7 +280,7 @@ def _no_partition(page: Page) -> Absent:
     """The error for a partition without files. It offers the partitions nearest to it."""
     topic, partition = _address(page)
     sql = "select topic, partition from partitions where topic = ? order by abs(partition - ?)"
-    near = objects(page.rows, f"{sql} limit 5", (topic, partition))
+    near = fetch_all(page.rows, f"{sql} limit 5", (topic, partition))
     if not near:
         return page.unknown("topic", topic, page.addresses.topic)
     offers = (
@@ -287,11 +292,13 @@ def _no_partition(page: Page) -> Absent:
 
 def _partition(page: Page) -> Any:
     address = _address(page)
-    found = topics.partition(page.rows, *address, page.choice.page)
+    found = topics.describe_partition(page.rows, *address, page.choice.page)
     if found is None:
         raise _no_partition(page)
     image = (
-        None if page.json else partition_chart.partition(found, topics.outline(page.rows, *address))
+        None
+        if page.json
+        else partition_chart.partition(found, topics.read_diagram_data(page.rows, *address))
     )
     return page.answer("partition.html", found, image=image)
 
@@ -299,33 +306,35 @@ def _partition(page: Page) -> Any:
 def _form(page: Page) -> str:
     """How the reader wants to see payloads."""
     forms = {name: name for name in ("auto", "text", "json", "hex")}
-    return one_of("as", page.query.get("as", "auto"), forms)
+    return require_choice("as", page.query.get("as", "auto"), forms)
 
 
-def _continued(page: Page) -> record_list.Place | None:
+def _continued(page: Page) -> record_list.RecordLocation | None:
     """The place at which a list of records continues."""
     file_id, position = page.asked_number("file"), page.asked_number("position")
     return None if file_id is None else (min(file_id, SIGNED_MAX), min(position or 0, SIGNED_MAX))
 
 
 def _records(page: Page) -> Any:
-    order = one_of("order", page.query.get("order", "oldest"), {"oldest": "", "newest": "newest"})
-    wanted = record_list.Wanted(
+    order = require_choice(
+        "order", page.query.get("order", "oldest"), {"oldest": "", "newest": "newest"}
+    )
+    wanted = record_list.RecordSelection(
         offset=page.asked_number("offset"),
-        place=_continued(page),
+        location=_continued(page),
         newest=bool(order),
         key=page.asked_name("key"),
         transaction=page.asked_name("transaction"),
         lost=page.shows_optional,
     )
-    found = record_list.record_list(page.rows, page.reader, *_address(page), wanted)
+    found = record_list.list_records(page.rows, page.reader, *_address(page), wanted)
     if found is None:
         raise _no_partition(page)
     # The key may have been pasted from JSON, CSV or Python.
     for key in name_lookup.all_readings(page.query.get("key", "")) if wanted.key else ():
         if not found["items"] and key != wanted.key:
             other = replace(wanted, key=key)
-            again = record_list.record_list(page.rows, page.reader, *_address(page), other)
+            again = record_list.list_records(page.rows, page.reader, *_address(page), other)
             found = again if again and again["items"] else found
     return page.answer("records.html", found, form=_form(page))
 
@@ -342,7 +351,9 @@ def _offset(page: Page) -> Any:
 def _record(page: Page) -> Any:
     try:
         place = page.number("file"), page.number("position")
-        found = records.record(page.rows, page.reader, *place, page.asked_number("item") or 0)
+        found = records.describe_record(
+            page.rows, page.reader, *place, page.asked_number("item") or 0
+        )
     except OverflowError:
         found = None
     gap = None
@@ -364,7 +375,7 @@ def _place(page: Page) -> Any:
 
 def _aggregates(page: Page) -> Any:
     name = page.name("topic", "topic")
-    found = aggregates.aggregates(page.rows, name, page.choice)
+    found = aggregates.list_aggregates(page.rows, name, page.choice)
     if found is None:
         raise page.unknown("topic", name, page.addresses.aggregates)
     return page.answer("aggregates.html", found)
@@ -372,9 +383,9 @@ def _aggregates(page: Page) -> Any:
 
 def _aggregate(page: Page) -> Any:
     address = (*_address(page), page.name("key", "key"))
-    found = aggregates.aggregate(page.rows, page.reader, address, _continued(page))
+    found = aggregates.describe_aggregate(page.rows, page.reader, address, _continued(page))
     if found is None:
-        near = aggregates.near(page.rows, address[0], address[2])
+        near = aggregates.find_adjacent_aggregates(page.rows, address[0], address[2])
         offers = (
             (it["key"], page.addresses.aggregate(address[0], it["partition"], it["key"]))
             for it in near

@@ -13,7 +13,7 @@ from datasette.utils import path_with_added_args
 from markupsafe import Markup, escape
 
 from inspect_db.datasette.filters import prose
-from inspect_db.pages import Object
+from inspect_db.pages import JsonObject
 from inspect_db.schema import SchemaObject, schema_objects
 
 #: Columns that a page shows first, because they would be beyond the right edge of the window.
@@ -80,7 +80,7 @@ def format_descriptions(metadata: Mapping[str, Any], hidden: Sequence[str]) -> d
     return found
 
 
-def list_tables(tables: Sequence[Any], views: Sequence[Any], show_hidden: Any) -> list[Object]:
+def list_tables(tables: Sequence[Any], views: Sequence[Any], show_hidden: Any) -> list[JsonObject]:
     """The tables and views to list, as dictionaries. Datasette 1.0 passes dataclasses."""
     items = [dict(it) if isinstance(it, Mapping) else asdict(it) for it in (*tables, *views)]
     return [item for item in items if show_hidden or not item.get("hidden")]

@@ -1,11 +1,12 @@
-"""Create the JSON documents for our pages.
+"""Create the JSON documents for our pages in the browser.
 
 A document is the content of a page without HTML or links. The ``.json`` URL of a page returns the
-document. Names are text (with ``surrogateescape``), and numbers can have any size. Long lists are
-truncated, and ``…_total`` is the full length of a list.
+document, so its keys are public. Names are text (with ``surrogateescape``), and numbers can have
+any size. Long lists are truncated, and ``…_total`` is the full length of a list.
 
-Each page has one module. Start with ``overview``. :mod:`inspect_db.datasette` renders the
-documents.
+Each page has one module; start with ``overview``. This module has the query helpers that they
+share. Their argument ``rows`` is a connection to the database. :mod:`inspect_db.datasette` renders
+the documents.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ from inspect_db.schema.coverage import coverage_of, lacking
 from inspect_db.values import DIGITS, from_name, from_number
 
 #: Each list on a page shows at most this number of items. The linked table shows all items.
-LINES: Final = 25
-Object = dict[str, Any]
+LIST_LIMIT: Final = 25
+JsonObject = dict[str, Any]
 _T = TypeVar("_T")
 
 
-def plain(column: str, value: Any) -> Any:
-    """Convert a value from its stored form to plain text or a number."""
+def decode_stored(column: str, value: Any) -> Any:
+    """Convert a value of ``column`` from its stored form to text or a number."""
     if isinstance(value, bytes):
         return from_name(value)
     if isinstance(value, str) and len(value.lstrip("-")) == DIGITS and kind(column) in NUMBERS:
@@ -37,34 +38,42 @@ def plain(column: str, value: Any) -> Any:
     return value
 
 
-def objects(rows: Rows, sql: str, values: Sequence[Any] | Mapping[str, Any] = ()) -> list[Object]:
-    """Run a query, and return its rows as objects. A finding gets today's advice."""
+def fetch_all(
+    rows: Rows, sql: str, values: Sequence[Any] | Mapping[str, Any] = ()
+) -> list[JsonObject]:
+    """Run a query, and return its rows as dictionaries.
+
+    In a finding, advice that an earlier release stored is replaced by the current advice.
+    """
     cursor = rows.execute(sql, values)
     columns = [item[0] for item in cursor.description]
-    found = [
-        {column: plain(column, value) for column, value in zip(columns, row, strict=True)}
+    items = [
+        {column: decode_stored(column, value) for column, value in zip(columns, row, strict=True)}
         for row in cursor.fetchall()
     ]
-    if found and {"code", "action"} <= set(columns):
-        schema = total(rows, "select schema_version from build")
-        for item in found:
+    if items and {"code", "action"} <= set(columns):
+        schema = fetch_int(rows, "select schema_version from build")
+        for item in items:
             item["action"] = advice.current(item["code"], item["action"], schema)
-    return found
+    return items
 
 
-def first(rows: Rows, sql: str, values: Sequence[Any] = ()) -> Object | None:
-    """Run a query, and return its first row as an object."""
-    found = objects(rows, sql, values)
-    return found[0] if found else None
+def fetch_one(rows: Rows, sql: str, values: Sequence[Any] = ()) -> JsonObject | None:
+    """Run a query, and return its first row as a dictionary, or ``None`` if it has no rows."""
+    items = fetch_all(rows, sql, values)
+    return items[0] if items else None
 
 
-def total(rows: Rows, sql: str, values: Sequence[Any] = ()) -> int:
-    """The number that a query returns."""
+def fetch_int(rows: Rows, sql: str, values: Sequence[Any] = ()) -> int:
+    """Run a query that returns one number, and return that number."""
     return int(rows.execute(sql, values).fetchone()[0])
 
 
 def if_known(read: Callable[[], _T]) -> _T | None:
-    """The result of ``read``, or ``None`` if it needs more evidence than the database had."""
+    """Call ``read``. Return ``None`` if it queries data that the build could not load.
+
+    That happens in a partial database, which was built from reports or from one topic directory.
+    """
     try:
         return read()
     except Exception as error:  # sqlite3 and apsw have no common error class
@@ -73,60 +82,60 @@ def if_known(read: Callable[[], _T]) -> _T | None:
         return None
 
 
-def partial_note(rows: Rows) -> Object:
-    """The key ``partial``, if the database was not built from a whole log directory."""
+def partial_note(rows: Rows) -> JsonObject:
+    """Return the key ``partial`` if the database was not built from a whole log directory."""
     coverage = coverage_of(rows)
     return {} if coverage is None else {"partial": coverage.note}
 
 
-def lacks_manifest(rows: Rows) -> bool:
-    """Without a manifest, no topic is declared, and so none can be called an orphan."""
+def is_manifest_missing(rows: Rows) -> bool:
+    """Is the manifest missing? Then no topic is declared, and none can be called an orphan."""
     sql = "select count(*) from findings where code = 'manifest_missing_with_persisted_topics'"
-    return bool(total(rows, sql))
+    return bool(fetch_int(rows, sql))
 
 
-def recovered(rows: Rows) -> bool | None:
+def are_groups_recovered(rows: Rows) -> bool | None:
     """Would a broker restore the groups? The result is ``None`` if this is unknown."""
     (ready,) = rows.execute("select ready from consumer_recovery").fetchone()
     return None if ready is None else bool(ready)
 
 
-FINDING: Final = (
+FINDING_COLUMNS: Final = (
     "f.finding_id, f.code, f.severity, f.effect, f.step, f.path, f.file_id, f.position, "
     "f.length, f.message, f.action, f.lost_bytes, f.lost_records, f.lost_first_offset, "
     "f.lost_last_offset"
 )
 
 
-def findings_where(rows: Rows, condition: str, values: Sequence[Any]) -> Object:
+def findings_where(rows: Rows, condition: str, values: Sequence[Any]) -> JsonObject:
     """The first findings that match an SQL condition, and the number of all that match.
 
     In the condition, ``f`` is the alias of the table ``findings``.
     """
     return {
-        "findings": objects(
+        "findings": fetch_all(
             rows,
-            f"select {FINDING}, c.meaning from findings as f "
+            f"select {FINDING_COLUMNS}, c.meaning from findings as f "
             "join finding_codes as c on c.code = f.code "
-            f"where {condition} order by f.finding_id limit {LINES}",
+            f"where {condition} order by f.finding_id limit {LIST_LIMIT}",
             values,
         ),
-        "findings_total": total(
+        "findings_total": fetch_int(
             rows, f"select count(*) from findings as f where {condition}", values
         ),
     }
 
 
-def uncommitted(rows: Rows, where: str, values: Sequence[Any]) -> Object:
-    """The partitions that a group reads, but for which it has never committed an offset."""
+def list_uncommitted(rows: Rows, where: str, values: Sequence[Any]) -> JsonObject:
+    """List the partitions that a group reads, but for which it has never committed an offset."""
     source = f"from group_partitions where committed_offset is null and {where}"
     return {
-        "uncommitted": objects(
+        "uncommitted": fetch_all(
             rows,
             "select group_name, topic, partition, committed_offset, log_start, log_end, unread, "
             f"unreachable, place, disputed {source} "
-            f"order by group_name, topic, partition limit {LINES}",
+            f"order by group_name, topic, partition limit {LIST_LIMIT}",
             values,
         ),
-        "uncommitted_total": total(rows, f"select count(*) {source}", values),
+        "uncommitted_total": fetch_int(rows, f"select count(*) {source}", values),
     }

@@ -1,4 +1,8 @@
-"""The JSON documents for the aggregates of an event-sourcing topic."""
+"""Create the JSON documents for the aggregates of an event-sourcing topic.
+
+An aggregate is the sequence of events with one key in one partition. A snapshot stores the state of
+an aggregate at one version. :mod:`inspect_db.datasette.routes` calls these functions.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +10,9 @@ from typing import Final
 
 from cursus.formats.metadata import aggregate_files
 from inspect_db.db.record_reader import EvidenceReader, ReadRefused, Rows, read
-from inspect_db.pages import LINES, Object, first, objects, payloads, total
-from inspect_db.pages.pagination import Choice, Listing
-from inspect_db.pages.record_list import Place, Wanted, record_list
+from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch_one, payloads
+from inspect_db.pages.pagination import Listing, ListOptions
+from inspect_db.pages.record_list import RecordLocation, RecordSelection, list_records
 from inspect_db.values import SqlName, SqlNumber, from_name
 
 _LIST: Final = Listing(
@@ -20,67 +24,74 @@ _LIST: Final = Listing(
     sorts={"key": "key", "-version": "version", "partition": "partition"},
     where="topic = ?",
 )
-_OF: Final = "where topic = ? and partition = ? and key = ?"
+_WHERE_AGGREGATE: Final = "where topic = ? and partition = ? and key = ?"
 
 
-def aggregates(rows: Rows, topic: SqlName, choice: Choice) -> Object | None:
+def list_aggregates(rows: Rows, topic: SqlName, choice: ListOptions) -> JsonObject | None:
     """A page of the aggregates of a topic, or ``None`` if the topic is unknown."""
-    if not total(rows, "select count(*) from topics where topic = ?", (topic,)):
+    if not fetch_int(rows, "select count(*) from topics where topic = ?", (topic,)):
         return None
     return {"topic": from_name(topic), **_LIST.read(rows, choice, (topic,))}
 
 
-def aggregate(
+def describe_aggregate(
     rows: Rows,
     reader: EvidenceReader | None,
-    address: tuple[SqlName, SqlNumber, SqlName],
-    place: Place | None,
-) -> Object | None:
+    aggregate_id: tuple[SqlName, SqlNumber, SqlName],
+    start: RecordLocation | None,
+) -> JsonObject | None:
     """The newest events and the snapshots of a key in a partition, or ``None`` if it has none."""
-    topic, partition, key = address
-    known = first(rows, f"select version from aggregates {_OF}", address)
-    snapshots = objects(
+    topic, partition, key = aggregate_id
+    current = fetch_one(rows, f"select version from aggregates {_WHERE_AGGREGATE}", aggregate_id)
+    snapshots = fetch_all(
         rows,
         "select version, payload_bytes, current, file_id, position, length "
-        f"from aggregate_snapshots {_OF} order by current desc, version desc, position desc "
-        f"limit {LINES}",
-        address,
+        f"from aggregate_snapshots {_WHERE_AGGREGATE} "
+        f"order by current desc, version desc, position desc limit {LIST_LIMIT}",
+        aggregate_id,
     )
-    if known is None and not snapshots:
+    if current is None and not snapshots:
         return None
-    wanted = Wanted(place=place, newest=True, key=key)
+    selection = RecordSelection(location=start, newest=True, key=key)
     return {
         "topic": from_name(topic),
         "partition": int(partition),
         "key": from_name(key),
-        "version": known and known["version"],
-        "events": record_list(rows, reader, topic, partition, wanted),
-        "gaps": objects(
-            rows, f"select expected, found from aggregate_gaps {_OF} limit {LINES}", address
+        "version": current and current["version"],
+        "events": list_records(rows, reader, topic, partition, selection),
+        "gaps": fetch_all(
+            rows,
+            f"select expected, found from aggregate_gaps {_WHERE_AGGREGATE} limit {LIST_LIMIT}",
+            aggregate_id,
         ),
-        "snapshots": [item | _saved_state(rows, reader, key, item) for item in snapshots],
-        "snapshots_total": total(rows, f"select count(*) from aggregate_snapshots {_OF}", address),
+        "snapshots": [item | _read_snapshot_payload(rows, reader, key, item) for item in snapshots],
+        "snapshots_total": fetch_int(
+            rows, f"select count(*) from aggregate_snapshots {_WHERE_AGGREGATE}", aggregate_id
+        ),
     }
 
 
-def _saved_state(
-    rows: Rows, reader: EvidenceReader | None, key: SqlName, snapshot: Object
-) -> Object:
+def _read_snapshot_payload(
+    rows: Rows, reader: EvidenceReader | None, key: SqlName, snapshot: JsonObject
+) -> JsonObject:
+    """Read the beginning of a snapshot's payload, or return in ``refused`` why that failed."""
     if reader is None:
         return {"payload": None, "refused": None}
     size = snapshot["payload_bytes"]
     # In both formats, the payload follows the key with its length, the version, and its own length.
-    named = 2 + len(key.encode() if isinstance(key, str) else key)
-    start = snapshot["position"] + named + aggregate_files.VERSION_LENGTH.size
+    key_bytes = 2 + len(key.encode() if isinstance(key, str) else key)
+    start = snapshot["position"] + key_bytes + aggregate_files.VERSION_LENGTH.size
     try:
-        found = read(rows, reader, snapshot["file_id"], start, min(size, payloads.SHOWN))
+        excerpt = read(
+            rows, reader, snapshot["file_id"], start, min(size, payloads.MAX_SHOWN_BYTES)
+        )
     except ReadRefused as error:
         return {"payload": None, "refused": str(error)}
-    return {"payload": payloads.excerpt(found.data if found else b""), "refused": None}
+    return {"payload": payloads.excerpt(excerpt.data if excerpt else b""), "refused": None}
 
 
-def near(rows: Rows, topic: SqlName, key: SqlName) -> list[Object]:
+def find_adjacent_aggregates(rows: Rows, topic: SqlName, key: SqlName) -> list[JsonObject]:
     """The aggregates of a topic that come just before and after a key, in any partition."""
     sql = "select key, partition from aggregates where topic = ? and key {} ? order by key {}"
-    before = objects(rows, f"{sql.format('<', 'desc')} limit 2", (topic, key))
-    return before[::-1] + objects(rows, f"{sql.format('>=', 'asc')} limit 3", (topic, key))
+    before = fetch_all(rows, f"{sql.format('<', 'desc')} limit 2", (topic, key))
+    return before[::-1] + fetch_all(rows, f"{sql.format('>=', 'asc')} limit 3", (topic, key))

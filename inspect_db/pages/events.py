@@ -1,4 +1,10 @@
-"""The JSON document of the timeline: the events of the query ``timeline``, and times of files."""
+"""Create the JSON document of the timeline page.
+
+The page lists the events of the named query ``timeline``, and optionally the modification times of
+files. Offset commits and ordinary transaction steps are *routine* events. The page can *fold* each
+*run* of adjacent routine events into one line, so that the other events stand out.
+:mod:`inspect_db.pages.event_scan` finds the events.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +19,18 @@ import numpy as np
 
 from cursus.formats import timestamps
 from inspect_db.db.record_reader import Rows
-from inspect_db.pages import Object, first, objects, plain, total
-from inspect_db.pages.event_scan import TIME, Part, Place, Scan, Times
+from inspect_db.pages import JsonObject, decode_stored, fetch_all, fetch_int, fetch_one
+from inspect_db.pages.event_scan import TIME_DTYPE, Chunk, EventLocation, Scan, Times
 from inspect_db.pages.histogram import Histogram
-from inspect_db.pages.pagination import PAGE
+from inspect_db.pages.pagination import PAGE_SIZE
 from inspect_db.sql import checks, limit_notes, notes
 from inspect_db.sql.catalogue import moment, named_queries
 from inspect_db.values import time_text
 
-#: The parameters of the query that a reader can set.
+#: The parameters of the query that the user can set.
 FIELDS: Final = ("since", "until", "who", "topic", "kind", "order")
 #: An offset commit is shown with at most this many partitions.
-_OFFSETS: Final = 4
+_MAX_OFFSETS: Final = 4
 #: A run of at most this many routine events is not folded. It has only a first and a last one.
 _SHORT_RUN: Final = 2
 _NO_ZONE: Final = re.compile(r" *\d{4}-\d\d-\d\d[ T][\d:.]+ *")
@@ -44,11 +50,12 @@ _KEYS: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
-    """How the reader wants to see the events.
+class TimelineOptions:
+    """The display options of the timeline.
 
-    Many events can have the same time. So a later page begins at the time ``start``, and omits the
-    first ``skip`` events. With ``lost``, a note names losses, which needs the table ``damage``.
+    ``files`` adds the modification times of files, and ``fold`` folds runs of routine events. Many
+    events can have the same time, so a later page begins at the time ``start`` and omits the first
+    ``skip`` events. ``lost`` adds a note about lost data, which needs the table ``damage``.
     """
 
     files: bool = False
@@ -60,129 +67,154 @@ class Shown:
 
 @dataclass
 class _Run:
-    """The routine events between two others. ``few`` has the first and last times of each part."""
+    """The routine events between two other events.
+
+    ``counts`` has their number by table. ``edge_times`` has the first and last time from each
+    chunk, which are all the times of a short run.
+    """
 
     counts: Counter[str] = field(default_factory=Counter)
-    few: list[str] = field(default_factory=list)
+    edge_times: list[str] = field(default_factory=list)
 
     def add(self, table: str, times: Times) -> None:
         self.counts[table] += len(times)
-        self.few += [times[0].decode(), times[-1].decode()]
+        self.edge_times += [times[0].decode(), times[-1].decode()]
 
-    def item(self) -> Object:
-        run = {"since": min(self.few), "until": max(self.few), "events": self.counts.total()}
+    def to_json(self) -> JsonObject:
+        run = {
+            "since": min(self.edge_times),
+            "until": max(self.edge_times),
+            "events": self.counts.total(),
+        }
         run |= {"commits": self.counts["snapshots"], "frames": self.counts["journal_frames"]}
         return dict.fromkeys(_KEYS) | {"at": run["until"], "event": "run", "run": run}
 
 
-def timeline(rows: Rows, given: Mapping[str, str], shown: Shown) -> Object:
-    """A page of events, and the histogram of all. Raises :class:`QueryError`."""
-    query, values, said = checks.checked(
-        rows, named_queries()["timeline"], _in_utc(given), escaped=True
+def build_timeline(
+    rows: Rows, parameters: Mapping[str, str], options: TimelineOptions
+) -> JsonObject:
+    """Return a page of events, and the histogram of all events. Raises :class:`QueryError`."""
+    query, values, page_notes = checks.checked(
+        rows, named_queries()["timeline"], _assume_utc(parameters), escaped=True
     )
     if values["until"] is not None:
-        values["until"] = _end_of(_in_utc(given)["until"])
-    start = None if shown.start is None else str(moment("start", shown.start))
-    newest, limit = values["order"] == "newest", shown.skip + PAGE + 1
-    scan, histogram = Scan(rows, values, files=shown.files), Histogram()
-    folded = [part for part in scan.parts if shown.fold and part.routine]
-    listed = [it for it, _ in _read(scan, [it for it in scan.parts if it not in folded], histogram)]
-    found = scan.find_first(listed, start, limit, newest=newest)
-    runs, folded = _runs(_read(scan, folded, histogram), found, newest)
-    # The previous page has shown the run before its successor, and the next shows those after it.
-    earliest = shown.skip + bool(start or shown.skip)
+        values["until"] = _end_of_period(_assume_utc(parameters)["until"])
+    start = None if options.start is None else str(moment("start", options.start))
+    newest, limit = values["order"] == "newest", options.skip + PAGE_SIZE + 1
+    scan, histogram = Scan(rows, values, files=options.files), Histogram()
+    folded = [chunk for chunk in scan.chunks if options.fold and chunk.routine]
+    separate = [chunk for chunk in scan.chunks if chunk not in folded]
+    listed = [chunk for chunk, _ in _read_chunks(scan, separate, histogram)]
+    locations = scan.find_first(listed, start, limit, newest=newest)
+    runs, folded = _group_into_runs(_read_chunks(scan, folded, histogram), locations, newest)
+    # Run n comes before locations[n]. The previous page has shown the run before this page's first
+    # event, and the next page shows the runs after its own first event.
+    earliest = options.skip + bool(start or options.skip)
     runs = {number: run for number, run in runs.items() if earliest <= number < limit}
-    few = [at for run in runs.values() if run.counts.total() <= _SHORT_RUN for at in run.few]
-    unfolded = sorted(scan.find_at(folded, few), reverse=newest)
+    short_run_times = [
+        time for run in runs.values() if run.counts.total() <= _SHORT_RUN for time in run.edge_times
+    ]
+    unfolded = sorted(scan.find_at(folded, short_run_times), reverse=newest)
     items = []
-    for number in range(shown.skip, min(len(found) + 1, limit)):
+    for number in range(options.skip, min(len(locations) + 1, limit)):
         if (run := runs.get(number)) and run.counts.total() > _SHORT_RUN:
-            items.append(run.item())
+            items.append(run.to_json())
         elif run:
-            items += [_event(rows, it) for it in unfolded if it.at in run.few]
-        if number < min(len(found), limit - 1):
-            items.append(_event(rows, found[number]))
-    asked = {key: plain(key, values[key]) for key in FIELDS}
-    said += notes.on_query(rows, query, values)
+            items += [_load_event(rows, event) for event in unfolded if event.at in run.edge_times]
+        if number < min(len(locations), limit - 1):
+            items.append(_load_event(rows, locations[number]))
+    filters = {key: decode_stored(key, values[key]) for key in FIELDS}
+    page_notes += notes.on_query(rows, query, values)
     return {
-        **asked,
-        "files": shown.files,
-        "fold": shown.fold,
+        **filters,
+        "files": options.files,
+        "fold": options.fold,
         "items": items,
         "items_total": histogram.total,
-        "histogram": histogram.document(asked["since"], asked["until"]),
-        "next": _next_page(found, newest and not shown.fold) if len(found) == limit else None,
-        "notes": [*said, *(limit_notes.on_gaps(rows, query, values) if shown.lost else ())],
+        "histogram": histogram.document(filters["since"], filters["until"]),
+        "next": _next_page(locations, newest and not options.fold)
+        if len(locations) == limit
+        else None,
+        "notes": [*page_notes, *(limit_notes.on_gaps(rows, query, values) if options.lost else ())],
     }
 
 
-def _in_utc(given: Mapping[str, str]) -> dict[str, str]:
-    """The form says that its times are in UTC."""
+def _assume_utc(parameters: Mapping[str, str]) -> dict[str, str]:
+    """Add the time zone to times that have none, because the form says that they are in UTC."""
     return {
         key: f"{text.strip()}Z" if key in FIELDS[:2] and _NO_ZONE.fullmatch(text) else text
-        for key, text in given.items()
+        for key, text in parameters.items()
     }
 
 
-def _end_of(typed: str) -> str | None:
-    """The last moment of the day, minute or second that was typed."""
-    clock = _CLOCK.search(typed)
+def _end_of_period(text: str) -> str | None:
+    """Return the last nanosecond of the day, minute or second that the user has entered."""
+    clock = _CLOCK.search(text)
     seconds = 86_400 if clock is None else 1 if clock[1] else 60
-    more = 0 if clock and clock[2] else seconds * timestamps.SECOND - 1
-    return time_text(timestamps.parse_typed(typed) + more)
+    nanoseconds = 0 if clock and clock[2] else seconds * timestamps.SECOND - 1
+    return time_text(timestamps.parse_typed(text) + nanoseconds)
 
 
-def _read(scan: Scan, parts: list[Part], histogram: Histogram) -> Iterator[tuple[Part, Times]]:
-    for part, times in map(scan.read, parts):
-        histogram.add(times, routine=part.routine)
+def _read_chunks(
+    scan: Scan, chunks: list[Chunk], histogram: Histogram
+) -> Iterator[tuple[Chunk, Times]]:
+    """Read each chunk and add it to the histogram. Yield the chunks that have events."""
+    for chunk, times in map(scan.read, chunks):
+        histogram.add(times, routine=chunk.routine)
         if len(times):
-            yield part, times
+            yield chunk, times
 
 
-def _runs(
-    scanned: Iterator[tuple[Part, Times]], others: list[Place], newest: bool
-) -> tuple[dict[int, _Run], list[Part]]:
-    """The runs by the number of the other event that they precede, and the parts with events."""
-    edges = np.array(sorted(place.at for place in others), TIME)
+def _group_into_runs(
+    scanned: Iterator[tuple[Chunk, Times]], others: list[EventLocation], newest: bool
+) -> tuple[dict[int, _Run], list[Chunk]]:
+    """Divide the routine events into runs between the ``others``.
+
+    Return the runs by the index of the event that follows them on the page, and the chunks.
+    """
+    edges = np.array(sorted(location.at for location in others), TIME_DTYPE)
     runs: dict[int, _Run] = {}
-    parts = []
-    for part, times in scanned:
-        parts.append(part)
+    chunks = []
+    for chunk, times in scanned:
+        chunks.append(chunk)
         ends = [0, *np.searchsorted(times, edges, "right").tolist(), len(times)]
         for number, (low, high) in enumerate(pairwise(ends)):
             if low < high:
                 run = runs.setdefault(len(others) - number if newest else number, _Run())
-                run.add(part.table, times[low:high])
-    return runs, parts
+                run.add(chunk.table, times[low:high])
+    return runs, chunks
 
 
-def _next_page(found: list[Place], as_released: bool) -> Object:
-    """The parameters of the page that begins with the last of these events."""
-    start = found[-1].at
-    skip = sum(place.at == start for place in found[:-1])
-    return {"start": start, "skip": skip} | ({"until": start} if as_released else {})
+def _next_page(locations: list[EventLocation], with_until: bool) -> JsonObject:
+    """Return the parameters of the page that begins with the last of these events.
+
+    ``with_until`` also returns ``until``, which programs for earlier releases use to page.
+    """
+    start = locations[-1].at
+    skip = sum(location.at == start for location in locations[:-1])
+    return {"start": start, "skip": skip} | ({"until": start} if with_until else {})
 
 
-def _event(rows: Rows, place: Place) -> Object:
-    if place.table == "files":
-        (event,) = objects(rows, _FILE, (place.file_id,))
+def _load_event(rows: Rows, location: EventLocation) -> JsonObject:
+    if location.table == "files":
+        (event,) = fetch_all(rows, _FILE, (location.file_id,))
     else:
-        (event,) = objects(rows, _EVENT, (place.file_id, place.position))
-    return dict.fromkeys(_KEYS) | event | _details(rows, event)
+        (event,) = fetch_all(rows, _EVENT, (location.file_id, location.position))
+    return dict.fromkeys(_KEYS) | event | _load_details(rows, event)
 
 
-def _details(rows: Rows, event: Object) -> Object:
+def _load_details(rows: Rows, event: JsonObject) -> JsonObject:
     """The offsets of a commit and why it is rejected, or the topics of a transaction."""
-    place = (event["file_id"], event.get("position"))
+    location = (event["file_id"], event.get("position"))
     source = "where file_id = ? and position = ?"
     if event["event"].startswith("transaction_"):
-        return first(rows, f"select topics from journal_frames {source}", place) or {}
+        return fetch_one(rows, f"select topics from journal_frames {source}", location) or {}
     if event["event"] != "offset_snapshot":
         return {}
-    rejection = first(rows, f"select code from snapshots {source}", place) or {}
+    rejection = fetch_one(rows, f"select code from snapshots {source}", location) or {}
     source = f"from snapshot_offsets {source}"
-    sql = f"select partition, committed_offset {source} order by partition limit {_OFFSETS}"
+    sql = f"select partition, committed_offset {source} order by partition limit {_MAX_OFFSETS}"
     return rejection | {
-        "offsets": objects(rows, sql, place),
-        "offsets_total": total(rows, f"select count(*) {source}", place),
+        "offsets": fetch_all(rows, sql, location),
+        "offsets_total": fetch_int(rows, f"select count(*) {source}", location),
     }

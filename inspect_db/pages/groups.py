@@ -1,6 +1,8 @@
-"""The JSON document that describes a consumer group.
+"""Create the JSON documents for the list of consumer groups, and for one group.
 
-It has the epochs of the group, and the revisions of its committed offsets.
+A *lifecycle record* registers or deletes a group, and begins an *epoch*. Within an epoch, each
+commit writes a *snapshot* of the group's offsets with the next *revision* number. The page of a
+group shows both kinds of record, and whether a broker would apply each one.
 """
 
 from __future__ import annotations
@@ -9,26 +11,26 @@ from typing import Final
 
 from inspect_db.db.record_reader import Rows
 from inspect_db.pages import (
-    LINES,
-    Object,
+    LIST_LIMIT,
+    JsonObject,
+    are_groups_recovered,
+    fetch_all,
+    fetch_int,
+    fetch_one,
     findings_where,
-    first,
     if_known,
-    objects,
+    list_uncommitted,
     partial_note,
-    recovered,
-    total,
-    uncommitted,
 )
-from inspect_db.pages.offset_history import losses, timeline
+from inspect_db.pages.offset_history import build_offset_timeline, list_offset_losses
 from inspect_db.pages.pagination import Listing
 from inspect_db.values import SqlName, SqlNumber, from_name
 from inspect_db.values import name as stored_name
 
 #: Maximum number of revisions on the page. The newest come first.
-REVISIONS: Final = 50
+MAX_REVISIONS: Final = 50
 #: Maximum number of partitions that are shown for one snapshot.
-ITEMS: Final = 12
+MAX_PARTITIONS: Final = 12
 
 #: Short words for the common outcomes of a record. Any other outcome is shown as its code.
 _MARKS: Final = {
@@ -83,72 +85,78 @@ GROUPS: Final = Listing(
 )
 
 
-def group(rows: Rows, name: SqlName) -> Object | None:
+def group(rows: Rows, name: SqlName) -> JsonObject | None:
     """The JSON document that describes a group.
 
     The result is ``None`` if the database does not contain the group.
     """
-    state = first(
+    state = fetch_one(
         rows,
         "select state, topic, partition_count, epoch, next_epoch, disputed "
         "from consumer_groups where group_name = ?",
         (name,),
     )
-    lives = _lives(rows, name)
-    snapshots = total(rows, "select count(*) from snapshots where group_name = ?", (name,))
-    old = if_known(
-        lambda: objects(
+    lifecycle_records = _list_lifecycle_records(rows, name)
+    snapshots = fetch_int(rows, "select count(*) from snapshots where group_name = ?", (name,))
+    historical_offsets = if_known(
+        lambda: fetch_all(
             rows,
             "select topic, partition, committed_offset, unread from historical_offsets "
-            f"where group_name = ? order by topic, partition limit {LINES}",
+            f"where group_name = ? order by topic, partition limit {LIST_LIMIT}",
             (name,),
         )
     )
-    newer = of_group(rows, name)
-    if state is None and not lives and not snapshots and not old and not newer:
+    later_records = list_later_records(rows, name)
+    if (
+        state is None
+        and not lifecycle_records
+        and not snapshots
+        and not historical_offsets
+        and not later_records
+    ):
         return None
     unknown = dict.fromkeys(("topic", "partition_count", "epoch", "next_epoch"))
-    lost = losses(rows, name)
+    offset_losses = list_offset_losses(rows, name)
     return {
         "group": from_name(name),
         **(state or {**unknown, "state": "unregistered", "disputed": 0}),
-        "recovered": recovered(rows),
+        "recovered": are_groups_recovered(rows),
         **partial_note(rows),
-        **_committed(rows, name),
-        "totals": first(
+        **_list_committed(rows, name),
+        "totals": fetch_one(
             rows,
             "select lag, bytes, last_activity, lost from _group_totals where group_name = ?",
             (name,),
         ),
-        **lost,
-        "timeline": timeline(rows, name, lost["losses"]),
-        "epochs": _epochs(rows, name, lives),
-        "recreations": total(
+        **offset_losses,
+        "timeline": build_offset_timeline(rows, name, offset_losses["losses"]),
+        "epochs": _list_epochs(rows, name, lifecycle_records),
+        "recreations": fetch_int(
             rows, "select max(count(*) - 1, 0) from group_lives where group_name = ?", (name,)
         ),
         "revisions_total": snapshots,
-        "historical_offsets": old,
-        "later_records": newer,
+        "historical_offsets": historical_offsets,
+        "later_records": later_records,
         **findings_where(rows, _OF_GROUP, (name, name)),
     }
 
 
-def count_partitions(rows: Rows, listed: list[Object]) -> dict[str, int]:
-    """The number of partitions on disk for the topics of these groups."""
-    names = list({stored_name(item["topic"]) for item in listed if item["topic"] is not None})
-    marks = ", ".join("?" * len(names))
-    sql = f"select topic, partitions_on_disk from topics where topic in ({marks})"
-    found = if_known(lambda: objects(rows, sql, names))
-    return {item["topic"]: item["partitions_on_disk"] for item in found or ()}
+def count_partitions(rows: Rows, groups: list[JsonObject]) -> dict[str, int]:
+    """Return the number of partitions on disk for each topic of these groups."""
+    names = list({stored_name(item["topic"]) for item in groups if item["topic"] is not None})
+    placeholders = ", ".join("?" * len(names))
+    sql = f"select topic, partitions_on_disk from topics where topic in ({placeholders})"
+    topics = if_known(lambda: fetch_all(rows, sql, names))
+    return {item["topic"]: item["partitions_on_disk"] for item in topics or ()}
 
 
-def historical(rows: Rows) -> list[Object] | None:
-    """The groups that only an older release knew, with the lag that they had."""
+def list_historical_groups(rows: Rows) -> list[JsonObject] | None:
+    """List the groups that only an older upstream release stored, with the lag that they had."""
     return if_known(
-        lambda: objects(
+        lambda: fetch_all(
             rows,
             "select group_name, topic, sum(unread) as unread from historical_partitions "
-            f"group by group_name, topic order by unread desc, group_name limit {LINES}",
+            f"group by group_name, topic order by unread desc, group_name limit {LIST_LIMIT}",
         )
     )
 
@@ -161,37 +169,38 @@ _OF_GROUP: Final = (
 )
 
 
-def _committed(rows: Rows, name: SqlName) -> Object:
+def _list_committed(rows: Rows, name: SqlName) -> JsonObject:
     return {
-        "committed": objects(
+        "committed": fetch_all(
             rows,
             "select topic, partition, committed_offset, revision, committed_at, log_start, "
             "log_end, unread, unreachable, place, disputed from committed_offsets "
-            f"where group_name = ? order by topic, partition limit {LINES}",
+            f"where group_name = ? order by topic, partition limit {LIST_LIMIT}",
             (name,),
         ),
-        "committed_total": total(
+        "committed_total": fetch_int(
             rows, "select count(*) from committed_offsets where group_name = ?", (name,)
         ),
         **(
-            if_known(lambda: uncommitted(rows, "group_name = ?", (name,)))
+            if_known(lambda: list_uncommitted(rows, "group_name = ?", (name,)))
             or {"uncommitted": None, "uncommitted_total": None}
         ),
     }
 
 
-def _lives(rows: Rows, name: SqlName) -> list[Object]:
-    found = objects(
+def _list_lifecycle_records(rows: Rows, name: SqlName) -> list[JsonObject]:
+    records = fetch_all(
         rows,
         "select type, topic, partition_count, epoch, written_at, disposition, code, state, "
         "file_id, position from lifecycle_records "
-        f"where group_name = ? order by epoch desc, file_id, position limit {REVISIONS * 2}",
+        f"where group_name = ? order by epoch desc, file_id, position limit {MAX_REVISIONS * 2}",
         (name,),
     )
-    return [_marked(item) for item in found]
+    return [_add_mark(item) for item in records]
 
 
-def _marked(item: Object) -> Object:
+def _add_mark(item: JsonObject) -> JsonObject:
+    """Add ``mark``, a label for what a broker does with the record, and the ``reason``."""
     mark = _MARKS.get(item["disposition"], item["disposition"])
     if item["code"] in {"lifecycle_conflict", "offset_snapshot_conflict"}:
         mark = "conflict"
@@ -201,82 +210,87 @@ def _marked(item: Object) -> Object:
 
 
 def _oldest_shown(rows: Rows, name: SqlName) -> tuple[SqlNumber, SqlNumber]:
-    """An epoch and revision below which no snapshot is shown. It saves sorting a long history."""
+    """Return an epoch and revision below which the page shows no snapshot.
+
+    This bound avoids sorting a long history.
+    """
     histories = rows.execute(
         "select topic, epoch from snapshot_runs where group_name = ? group by topic, epoch "
-        f"order by epoch desc, max(last_revision) desc limit {REVISIONS}",
+        f"order by epoch desc, max(last_revision) desc limit {MAX_REVISIONS}",
         (name,),
     )
     for topic, epoch in histories.fetchall():
-        found = rows.execute(
+        row = rows.execute(
             "select revision from snapshots where group_name = ? and topic = ? and epoch = ? "
-            f"order by revision desc limit 1 offset {REVISIONS}",
+            f"order by revision desc limit 1 offset {MAX_REVISIONS}",
             (name, topic, epoch),
         ).fetchone()
-        if found:
-            return epoch, found[0]
+        if row:
+            return epoch, row[0]
     return 0, 0
 
 
-def _epochs(rows: Rows, name: SqlName, lives: list[Object]) -> list[Object]:
+def _list_epochs(
+    rows: Rows, name: SqlName, lifecycle_records: list[JsonObject]
+) -> list[JsonObject]:
     """The epochs of a group, newest first, with their lifecycle records and revisions."""
     revisions = [
-        _marked(item)
-        for item in objects(
+        _add_mark(item)
+        for item in fetch_all(
             rows,
             "select topic, epoch, revision, committed_at, disposition, code, disputed, state, "
             "file_id, position from snapshots where group_name = ?1 "
             "and epoch >= ?2 and revision >= iif(epoch = ?2, ?3, 0) "
-            f"order by epoch desc, revision desc, file_id, position limit {REVISIONS}",
+            f"order by epoch desc, revision desc, file_id, position limit {MAX_REVISIONS}",
             (name, *_oldest_shown(rows, name)),
         )
     ]
-    older: dict[tuple[object, ...], dict[object, int]] = {}
+    previous_offsets: dict[tuple[object, ...], dict[object, int]] = {}
     for item in reversed(revisions):
-        address = (item["file_id"], item["position"])
-        offsets = objects(
+        location = (item["file_id"], item["position"])
+        offsets = fetch_all(
             rows,
             "select partition, committed_offset from snapshot_offsets "
             "where file_id = ? and position = ? order by partition",
-            address,
+            location,
         )
-        before = older.get((item["topic"], item["epoch"]), {})
-        for held in offsets:
-            known = before.get(held["partition"])
-            held["change"] = None if known is None else held["committed_offset"] - known
-        older[item["topic"], item["epoch"]] = {
-            held["partition"]: held["committed_offset"] for held in offsets
+        before = previous_offsets.get((item["topic"], item["epoch"]), {})
+        for offset in offsets:
+            previous = before.get(offset["partition"])
+            offset["change"] = None if previous is None else offset["committed_offset"] - previous
+        previous_offsets[item["topic"], item["epoch"]] = {
+            offset["partition"]: offset["committed_offset"] for offset in offsets
         }
-        item["items"] = offsets[:ITEMS]
+        item["items"] = offsets[:MAX_PARTITIONS]
         item["items_total"] = len(offsets)
-    epochs = sorted({item["epoch"] for item in (*lives, *revisions)}, reverse=True)
+    epochs = sorted({item["epoch"] for item in (*lifecycle_records, *revisions)}, reverse=True)
     return [
         {
             "epoch": epoch,
-            "records": [item for item in lives if item["epoch"] == epoch],
+            "records": [item for item in lifecycle_records if item["epoch"] == epoch],
             "revisions": [item for item in revisions if item["epoch"] == epoch],
         }
         for epoch in epochs
     ]
 
 
-# The consumer records that only later releases write (docs/older-releases.md).
+# -- consumer records that only later upstream releases write (docs/older-releases.md) --------
 
 
-def count(rows: Rows) -> int | None:
-    """The number of such records, or ``None`` if it is unknown."""
-    return if_known(lambda: total(rows, "select count(*) from later_consumer_records"))
+def count_later_records(rows: Rows) -> int | None:
+    """Count the consumer records of later upstream releases. Return ``None`` if unknown."""
+    return if_known(lambda: fetch_int(rows, "select count(*) from later_consumer_records"))
 
 
-def of_group(rows: Rows, group: SqlName) -> list[Object] | None:
-    """The newest such records of a group, or ``None`` if they are unknown."""
+def list_later_records(rows: Rows, group: SqlName) -> list[JsonObject] | None:
+    """List a group's newest records of later upstream releases. Return ``None`` if unknown."""
     return if_known(
-        lambda: objects(
+        lambda: fetch_all(
             rows,
             "select type, version, topic, epoch, revision, transactional_id, members, written_at, "
             "current, problem, file_id, position from later_consumer_records "
             "where group_name = ? order by current desc, epoch desc, written_at desc "
-            f"limit {LINES}",
+            f"limit {LIST_LIMIT}",
             (group,),
         )
     )

@@ -1,4 +1,9 @@
-"""The incidents and the impact on the first page, each with what it is about."""
+"""Create the part of the overview page that shows the incidents and their impact.
+
+An *incident* is a sentence of the verdict that says what happened. The *impact* counts the records
+that are lost or redelivered. This module adds the findings, files, groups and topics that each one
+refers to, so that the page can link to them.
+"""
 
 from __future__ import annotations
 
@@ -11,24 +16,25 @@ from inspect_db.check.assessment import Assessment, Impact
 from inspect_db.db.record_reader import Rows
 from inspect_db.incident import text
 from inspect_db.incident.verdict import assessment_json
-from inspect_db.pages import LINES, Object, first, objects
+from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_one
 from inspect_db.values import name, number
 
-#: The incident names this path as a whole word. Names can have any bytes.
-_NAMED: Final = "instr(?1, cast(' ' || f.path || {} as blob))"
-_ENDS: Final = " or ".join(_NAMED.format(f"'{end}'") for end in " :,.")
-_AT_BYTE: Final = " or ".join(
-    _NAMED.format(f"' at byte ' || f.position || '{end}'") for end in ":,"
+#: SQL that tests whether the sentence ``?1`` contains the path ``f.path``, followed by ``{}``.
+#: It compares blobs, because names can have any bytes.
+_MENTIONS: Final = "instr(?1, cast(' ' || f.path || {} as blob))"
+_MENTIONS_PATH: Final = " or ".join(_MENTIONS.format(f"'{end}'") for end in " :,.")
+_MENTIONS_POSITION: Final = " or ".join(
+    _MENTIONS.format(f"' at byte ' || f.position || '{end}'") for end in ":,"
 )
-_GROUPS: Final = " union all ".join(
+_ALL_GROUP_NAMES: Final = " union all ".join(
     f"select group_name from {table}"
     for table in ("consumer_groups", "group_lives", "_histories", "historical_offsets")
 )
-_OF_DAMAGE: Final = ", ".join(
+_DAMAGE_CODES: Final = ", ".join(
     f"'{code}'" for code, kind in INCIDENTS.items() if kind in {"damaged_bytes", "missing"}
 )
-_TORN: Final = ", ".join(f"'{code}'" for code in sorted(codes_with(Trait.TORN_WRITE)))
-#: Orphans come last, because a left-over copy must not hide the damage of a live log.
+_TORN_CODES: Final = ", ".join(f"'{code}'" for code in sorted(codes_with(Trait.TORN_WRITE)))
+#: Orphans come last, because a stray directory must not hide the damage of a live log.
 _DAMAGED_LOGS: Final = f"""
 select topic, partition, min(finding_id) as finding_id, count(*) over () as logs,
     coalesce(min(torn), 0) as torn,
@@ -36,19 +42,19 @@ select topic, partition, min(finding_id) as finding_id, count(*) over () as logs
 from (
     select topic, partition, null as finding_id, iif(kind = 'damaged', null, 0) as torn from damage
     union all
-    select p.topic, p.partition, f.finding_id, f.code in ({_TORN})
+    select p.topic, p.partition, f.finding_id, f.code in ({_TORN_CODES})
     from findings as f join files as p using (file_id)
-    where p.kind = 'segment_log' and f.code in ({_OF_DAMAGE}, {_TORN})
+    where p.kind = 'segment_log' and f.code in ({_DAMAGE_CODES}, {_TORN_CODES})
 ) as signs
 group by topic, partition
 order by undeclared, topic, partition
-limit {LINES}
+limit {LIST_LIMIT}
 """
 
 
-def damaged_logs(rows: Rows) -> Object:
+def list_damaged_logs(rows: Rows) -> JsonObject:
     """Each log with damaged bytes or lost offsets, and the number of these offsets by kind."""
-    logs = objects(rows, _DAMAGED_LOGS)
+    logs = fetch_all(rows, _DAMAGED_LOGS)
     count = logs[0]["logs"] if logs else 0
     for log in logs:
         del log["logs"]
@@ -57,58 +63,62 @@ def damaged_logs(rows: Rows) -> Object:
         for kind, records in rows.execute(sql, (name(log["topic"]), number(log["partition"]))):
             log["offsets"][kind] = log["offsets"].get(kind, 0) + int(records)
         sql = "select file_id, position from findings where finding_id = ?"
-        log["place"] = first(rows, sql, (log["finding_id"],))
+        log["place"] = fetch_one(rows, sql, (log["finding_id"],))
     return {"damaged_logs": logs, "damaged_logs_total": count}
 
 
-def assessment(rows: Rows, found: Assessment | None) -> Object:
-    """The members of the verdict's JSON, with the words and the subjects of their rows."""
-    document = assessment_json(found)
-    if found is not None:
+def describe_assessment(rows: Rows, stored: Assessment | None) -> JsonObject:
+    """Return the fields of the verdict's JSON, with labels and link targets for each row."""
+    document = assessment_json(stored)
+    if stored is not None:
         for incident in document["incidents"]:
-            incident["place"] = _place(rows, incident["text"])
+            incident["place"] = _find_location(rows, incident["text"])
         document["impact"] = [
             msgspec.structs.asdict(item)
             | {"subject": text.subject(item), "what": text.what(item)}
-            | {"figure": text.figure(item), "about": _about(rows, item)}
-            for item in text.foremost(found.impact, text.ROWS)
+            | {"figure": text.figure(item), "about": _list_known_subjects(rows, item)}
+            for item in text.foremost(stored.impact, text.ROWS)
         ]
     return document | {
-        "impact_total": None if found is None else len(found.impact),
-        "impact_summary": None if found is None else text.answer(found) or None,
+        "impact_total": None if stored is None else len(stored.impact),
+        "impact_summary": None if stored is None else text.answer(stored) or None,
     }
 
 
-def _place(rows: Rows, sentence: str) -> Object | None:
-    """The finding that an incident quotes, or else the file that it names.
+def _find_location(rows: Rows, sentence: str) -> JsonObject | None:
+    """Find the finding that an incident quotes, or else the file that it mentions.
 
     A database stores only the sentence, which has the path, the position and the message.
     """
     data = (sentence.encode("utf-8", "surrogateescape"),)
     quoted = "instr(?1, cast(rtrim(substr(f.message, 1, 30), '.') as blob))"
-    return first(
+    return fetch_one(
         rows,
         "select f.finding_id, f.path, f.file_id, f.position, p.type from findings as f "
         "left join files as p using (file_id) "
-        f"where {_AT_BYTE} or {quoted} and (f.path = '' or {_ENDS}) "
-        f"order by coalesce({_AT_BYTE}, 0) desc, f.path = '', {quoted} desc, f.finding_id limit 1",
+        f"where {_MENTIONS_POSITION} or {quoted} and (f.path = '' or {_MENTIONS_PATH}) "
+        f"order by coalesce({_MENTIONS_POSITION}, 0) desc, f.path = '', "
+        f"{quoted} desc, f.finding_id limit 1",
         data,
-    ) or first(
+    ) or fetch_one(
         rows,
         "select null as finding_id, f.path, f.file_id, null as position, f.type from files as f "
-        f"where instr(?1, cast(f.path as blob)) and ({_ENDS}) "
+        f"where instr(?1, cast(f.path as blob)) and ({_MENTIONS_PATH}) "
         "order by length(f.path) desc limit 1",
         data,
     )
 
 
-def _about(rows: Rows, item: Impact) -> list[str]:
-    """Which subjects of a figure the database has. Damage can have removed any of them."""
+def _list_known_subjects(rows: Rows, item: Impact) -> list[str]:
+    """List the subjects of an impact row that exist in the database, and so have a page.
+
+    Damage can have removed the group, aggregate, partition or topic.
+    """
     topic = None if item.topic is None else name(item.topic)
     partition = None if item.partition is None else number(item.partition)
-    group, key = (None if it is None else name(it) for it in (item.group, item.aggregate))
+    group, key = (None if text is None else name(text) for text in (item.group, item.aggregate))
     sources = {
-        "group": (f"({_GROUPS}) where group_name = ?", (group,)),
+        "group": (f"({_ALL_GROUP_NAMES}) where group_name = ?", (group,)),
         "aggregate": (
             "aggregates where (topic, partition, key) = (?, ?, ?)",
             (topic, partition, key),
@@ -123,5 +133,5 @@ def _about(rows: Rows, item: Impact) -> list[str]:
     return [
         subject
         for subject, (source, values) in sources.items()
-        if first(rows, f"select 1 from {source}", values)
+        if fetch_one(rows, f"select 1 from {source}", values)
     ]

@@ -1,4 +1,10 @@
-"""The JSON documents for the inventory: topics with their segments, and the files of a topic."""
+"""Create the JSON documents for the inventory page, and for the directory of one topic.
+
+The inventory lists topics with their partitions and segments. It also lists *strays*, the topics
+whose files do not match the manifest: directories that it does not declare (orphans), and declared
+topics with missing partitions. The last section derives the reports of ``cursus-storage`` from the
+stored inventory.
+"""
 
 from __future__ import annotations
 
@@ -10,38 +16,38 @@ import msgspec
 from cursus.formats.json import canonical as canonical_json
 from inspect_db.db.record_reader import Rows
 from inspect_db.pages import (
-    FINDING,
-    LINES,
-    Object,
+    FINDING_COLUMNS,
+    LIST_LIMIT,
+    JsonObject,
+    fetch_all,
+    fetch_int,
+    fetch_one,
     findings_where,
-    first,
     if_known,
-    lacks_manifest,
-    objects,
-    total,
+    is_manifest_missing,
 )
-from inspect_db.pages.pagination import Choice, Listing
+from inspect_db.pages.pagination import Listing, ListOptions
 from inspect_db.pages.topics import TOPICS, TORN_TAIL
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.values import SqlName, from_name, name, number
 
 #: Maximum number of topics on a page, of their partitions, and of the segments of each partition.
-_TOPICS: Final = 20
-_PARTITIONS: Final = 8
-_SEGMENTS: Final = 4
+_MAX_TOPICS: Final = 20
+_MAX_PARTITIONS: Final = 8
+_MAX_SEGMENTS: Final = 4
 #: Maximum number of findings with one code on the page of a directory.
-_PLACES: Final = 3
+_MAX_LOCATIONS: Final = 3
 #: The errors and warnings about the directory ``?1``, or about paths that begin with ``?2``.
 _IN_DIRECTORY: Final = (
     "f.severity <> 'info' and (f.path = ?1 or substr(cast(f.path as blob), 1, length(?2)) = ?2)"
 )
 
-#: The inventory lists every record of a copied folder, so it can be too large to read on a page.
+#: The inventory lists every record of a copied directory, so it can be too large to read on a page.
 #: ``typeof`` does not read it.
 HAS_INVENTORY: Final = "typeof(inventory) <> 'null' as has_inventory"
 #: Directories that do not match the manifest. ``t`` is the table ``topics``.
 _STRAY: Final = "t.declared = 0 and t.segments > 0 or t.missing_partitions > 0"
-#: A declared topic has no row, and so comes first.
+#: Sorts orphans by how important it is to keep them. A declared topic gets null, and comes first.
 _URGENCY: Final = (
     "(select case when only_here then 1 when answer in ('keep', 'unknown') then 2 else 3 end "
     "from orphan_contents as o where o.topic = t.topic)"
@@ -58,15 +64,15 @@ _FILES: Final = Listing(
 )
 
 
-def inventory(rows: Rows, choice: Choice) -> Object:
+def list_inventory(rows: Rows, choice: ListOptions) -> JsonObject:
     """A page of topics, each with its first partitions and their newest segments."""
-    listing = replace(TOPICS, size=_TOPICS).read(rows, choice)
+    listing = replace(TOPICS, size=_MAX_TOPICS).read(rows, choice)
     for topic in listing["items"]:
-        topic |= _parts(rows, name(topic["topic"]))
+        topic |= _list_partitions(rows, name(topic["topic"]))
     return {
         **listing,
-        **strays(rows),
-        **(first(rows, _REPORTS) or {}),
+        **list_strays(rows),
+        **(fetch_one(rows, _REPORTS) or {}),
     }
 
 
@@ -77,61 +83,61 @@ _REPORTS: Final = (
 )
 
 
-def _parts(rows: Rows, topic: SqlName) -> Object:
-    parts = objects(
+def _list_partitions(rows: Rows, topic: SqlName) -> JsonObject:
+    partitions = fetch_all(
         rows,
         "select partition, log_start, log_end, live_records, live_segments + deleted_segments "
         "as segments_total, damaged_offsets, missing_offsets, unreachable_records, "
         f"{TORN_TAIL} as torn_tail, "
         "data_records, unreachable_data_records, (select coalesce(sum(size), 0) from segments as s "
         "where (s.topic, s.partition) = (p.topic, p.partition)) as bytes "
-        f"from partitions as p where topic = ? order by partition limit {_PARTITIONS}",
+        f"from partitions as p where topic = ? order by partition limit {_MAX_PARTITIONS}",
         (topic,),
     )
-    for part in parts:
-        part["segments"] = objects(
+    for partition in partitions:
+        partition["segments"] = fetch_all(
             rows,
             "select file_id, base_offset, state, active, compacted, size, first_offset, "
             "last_offset, records, records - reachable_records as unreachable_records, ends, seam, "
             "control_records from segments where topic = ? and partition = ? "
-            f"order by base_offset desc limit {_SEGMENTS}",
-            (topic, number(part["partition"])),
+            f"order by base_offset desc limit {_MAX_SEGMENTS}",
+            (topic, number(partition["partition"])),
         )[::-1]
-    count = total(rows, "select count(*) from partitions where topic = ?", (topic,))
-    return {"parts": parts, "parts_total": count}
+    count = fetch_int(rows, "select count(*) from partitions where topic = ?", (topic,))
+    return {"parts": partitions, "parts_total": count}
 
 
-def strays(rows: Rows, limit: int = LINES) -> Object:
-    """The orphaned directories, and the declared topics that lack partitions.
+def list_strays(rows: Rows, limit: int = LIST_LIMIT) -> JsonObject:
+    """List the orphaned directories, and the declared topics with missing partitions.
 
-    Folders that may be deleted come last, so that a short list hides none that must be kept.
+    Directories that may be deleted come last, so that a short list hides none that must be kept.
     """
-    stray = "false" if lacks_manifest(rows) else _STRAY
-    source = f"from topics as t join _topic_totals as s using (topic) where {stray}"
+    condition = "false" if is_manifest_missing(rows) else _STRAY
+    source = f"from topics as t join _topic_totals as s using (topic) where {condition}"
 
-    def ordered(*by: str) -> list[Object]:
-        return objects(
+    def fetch_ordered(*by: str) -> list[JsonObject]:
+        return fetch_all(
             rows,
             "select t.topic, t.declared, t.declared_partitions, t.partitions_on_disk, "
             f"t.missing_partitions, t.segments, s.bytes {source} "
             f"order by {', '.join((*by, 's.bytes desc', 't.topic'))} limit {limit}",
         )
 
-    found = if_known(lambda: ordered(_URGENCY)) or ordered()
-    for item in found:
+    topics = if_known(lambda: fetch_ordered(_URGENCY)) or fetch_ordered()
+    for item in topics:
         item["contents"] = orphan_contents(rows, name(item["topic"]))
-    return {"strays": found, "strays_total": total(rows, f"select count(*) {source}")}
+    return {"strays": topics, "strays_total": fetch_int(rows, f"select count(*) {source}")}
 
 
-def orphan_contents(rows: Rows, topic: SqlName) -> Object | None:
+def orphan_contents(rows: Rows, topic: SqlName) -> JsonObject | None:
     """The row of ``orphan_contents``, if the topic is an orphan and the evidence had its files."""
     sql = "select * from orphan_contents where topic = ?"
-    return next(iter(if_known(lambda: objects(rows, sql, (topic,))) or ()), None)
+    return next(iter(if_known(lambda: fetch_all(rows, sql, (topic,))) or ()), None)
 
 
-def directory(rows: Rows, topic: SqlName, choice: Choice) -> Object | None:
-    """What the directory of a topic holds or lacks, or ``None`` if the topic is unknown."""
-    found = first(
+def describe_directory(rows: Rows, topic: SqlName, choice: ListOptions) -> JsonObject | None:
+    """Describe the files and missing partitions of a topic. Return ``None`` if it is unknown."""
+    summary = fetch_one(
         rows,
         "select topic, declared, state, declared_partitions, partitions_on_disk, "
         "missing_partitions, segments, lifecycle_epoch, marker_epoch, bytes, "
@@ -145,57 +151,59 @@ def directory(rows: Rows, topic: SqlName, choice: Choice) -> Object | None:
         "last_activity from topics join _topic_totals using (topic) where topic = ?1",
         (topic,),
     )
-    if found is None:
+    if summary is None:
         return None
-    inside = _inside(topic)
-    readers = "select group_name from consumer_groups where topic = ? order by 1 limit ?"
+    prefix = _path_prefix(topic)
+    groups_sql = "select group_name from consumer_groups where topic = ? order by 1 limit ?"
     return {
-        **found,
-        **_FILES.read(rows, choice, (topic, inside)),
-        "only_segments": (known := coverage_of(rows)) is not None and "damage" not in known.tables,
+        **summary,
+        **_FILES.read(rows, choice, (topic, prefix)),
+        "only_segments": (coverage := coverage_of(rows)) is not None
+        and "damage" not in coverage.tables,
         "contents": orphan_contents(rows, topic),
-        "missing": _missing(rows, topic) if found["missing_partitions"] else [],
-        "groups": if_known(lambda: objects(rows, readers, (topic, LINES))),
-        **findings_where(rows, _IN_DIRECTORY, (topic, inside)),
+        "missing": _list_missing_partitions(rows, topic) if summary["missing_partitions"] else [],
+        "groups": if_known(lambda: fetch_all(rows, groups_sql, (topic, LIST_LIMIT))),
+        **findings_where(rows, _IN_DIRECTORY, (topic, prefix)),
     }
 
 
-def _inside(topic: SqlName) -> bytes:
+def _path_prefix(topic: SqlName) -> bytes:
     return from_name(topic).encode("utf-8", "surrogateescape") + b"/"
 
 
-def findings_by_code(rows: Rows, topic: SqlName) -> list[Object]:
+def findings_by_code(rows: Rows, topic: SqlName) -> list[JsonObject]:
     """For each code, the number of findings in a directory and the first few of them."""
-    found = objects(
+    findings = fetch_all(
         rows,
-        f"select {FINDING}, n.total from (select finding_id, count(*) over (partition by code) "
-        "as total, row_number() over (partition by code order by finding_id) as n "
+        f"select {FINDING_COLUMNS}, n.total from (select finding_id, "
+        "count(*) over (partition by code) as total, "
+        "row_number() over (partition by code order by finding_id) as n "
         f"from findings as f where {_IN_DIRECTORY}) as n join findings as f using (finding_id) "
-        f"where n.n <= {_PLACES} order by f.severity, f.finding_id",
-        (topic, _inside(topic)),
+        f"where n.n <= {_MAX_LOCATIONS} order by f.severity, f.finding_id",
+        (topic, _path_prefix(topic)),
     )
-    codes: dict[str, list[Object]] = {}
-    for item in found:
+    codes: dict[str, list[JsonObject]] = {}
+    for item in findings:
         codes.setdefault(item["code"], []).append(item)
     return [items[0] | {"places": items} for items in codes.values()]
 
 
-def _missing(rows: Rows, topic: SqlName) -> list[int]:
+def _list_missing_partitions(rows: Rows, topic: SqlName) -> list[int]:
     """The first declared partitions that have no live segment."""
-    found = rows.execute(
+    cursor = rows.execute(
         "with recursive n (n) as (select 0 union all select n + 1 from n "
         "where n + 1 < (select declared_partitions from topics where topic = ?1)) "
         "select n from n where not exists (select 1 from partitions "
-        f"where topic = ?1 and partition = n and live_segments) limit {LINES}",
+        f"where topic = ?1 and partition = n and live_segments) limit {LIST_LIMIT}",
         (topic,),
     )
-    return [partition for (partition,) in found.fetchall()]
+    return [partition for (partition,) in cursor.fetchall()]
 
 
 # -- the reports of cursus-storage ------------------------------------------------------------
 
 
-class _Named(msgspec.Struct):
+class _NamedTopic(msgspec.Struct):
     name: str
 
 
@@ -208,16 +216,17 @@ class _Report(msgspec.Struct):
     consumer_metadata_records: list[msgspec.Raw] | None = None
     problems: list[msgspec.Raw] = []
 
-    def written(self, **members: Any) -> bytes:
+    def encode(self, **fields: Any) -> bytes:
+        """Encode a report that has these fields and the problems."""
         return canonical_json.pretty(
-            members | ({"problems": self.problems} if self.problems else {})
+            fields | ({"problems": self.problems} if self.problems else {})
         )
 
 
 def consumer_report(inventory: bytes) -> bytes:
     """The output of ``consumer-metadata inspect``, from that of ``manifest inspect``."""
     report = msgspec.json.decode(inventory, type=_Report)
-    return report.written(records=report.consumer_metadata_records or [])
+    return report.encode(records=report.consumer_metadata_records or [])
 
 
 def orphan_report(inventory: bytes) -> bytes | None:
@@ -226,5 +235,7 @@ def orphan_report(inventory: bytes) -> bytes | None:
     if not report.manifest_present:
         return None
     declared = set(report.manifest_topics)
-    named = msgspec.json.Decoder(_Named).decode
-    return report.written(topics=[it for it in report.topics if named(it).name not in declared])
+    decode_name = msgspec.json.Decoder(_NamedTopic).decode
+    return report.encode(
+        topics=[topic for topic in report.topics if decode_name(topic).name not in declared]
+    )

@@ -1,26 +1,32 @@
-"""The records that a group never got, and its largest forward steps, for its page."""
+"""Create the section "Records this group missed" of the page of a consumer group.
+
+It combines two named queries. ``never_received`` finds the offsets that the group cannot have read.
+``forward_steps`` finds the largest jumps between two commits, which can come from an offset reset.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
 from inspect_db.db.record_reader import Rows
-from inspect_db.pages import LINES, Object, objects
+from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all
 from inspect_db.sql import checks, limit_notes
 from inspect_db.sql.catalogue import named_queries
 from inspect_db.values import SIGNED_MAX, SqlName
 
-#: A user who may not view these tables gets the page without this part.
+#: A user who may not view these tables gets the page without this section.
 TABLES: Final = (
     *("damage", "files", "group_lives", "initial_offsets", "offset_history", "segments", "topics"),
 )
 #: Number of steps on the page.
-STEPS: Final = 5
-#: A history with at most this many offsets is searched whole.
-_SHORT: Final = 4_000
-#: In a longer one, a step must be this fraction of the whole distance. Few spans are that long.
-_SHARE: Final = 500
-_EXTENT: Final = """
+MAX_STEPS: Final = 5
+#: If a group has committed at most this many offsets, steps of every size are searched.
+_SHORT_HISTORY: Final = 4_000
+#: Otherwise, a step must be at least 1/n of the group's total progress, which keeps the search
+#: fast.
+_STEP_DIVISOR: Final = 500
+#: The number of offsets that a group has committed, and its total progress in records.
+_HISTORY_SIZE: Final = """
 with histories as (
     select topic, epoch, min(first_revision) as low, max(last_revision) as high,
         total(last_revision - first_revision + 1) as commits
@@ -34,38 +40,52 @@ cross join offset_history as o
 """
 
 
-def missed(rows: Rows, group: SqlName) -> Object:
-    """The answers of ``never_received`` and ``forward_steps``.
+def list_missed_records(rows: Rows, group: SqlName) -> JsonObject:
+    """Return the results of ``never_received`` and ``forward_steps`` for a group.
 
-    ``undecided`` has the ranges whose certainty is unknown, and ``ended_epochs`` the earlier lives
-    of the group. If ``min_step`` is above 1, smaller steps were not searched.
+    ``undecided`` has the ranges that the group may or may not have read, and ``ended_epochs`` has
+    those from its earlier epochs. If ``min_step`` is above 1, smaller steps were not searched.
     """
     query, values = named_queries()["never_received"], {"group": group}
     if checks.lack(rows, query):
         unknown = dict.fromkeys(("never_received", "undecided", "unassigned", "forward_steps"))
         return unknown | {"min_step": 1, "notes": []}
-    found = objects(rows, query.sql, values)
-    never = [item for item in found if item["certainty"] != "unknown"]
-    doubtful = [item for item in found if item["certainty"] == "unknown"]
-    ended = [item for item in doubtful if item["reason"] == "ended_epoch"]
-    undecided = [item for item in doubtful if item["reason"] != "ended_epoch"]
-    records = [item["records"] or 0 for item in never if item["reason"] == "not_assigned"]
+    ranges = fetch_all(rows, query.sql, values)
+    missed_ranges = [item for item in ranges if item["certainty"] != "unknown"]
+    uncertain = [item for item in ranges if item["certainty"] == "unknown"]
+    ended = [item for item in uncertain if item["reason"] == "ended_epoch"]
+    undecided = [item for item in uncertain if item["reason"] != "ended_epoch"]
+    unassigned_counts = [
+        item["records"] or 0 for item in missed_ranges if item["reason"] == "not_assigned"
+    ]
     return {
-        "never_received": never[:LINES],
-        "never_received_total": len(never),
-        "undecided": undecided[:LINES],
+        "never_received": missed_ranges[:LIST_LIMIT],
+        "never_received_total": len(missed_ranges),
+        "undecided": undecided[:LIST_LIMIT],
         "undecided_total": len(undecided),
-        "ended_epochs": ended[-LINES:],
+        "ended_epochs": ended[-LIST_LIMIT:],
         "ended_epochs_total": len(ended),
-        "unassigned": {"partitions": len(records), "records": sum(records)} if records else None,
+        "unassigned": {"partitions": len(unassigned_counts), "records": sum(unassigned_counts)}
+        if unassigned_counts
+        else None,
         "notes": list(limit_notes.on_gaps(rows, query, values)),
-        **_steps(rows, group),
+        **_find_forward_steps(rows, group),
     }
 
 
-def _steps(rows: Rows, group: SqlName) -> Object:
-    offsets, distance = rows.execute(_EXTENT, {"group": group}).fetchone()
-    least = 1 if offsets <= _SHORT else min(max(int(distance) // _SHARE, 2), SIGNED_MAX)
-    values = {"group": group, "topic": None, "partition": None, "min_step": least, "limit": STEPS}
-    found = objects(rows, named_queries()["forward_steps"].sql, values)
-    return {"forward_steps": found, "min_step": least}
+def _find_forward_steps(rows: Rows, group: SqlName) -> JsonObject:
+    offset_count, progress = rows.execute(_HISTORY_SIZE, {"group": group}).fetchone()
+    min_step = (
+        1
+        if offset_count <= _SHORT_HISTORY
+        else min(max(int(progress) // _STEP_DIVISOR, 2), SIGNED_MAX)
+    )
+    values = {
+        "group": group,
+        "topic": None,
+        "partition": None,
+        "min_step": min_step,
+        "limit": MAX_STEPS,
+    }
+    steps = fetch_all(rows, named_queries()["forward_steps"].sql, values)
+    return {"forward_steps": steps, "min_step": min_step}

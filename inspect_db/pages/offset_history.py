@@ -1,7 +1,10 @@
-"""The committed offsets of a group over time, and the offsets that it lost.
+"""Read the committed offsets of a group over time, and the offsets that it lost, for its page.
 
-A group can have millions of snapshots. So the timeline looks up evenly spaced revisions, and adds
-every revision that a reader must not miss.
+Each commit writes a *snapshot* of the group's offsets with the next revision number. A *history* is
+the sequence of snapshots for one topic in one epoch of the group.
+
+A group can have millions of snapshots. So the chart gets a sample of evenly spaced revisions, plus
+the snapshots that are rejected, disputed, or next to a loss.
 """
 
 from __future__ import annotations
@@ -9,16 +12,16 @@ from __future__ import annotations
 from typing import Final
 
 from inspect_db.db.record_reader import Rows
-from inspect_db.pages import LINES, Object, first, objects, total
+from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch_one
 from inspect_db.sql.notes import on_older_losses
 from inspect_db.values import SqlName, name, number
 
 #: Number of evenly spaced snapshots in a timeline.
 SAMPLES: Final = 160
 #: Maximum number of partitions in a timeline. More lines cannot be told apart.
-SERIES: Final = 8
+MAX_SERIES: Final = 8
 #: Maximum number of combinations of topic and epoch in a timeline. The newest are shown.
-_HISTORIES: Final = 24
+_MAX_HISTORIES: Final = 24
 
 _SNAPSHOT: Final = (
     "select topic, epoch, revision, committed_at, code, disputed, file_id, position "
@@ -27,31 +30,35 @@ _SNAPSHOT: Final = (
 _IN_HISTORY: Final = f"{_SNAPSHOT} and topic = ? and epoch = ?"
 
 
-def losses(rows: Rows, group: SqlName) -> Object:
+def list_offset_losses(rows: Rows, group: SqlName) -> JsonObject:
     """The offsets that a group lost, each with the first snapshot after the loss."""
-    found = objects(
+    items = fetch_all(
         rows,
         "select topic, partition, epoch_before, offset_before, committed_before, epoch_after, "
         "offset_after, committed_after, cause, began_again, repeated_at_most, explanation "
         "from offset_losses where group_name = ? "
         "order by cause not in ('moved_back', 'unexplained'), epoch_after desc, "
-        f"committed_after desc, topic, partition limit {LINES}",
+        f"committed_after desc, topic, partition limit {LIST_LIMIT}",
         (group,),
     )
     return {
-        "losses": [item | {"snapshot": _find_snapshot_after(rows, group, item)} for item in found],
-        "losses_total": total(
+        "losses": [item | {"snapshot": _find_snapshot_after(rows, group, item)} for item in items],
+        "losses_total": fetch_int(
             rows, "select count(*) from offset_losses where group_name = ?", (group,)
         ),
         "losses_notes": list(on_older_losses(rows, group)),
     }
 
 
-def _find_snapshot_after(rows: Rows, group: SqlName, loss: Object) -> Object | None:
-    """The first snapshot after a loss. It begins a run, because no run goes back."""
+def _find_snapshot_after(rows: Rows, group: SqlName, loss: JsonObject) -> JsonObject | None:
+    """Find the first snapshot after a loss.
+
+    Offsets never decrease within a row of ``snapshot_runs``, so only the first revision of each
+    such row is a candidate.
+    """
     if loss["offset_after"] is None:
         return None
-    return first(
+    return fetch_one(
         rows,
         "select h.revision, h.file_id, h.position from snapshot_runs as r "
         "cross join offset_history as h on (h.group_name, h.topic, h.epoch, h.revision) "
@@ -70,58 +77,74 @@ def _find_snapshot_after(rows: Rows, group: SqlName, loss: Object) -> Object | N
     )
 
 
-def timeline(rows: Rows, group: SqlName, lost: list[Object]) -> Object:
-    """The lives of a group, and ``points`` with an offset for each partition of ``series``."""
-    histories = objects(
+def build_offset_timeline(rows: Rows, group: SqlName, lost: list[JsonObject]) -> JsonObject:
+    """Return the data for the chart of a group's offsets.
+
+    ``series`` lists the partitions to draw, and each of the ``points`` has an offset for each of
+    them. ``lives`` has the epochs of the group.
+    """
+    histories = fetch_all(
         rows,
         "select topic, epoch, min(first_revision) as low, max(last_revision) as high "
         "from snapshot_runs where group_name = ? group by topic, epoch "
-        f"order by epoch desc, topic limit {_HISTORIES + 1}",
+        f"order by epoch desc, topic limit {_MAX_HISTORIES + 1}",
         (group,),
     )
-    shown = histories[:_HISTORIES]
-    sampled = [_sample(rows, group, item, SAMPLES // len(shown)) for item in shown]
-    points = [point for found, _ in sampled for point in found]
-    points += _notable(rows, group, lost)
+    shown = histories[:_MAX_HISTORIES]
+    sampled = [_sample_history(rows, group, item, SAMPLES // len(shown)) for item in shown]
+    points = [point for snapshots, _ in sampled for point in snapshots]
+    points += _find_notable_snapshots(rows, group, lost)
     oldest = min((item["epoch"] for item in shown), default=0)
-    unique = {(it["file_id"], it["position"]): it for it in points if it["epoch"] >= oldest}
-    points = sorted(unique.values(), key=lambda it: (it["epoch"], it["topic"], it["revision"]))
-    series, more = _series(rows, points, lost)
+    unique = {
+        (snapshot["file_id"], snapshot["position"]): snapshot
+        for snapshot in points
+        if snapshot["epoch"] >= oldest
+    }
+    points = sorted(
+        unique.values(),
+        key=lambda snapshot: (snapshot["epoch"], snapshot["topic"], snapshot["revision"]),
+    )
+    series, has_more = _choose_series(rows, points, lost)
     for point in points:
-        point["offsets"] = _offsets(rows, point, series)
+        point["offsets"] = _read_offsets(rows, point, series)
     return {
         "series": [{"topic": topic, "partition": partition} for topic, partition in series],
-        "more_series": more,
+        "more_series": has_more,
         "points": points,
-        "sampled": len(histories) > len(shown) or not all(whole for _, whole in sampled),
-        "lives": objects(
+        "sampled": len(histories) > len(shown)
+        or not all(is_complete for _, is_complete in sampled),
+        "lives": fetch_all(
             rows,
             "select epoch, state, began, ended, epoch in (select epoch_after from offset_losses "
             "where group_name = ?1 and began_again) as began_again "
             "from group_lives where group_name = ?1 "
-            f"and epoch >= ?2 order by epoch desc limit {_HISTORIES}",
+            f"and epoch >= ?2 order by epoch desc limit {_MAX_HISTORIES}",
             (group, number(oldest)),
         )[::-1],
     }
 
 
-def _sample(rows: Rows, group: SqlName, history: Object, most: int) -> tuple[list[Object], bool]:
-    """About ``most`` snapshots of a history, and whether these are all."""
+def _sample_history(
+    rows: Rows, group: SqlName, history: JsonObject, limit: int
+) -> tuple[list[JsonObject], bool]:
+    """About ``limit`` snapshots of a history, and whether these are all."""
     key = (group, name(history["topic"]), number(history["epoch"]))
-    found = objects(rows, f"{_IN_HISTORY} order by revision limit {most + 1}", key)
-    if len(found) <= most:
-        return found, True
+    snapshots = fetch_all(rows, f"{_IN_HISTORY} order by revision limit {limit + 1}", key)
+    if len(snapshots) <= limit:
+        return snapshots, True
     low, high = int(history["low"]), int(history["high"])
     sql = f"{_IN_HISTORY} and revision >= ? order by revision limit 1"
-    steps = (number(low + (high - low) * step // most) for step in range(most + 1))
-    return [point for at in steps for point in objects(rows, sql, (*key, at))], False
+    revisions = (number(low + (high - low) * step // limit) for step in range(limit + 1))
+    return [
+        point for revision in revisions for point in fetch_all(rows, sql, (*key, revision))
+    ], False
 
 
-def _notable(rows: Rows, group: SqlName, lost: list[Object]) -> list[Object]:
+def _find_notable_snapshots(rows: Rows, group: SqlName, lost: list[JsonObject]) -> list[JsonObject]:
     """The rejected and disputed snapshots, and the snapshots on both sides of each loss."""
-    found = []
-    for marked in ("code is not null", "disputed = 1"):  # each has an index of its own
-        found += objects(rows, f"{_SNAPSHOT} and {marked} limit {LINES}", (group,))
+    snapshots = []
+    for condition in ("code is not null", "disputed = 1"):  # each has an index of its own
+        snapshots += fetch_all(rows, f"{_SNAPSHOT} and {condition} limit {LIST_LIMIT}", (group,))
     after = dict.fromkeys(
         (name(loss["topic"]), number(loss["epoch_after"]), number(loss["snapshot"]["revision"]))
         for loss in lost
@@ -129,34 +152,34 @@ def _notable(rows: Rows, group: SqlName, lost: list[Object]) -> list[Object]:
     )
     for key in after:
         sql = f"{_IN_HISTORY} and revision <= ? order by revision desc limit 2"
-        found += objects(rows, sql, (group, *key))
-    return found
+        snapshots += fetch_all(rows, sql, (group, *key))
+    return snapshots
 
 
-def _series(
-    rows: Rows, points: list[Object], lost: list[Object]
+def _choose_series(
+    rows: Rows, points: list[JsonObject], lost: list[JsonObject]
 ) -> tuple[list[tuple[str, int]], bool]:
     """The partitions to draw, and whether there are more. Those with a loss are preferred."""
     last = {(point["epoch"], point["topic"]): point for point in points}
-    found = [(loss["topic"], loss["partition"]) for loss in lost]
+    candidates = [(loss["topic"], loss["partition"]) for loss in lost]
     for point in reversed(last.values()):
-        held = rows.execute(
+        cursor = rows.execute(
             "select partition from snapshot_offsets where file_id = ? and position = ? "
-            f"order by partition limit {SERIES + 1}",
+            f"order by partition limit {MAX_SERIES + 1}",
             (point["file_id"], point["position"]),
         )
-        found += [(point["topic"], partition) for (partition,) in held.fetchall()]
-    found = list(dict.fromkeys(found))
-    return sorted(found[:SERIES]), len(found) > SERIES
+        candidates += [(point["topic"], partition) for (partition,) in cursor.fetchall()]
+    candidates = list(dict.fromkeys(candidates))
+    return sorted(candidates[:MAX_SERIES]), len(candidates) > MAX_SERIES
 
 
-def _offsets(rows: Rows, point: Object, series: list[tuple[str, int]]) -> list[int | None]:
-    wanted = [partition for topic, partition in series if topic == point["topic"]]
-    found = objects(
+def _read_offsets(rows: Rows, point: JsonObject, series: list[tuple[str, int]]) -> list[int | None]:
+    partitions = [partition for topic, partition in series if topic == point["topic"]]
+    items = fetch_all(
         rows,
         "select partition, committed_offset from snapshot_offsets where file_id = ? "
-        f"and position = ? and partition in ({', '.join('?' * len(wanted))})",
-        (point["file_id"], point["position"], *wanted),
+        f"and position = ? and partition in ({', '.join('?' * len(partitions))})",
+        (point["file_id"], point["position"], *partitions),
     )
-    held = {(point["topic"], item["partition"]): item["committed_offset"] for item in found}
-    return [held.get(key) for key in series]
+    by_partition = {(point["topic"], item["partition"]): item["committed_offset"] for item in items}
+    return [by_partition.get(key) for key in series]

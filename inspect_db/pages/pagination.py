@@ -1,4 +1,8 @@
-"""Long lists that a reader can filter, sort and read page by page."""
+"""Filter, sort and paginate the long lists of our pages.
+
+A page module declares the SQL of a list as a :class:`Listing`. The parameters of the URL arrive as
+a :class:`ListOptions`.
+"""
 
 from __future__ import annotations
 
@@ -7,20 +11,23 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from inspect_db.db.record_reader import Rows
-from inspect_db.pages import Object, objects, total
+from inspect_db.pages import JsonObject, fetch_all, fetch_int
 from inspect_db.values import SqlName, from_name
 
 #: Number of rows on one page of a list.
-PAGE: Final = 50
+PAGE_SIZE: Final = 50
 
 
-class ChoiceError(Exception):
-    """The reader asked for something that the page does not offer. The message says what it has."""
+class ParameterError(Exception):
+    """A parameter of the URL has an invalid value. The message lists the valid values."""
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
-    """What the reader asked for. A ``sort`` that begins with ``-`` is descending."""
+class ListOptions:
+    """The search text, filter name, sort order and page number that the user has requested.
+
+    A ``sort`` that begins with ``-`` is descending.
+    """
 
     text: SqlName = ""
     only: str = ""
@@ -32,8 +39,8 @@ class Choice:
 class Listing:
     """The SQL of a list.
 
-    ``searched`` is the expression in which the reader searches. The first of ``sorts`` is the
-    default, and ``key`` orders equal rows. ``filters`` has conditions by name.
+    ``searched`` is the expression in which the search text is looked for. The first of ``sorts`` is
+    the default, and ``key`` orders equal rows. ``filters`` has conditions by name.
     """
 
     columns: str
@@ -43,16 +50,16 @@ class Listing:
     sorts: Mapping[str, str]
     filters: Mapping[str, str] = field(default_factory=dict)
     where: str = "1"
-    size: int = PAGE
+    size: int = PAGE_SIZE
 
-    def read(self, rows: Rows, choice: Choice, values: Sequence[Any] = ()) -> Object:
-        """One page of the list. ``values`` are for ``where``. Raises :class:`ChoiceError`."""
+    def read(self, rows: Rows, choice: ListOptions, values: Sequence[Any] = ()) -> JsonObject:
+        """One page of the list. ``values`` are for ``where``. Raises :class:`ParameterError`."""
         sort = choice.sort or next(iter(self.sorts))
         orders = {name.removeprefix("-"): sql for name, sql in self.sorts.items()}
-        order = one_of("sort", sort.removeprefix("-"), orders)
+        order = require_choice("sort", sort.removeprefix("-"), orders)
         where = [self.where]
         if choice.only:
-            where.append(one_of("only", choice.only, self.filters))
+            where.append(require_choice("only", choice.only, self.filters))
         if choice.text:
             # lower() stops at NUL, so the exact bytes are searched too.
             where.append(
@@ -61,11 +68,11 @@ class Listing:
             )
             values = (*values, choice.text, choice.text)
         source = f"from {self.source} where ({') and ('.join(where)})"
-        count = total(rows, f"select count(*) {source}", values)
-        position = paged(choice.page, count, self.size)
+        count = fetch_int(rows, f"select count(*) {source}", values)
+        position = locate_page(choice.page, count, self.size)
         direction = "desc" if sort.startswith("-") else "asc"
         return {
-            "items": objects(
+            "items": fetch_all(
                 rows,
                 f"select {self.columns} {source} order by {order} {direction} nulls last, "
                 f"{self.key} limit {self.size} offset {position['skipped']}",
@@ -79,15 +86,18 @@ class Listing:
         }
 
 
-def paged(page: int, count: int, size: int) -> Object:
-    """Where a page is in a list of ``count`` rows. A page after the end is the last page."""
+def locate_page(page: int, count: int, size: int) -> JsonObject:
+    """Return the page number, the number of pages, and the number of rows before the page.
+
+    A page after the end becomes the last page.
+    """
     pages = max(-(-count // size), 1)
     page = min(max(page, 1), pages)
     return {"page": page, "pages": pages, "skipped": (page - 1) * size}
 
 
-def one_of(parameter: str, given: str, offered: Mapping[str, str]) -> str:
-    """The value for what the reader has chosen. Raises :class:`ChoiceError`."""
-    if given not in offered:
-        raise ChoiceError(f"{parameter} must be one of these: {', '.join(offered) or 'nothing'}")
-    return offered[given]
+def require_choice(parameter: str, value: str, choices: Mapping[str, str]) -> str:
+    """Return ``choices[value]``, or raise :class:`ParameterError` for this parameter."""
+    if value not in choices:
+        raise ParameterError(f"{parameter} must be one of these: {', '.join(choices) or 'nothing'}")
+    return choices[value]

@@ -1,4 +1,4 @@
-"""The beginnings of payloads, for lists.
+"""Add the beginning of each payload to a list of records on a page.
 
 The bytes come from the log directory, and only if they still match the database
 (:mod:`inspect_db.db.record_reader`). Without a directory, a list shows what ``--payload-bytes`` has
@@ -12,66 +12,72 @@ from typing import Final
 
 from cursus.formats import record as codec
 from inspect_db.db.record_reader import EvidenceReader, ReadRefused, Rows, read, read_frame
-from inspect_db.pages import Object
+from inspect_db.pages import JsonObject
 from inspect_db.pages.record_fields import fields_of
 
 #: A list shows at most this many bytes of a payload.
-SHOWN: Final = 1024
+MAX_SHOWN_BYTES: Final = 1024
 #: The payload begins within this many bytes of a record, because a name has at most 64 KiB.
-_HEAD: Final = (128 << 10) + 2 * SHOWN
+_HEAD_BYTES: Final = (128 << 10) + 2 * MAX_SHOWN_BYTES
 #: Records that are this close are read together, because each read checks a digest of 1 MiB.
-_TOGETHER: Final = 1 << 20
+_BATCH_BYTES: Final = 1 << 20
 
 
 def excerpt(data: bytes) -> str:
     """The beginning of a payload as text. Bytes that are not UTF-8 become lone surrogates."""
-    return data[:SHOWN].decode("utf-8", "surrogateescape")
+    return data[:MAX_SHOWN_BYTES].decode("utf-8", "surrogateescape")
 
 
-def with_payloads(rows: Rows, reader: EvidenceReader | None, items: list[Object]) -> list[Object]:
+def with_payloads(
+    rows: Rows, reader: EvidenceReader | None, items: list[JsonObject]
+) -> list[JsonObject]:
     """Set the ``payload`` of each record, or say in ``refused`` why it cannot be shown."""
     for item in items:
         stored = item["payload"] if reader is None else None
         item["payload"] = stored and excerpt(stored.encode("utf-8", "surrogateescape"))
         item["refused"] = None
     if reader is not None:
-        for near in _neighbours(items):
+        for batch in _batch_nearby(items):
             try:
-                _fill(rows, reader, near)
+                _read_payloads(rows, reader, batch)
             except ReadRefused as error:
-                for item in near:
+                for item in batch:
                     item["payload"], item["refused"] = None, str(error)
     return items
 
 
-def _neighbours(items: list[Object]) -> Iterator[list[Object]]:
-    near: list[Object] = []
-    for item in sorted(items, key=lambda it: (it["file_id"], it["position"])):
-        if near and (
-            item["file_id"] != near[0]["file_id"]
-            or item["position"] - near[0]["position"] > _TOGETHER
+def _batch_nearby(items: list[JsonObject]) -> Iterator[list[JsonObject]]:
+    """Group the records that are close enough in one file for a single read."""
+    batch: list[JsonObject] = []
+    for item in sorted(items, key=lambda record: (record["file_id"], record["position"])):
+        if batch and (
+            item["file_id"] != batch[0]["file_id"]
+            or item["position"] - batch[0]["position"] > _BATCH_BYTES
         ):
-            yield near
-            near = []
-        near.append(item)
-    if near:
-        yield near
+            yield batch
+            batch = []
+        batch.append(item)
+    if batch:
+        yield batch
 
 
-def _fill(rows: Rows, reader: EvidenceReader, near: list[Object]) -> None:
-    file_id, start = near[0]["file_id"], near[0]["position"]
-    end = near[-1]["position"] + min(near[-1]["length"], _HEAD)
-    found = read(rows, reader, file_id, start, end - start)
-    if found is None:
+def _read_payloads(rows: Rows, reader: EvidenceReader, batch: list[JsonObject]) -> None:
+    """Set the ``payload`` of nearby records with one read. Raises :class:`ReadRefused`."""
+    file_id, start = batch[0]["file_id"], batch[0]["position"]
+    end = batch[-1]["position"] + min(batch[-1]["length"], _HEAD_BYTES)
+    span = read(rows, reader, file_id, start, end - start)
+    if span is None:
         return
-    for item in near:
-        if found.grown and not found.proven:
+    for item in batch:
+        if span.grown and not span.proven:
             read_frame(rows, reader, file_id, item["position"])  # compares it with the database
-        at = item["position"] - start
-        item["payload"] = excerpt(_payload(found.data[at : at + min(item["length"], _HEAD)]))
+        begin = item["position"] - start
+        item["payload"] = excerpt(
+            _extract_payload(span.data[begin : begin + min(item["length"], _HEAD_BYTES)])
+        )
 
 
-def _payload(frame: bytes) -> bytes:
+def _extract_payload(frame: bytes) -> bytes:
     for field in fields_of(frame, unversioned=frame[4:7] != codec.MAGIC[:3]):
         if field.name in {"payload", "payload, cut off"}:
             return frame[field.start : field.end]

@@ -1,4 +1,4 @@
-"""Name each field in the bytes of a record.
+"""Split the bytes of a record into named fields, for the annotated hex view of the record page.
 
 :mod:`cursus.formats.record` describes the format. This module finds the fields in the bytes of one
 frame. In a damaged frame, it stops at the first field that would extend past the end of the frame,
@@ -35,51 +35,54 @@ class Field:
 
 
 def fields_of(frame: bytes, *, unversioned: bool = False) -> Iterator[Field]:
-    """Find as many fields as possible in a frame, which consists of a length and a record.
+    """Yield as many fields as possible of a frame, which consists of a length and a record.
 
-    ``unversioned`` means that the record is in an older format. Layout A is recognised without it.
+    ``unversioned`` means that the record is in an older format without a magic. The oldest format,
+    layout A of :mod:`cursus.formats.segment.older_records`, is recognised without this flag.
     """
-    at, end = min(4, len(frame)), len(frame)
-    yield Field("frame length", 0, at, int.from_bytes(frame[:4], "big") if at == 4 else None)
+    position, end = min(4, len(frame)), len(frame)
+    yield Field(
+        "frame length", 0, position, int.from_bytes(frame[:4], "big") if position == 4 else None
+    )
     names = tuple(FIELDS)
     if _has_envelope(frame):
         names = ("topic", "partition", *A.fields)
     elif not unversioned:
-        magic = frame[at : at + 4]
+        magic = frame[position : position + 4]
         if magic not in _LAYOUTS:
-            if at < end:
-                yield Field("not a record that is known", at, end, frame[at:])
+            if position < end:
+                yield Field("not a record that is known", position, end, frame[position:])
             return
-        yield Field("magic", at, at + 4, magic)
-        at += 4
+        yield Field("magic", position, position + 4, magic)
+        position += 4
         names = _LAYOUTS[magic]
     for name in names:
-        if unversioned and at == end:
+        if unversioned and position == end:
             return  # the last fields are optional
         width, prefix, signed = FORMS[name]
-        if at + width > end:
-            yield from _rest(f"{name}, cut off", at, end, frame)
+        if position + width > end:
+            yield from _remaining_bytes(f"{name}, cut off", position, end, frame)
             return
-        number = int.from_bytes(frame[at : at + width], "big", signed=signed)
-        yield Field(f"{name} length" if prefix else name, at, at + width, number)
-        at += width
-        if prefix and at + number > end:
-            yield from _rest(f"{name}, cut off", at, end, frame)
+        number = int.from_bytes(frame[position : position + width], "big", signed=signed)
+        yield Field(f"{name} length" if prefix else name, position, position + width, number)
+        position += width
+        if prefix and position + number > end:
+            yield from _remaining_bytes(f"{name}, cut off", position, end, frame)
             return
         if prefix and number:
-            yield Field(name, at, at + number, frame[at : at + number])
-            at += number
-    yield from _rest("left over", at, end, frame)
+            yield Field(name, position, position + number, frame[position : position + number])
+            position += number
+    yield from _remaining_bytes("left over", position, end, frame)
 
 
 def _has_envelope(frame: bytes) -> bool:
     """Does the number after the offset give the size of the rest, as in layout A?"""
     topic = int.from_bytes(frame[4:6], "big")
-    at = 4 + 2 + topic + 12
-    size = int.from_bytes(frame[at : at + 4], "big")
-    return 0 < topic < 256 and size > 0 and size == int.from_bytes(frame[:4], "big") - at
+    position = 4 + 2 + topic + 12
+    size = int.from_bytes(frame[position : position + 4], "big")
+    return 0 < topic < 256 and size > 0 and size == int.from_bytes(frame[:4], "big") - position
 
 
-def _rest(name: str, at: int, end: int, frame: bytes) -> Iterator[Field]:
-    if at < end:
-        yield Field(name, at, end, frame[at:])
+def _remaining_bytes(name: str, position: int, end: int, frame: bytes) -> Iterator[Field]:
+    if position < end:
+        yield Field(name, position, end, frame[position:])

@@ -1,4 +1,4 @@
-"""The JSON document that lists records of a partition.
+"""Create the JSON document that lists the records of a partition, one page at a time.
 
 The database has no index of offsets or keys. An offset is found by bisecting the byte positions of
 a segment. A search for a key examines a limited number of records, and says where it can continue.
@@ -11,34 +11,36 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from inspect_db.db.record_reader import EvidenceReader, Rows
-from inspect_db.pages import LINES, Object, first, if_known, objects, payloads
+from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_one, if_known, payloads
 from inspect_db.values import SqlName, SqlNumber, from_name, name, number
 
 #: A search examines about this many records for one page.
-SEARCHED: Final = 400_000
+MAX_SEARCHED: Final = 400_000
 #: A page has at most this many ranges of lost offsets.
-_RANGES: Final = 4 * LINES
-_END: Final = 1 << 62
-#: A record that is out of order is looked for within these numbers of bytes of its usual place.
-_NEAR, _LATE = 1 << 10, 4 << 20
+_MAX_LOST_RANGES: Final = 4 * LIST_LIMIT
+_UNLIMITED: Final = 1 << 62
+#: A record that is out of order is looked for within these numbers of bytes of its expected
+#: position.
+_NEAR_BYTES, _FAR_BYTES = 1 << 10, 4 << 20
 _COLUMNS: Final = (
     "record_offset, state, key, payload, payload_bytes, event_type, aggregate_version, producer, "
     "transactional_id, transaction_marker, file_id, position, length"
 )
 
 #: The ID of a segment file, and a byte position in it.
-Place = tuple[int, int]
+RecordLocation = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class RecordSelection:
     """Which records to list.
 
-    The list begins at ``place`` or at ``offset``. Without both, it begins at one end of the log.
+    The list begins at ``location`` or at ``offset``. Without both, it begins at the start of the
+    log, or with ``newest`` at its end. ``key`` and ``transaction`` filter the records.
     """
 
     offset: int | None = None
-    place: Place | None = None
+    location: RecordLocation | None = None
     newest: bool = False
     key: SqlName | None = None
     transaction: SqlName | None = None
@@ -46,15 +48,19 @@ class Wanted:
     lost: bool = True
 
 
-def record_list(
-    rows: Rows, reader: EvidenceReader | None, topic: SqlName, partition: SqlNumber, wanted: Wanted
-) -> Object | None:
+def list_records(
+    rows: Rows,
+    reader: EvidenceReader | None,
+    topic: SqlName,
+    partition: SqlNumber,
+    selection: RecordSelection,
+) -> JsonObject | None:
     """Some records of a partition, or ``None`` if the partition has no files.
 
-    ``next`` is the place at which the list continues. ``searched_all`` is false if the list is
+    ``next`` is the location at which the list continues. ``searched_all`` is false if the list is
     short only because the search has stopped. ``lost`` has the lost offsets among the records.
     """
-    found = first(
+    summary = fetch_one(
         rows,
         "select topic, partition, log_start, log_end, live_records, unreachable_records, "
         "data_records, unreachable_data_records, "
@@ -64,205 +70,228 @@ def record_list(
         "from partitions where topic = ?1 and partition = ?2",
         (topic, partition),
     )
-    if found is None:
+    if summary is None:
         return None
-    spans = _spans(rows, _segments(rows, topic, partition, wanted.place), wanted)
-    items, following = _read(rows, spans, wanted)
-    return found | {
-        "offset": wanted.offset,
-        "newest": wanted.newest,
-        "key": None if wanted.key is None else from_name(wanted.key),
-        "transaction": None if wanted.transaction is None else from_name(wanted.transaction),
-        "items": payloads.with_payloads(rows, reader, items[:LINES]),
-        "lost": if_known(lambda: _lost(rows, (topic, partition), items, wanted))
-        if wanted.lost
+    spans = _byte_ranges(
+        rows, _list_segments(rows, topic, partition, selection.location), selection
+    )
+    items, next_location = _read_page(rows, spans, selection)
+    return summary | {
+        "offset": selection.offset,
+        "newest": selection.newest,
+        "key": None if selection.key is None else from_name(selection.key),
+        "transaction": None if selection.transaction is None else from_name(selection.transaction),
+        "items": payloads.with_payloads(rows, reader, items[:LIST_LIMIT]),
+        "lost": if_known(lambda: _list_lost_ranges(rows, (topic, partition), items, selection))
+        if selection.lost
         else None,
-        "next": following and {"file_id": following[0], "position": following[1]},
-        "searched_all": following is None or len(items) > LINES,
+        "next": next_location and {"file_id": next_location[0], "position": next_location[1]},
+        "searched_all": next_location is None or len(items) > LIST_LIMIT,
         "has_evidence": reader is not None,
     }
 
 
-def _lost(
-    rows: Rows, address: tuple[SqlName, SqlNumber], items: list[Object], wanted: Wanted
-) -> list[Object]:
-    """The ranges of lost offsets on a page. Each has the index of the record ``before`` it belongs.
+def _list_lost_ranges(
+    rows: Rows,
+    topic_partition: tuple[SqlName, SqlNumber],
+    items: list[JsonObject],
+    selection: RecordSelection,
+) -> list[JsonObject]:
+    """List the ranges of lost offsets. ``before`` is the index of the record after each range.
 
     A range between two pages is on the first one. A list of one key or transaction gets the ranges
-    of the whole partition, because nobody knows what the lost records were.
+    of the whole partition, because the keys of lost records are unknown.
     """
     offsets = [item["record_offset"] for item in items]
-    start = wanted.offset if wanted.place is None else next(iter(offsets), None)
-    end = offsets[LINES] if len(offsets) > LINES else None
-    low, high = (end, start) if wanted.newest else (start, end)
-    if wanted.key is not None or wanted.transaction is not None:
+    start = selection.offset if selection.location is None else next(iter(offsets), None)
+    end = offsets[LIST_LIMIT] if len(offsets) > LIST_LIMIT else None
+    low, high = (end, start) if selection.newest else (start, end)
+    if selection.key is not None or selection.transaction is not None:
         low = high = None
-    elif any(item["state"] == "deleted" for item in items) or (wanted.place and not items):
+    elif any(item["state"] == "deleted" for item in items) or (selection.location and not items):
         return []
-    found = objects(
+    losses = fetch_all(
         rows,
         "select kind, first_offset, last_offset, records from damage "
         "where topic = ? and partition = ? and kind <> 'unreachable' "
         "and coalesce(last_offset >= ?, 1) and coalesce(first_offset <= ?, 1) "
-        f"order by first_offset {'desc' if wanted.newest else ''} limit {_RANGES}",
-        (*address, *(None if it is None else number(it) for it in (low, high))),
+        f"order by first_offset {'desc' if selection.newest else ''} limit {_MAX_LOST_RANGES}",
+        (*topic_partition, *(None if bound is None else number(bound) for bound in (low, high))),
     )
-    for loss in found:
+    for loss in losses:
         later = (
             index
-            for index, offset in enumerate(offsets[:LINES])
-            if offset is not None and (offset < loss["first_offset"]) == wanted.newest
+            for index, offset in enumerate(offsets[:LIST_LIMIT])
+            if offset is not None and (offset < loss["first_offset"]) == selection.newest
         )
-        loss["before"] = next(later, len(offsets[:LINES]))
-    return found
+        loss["before"] = next(later, len(offsets[:LIST_LIMIT]))
+    return losses
 
 
-def _segments(
-    rows: Rows, topic: SqlName, partition: SqlNumber, place: Place | None
-) -> list[Object]:
-    """The live segments by offset, or the deleted ones if ``place`` is in such a segment."""
-    return objects(
+def _list_segments(
+    rows: Rows, topic: SqlName, partition: SqlNumber, location: RecordLocation | None
+) -> list[JsonObject]:
+    """The live segments by offset, or the deleted ones if ``location`` is in such a segment."""
+    return fetch_all(
         rows,
         "select file_id, coalesce(first_offset, base_offset) as first_offset, last_offset, size, "
         "records from segments where topic = ? and partition = ? and records > 0 "
         "and state = coalesce((select state from segments where file_id = ?), 'live') "
         "order by 2, base_offset",
-        (topic, partition, place and place[0]),
+        (topic, partition, location and location[0]),
     )
 
 
-def _spans(rows: Rows, segments: list[Object], wanted: Wanted) -> Iterator[tuple[Object, int, int]]:
+def _byte_ranges(
+    rows: Rows, segments: list[JsonObject], selection: RecordSelection
+) -> Iterator[tuple[JsonObject, int, int]]:
     """Each segment to read, with the first and last byte position of the records to read in it."""
-    place = wanted.place
-    if place is None and wanted.offset is not None and segments:
-        place = _place_of(rows, segments, wanted.offset, newest=wanted.newest)
-    begun = place is None
-    for segment in reversed(segments) if wanted.newest else segments:
+    location = selection.location
+    if location is None and selection.offset is not None and segments:
+        location = _locate_offset(rows, segments, selection.offset, newest=selection.newest)
+    begun = location is None
+    for segment in reversed(segments) if selection.newest else segments:
         low, high = 0, segment["size"]
-        if place is not None and place[0] == segment["file_id"]:
+        if location is not None and location[0] == segment["file_id"]:
             begun = True
-            low, high = (0, min(place[1], high)) if wanted.newest else (place[1], high)
+            low, high = (0, min(location[1], high)) if selection.newest else (location[1], high)
         if begun and low <= high:
             yield segment, low, high
 
 
-def _place_of(rows: Rows, segments: Sequence[Object], offset: int, *, newest: bool) -> Place:
-    """The place of the record with this offset, or of the gap in which it would be."""
+def _locate_offset(
+    rows: Rows, segments: Sequence[JsonObject], offset: int, *, newest: bool
+) -> RecordLocation:
+    """Find the record with this offset by bisection, or the gap in which it would be."""
     below = [item for item in segments if item["first_offset"] <= offset] or [segments[0]]
     # Segments can overlap, and unreachable records come after the last offset of a segment.
-    segment = next((it for it in below if (it["last_offset"] or 0) >= offset), below[-1])
+    segment = next((item for item in below if (item["last_offset"] or 0) >= offset), below[-1])
     low, high = 0, segment["size"]
-    passed = "<=" if newest else "<"
+    comparison = "<=" if newest else "<"
     while low < high:
         middle = (low + high) // 2
         row = rows.execute(
-            f"select position, record_offset {passed} ? from _record_rows "
+            f"select position, record_offset {comparison} ? from _record_rows "
             "where file_id = ? and position >= ? order by position limit 1",
             (number(offset), segment["file_id"], middle),
         ).fetchone()
         low, high = (row[0] + 1, high) if row and row[1] else (low, middle)
-    place = segment["file_id"], low - 1 if newest else low
-    return _out_of_order(rows, segments, place, offset) or place
+    location = segment["file_id"], low - 1 if newest else low
+    return _find_out_of_order(rows, segments, location, offset) or location
 
 
-def _out_of_order(rows: Rows, segments: Sequence[Object], near: Place, offset: int) -> Place | None:
-    """The place of a record that bisecting has missed. Older brokers wrote some records late."""
+def _find_out_of_order(
+    rows: Rows, segments: Sequence[JsonObject], expected: RecordLocation, offset: int
+) -> RecordLocation | None:
+    """Find a record that bisection has missed, because an older broker wrote it out of order."""
     for segment in segments:
         if segment["first_offset"] <= offset <= (segment["last_offset"] or 0):
-            here = segment["file_id"] == near[0]
+            same_file = segment["file_id"] == expected[0]
             sql = "select position from _record_rows where file_id = ? and record_offset = ? and "
-            middle = near[1] if here else 0
-            for low, high in ((middle - _NEAR, middle + _NEAR), (middle - _LATE, middle + _LATE)):
+            middle = expected[1] if same_file else 0
+            for low, high in (
+                (middle - _NEAR_BYTES, middle + _NEAR_BYTES),
+                (middle - _FAR_BYTES, middle + _FAR_BYTES),
+            ):
                 values = (segment["file_id"], number(offset), low, high)
                 if row := rows.execute(f"{sql}position between ? and ? limit 1", values).fetchone():
                     return values[0], row[0]
     return None
 
 
-def _read(
-    rows: Rows, spans: Iterator[tuple[Object, int, int]], wanted: Wanted
-) -> tuple[list[Object], Place | None]:
-    """One record more than a page shows, and the place at which the next page begins."""
-    where, values = _condition(wanted)
-    items: list[Object] = []
-    left = SEARCHED
+def _read_page(
+    rows: Rows, spans: Iterator[tuple[JsonObject, int, int]], selection: RecordSelection
+) -> tuple[list[JsonObject], RecordLocation | None]:
+    """Return one record more than a page shows, and the location at which the next page begins."""
+    where, values = _filter_clause(selection)
+    items: list[JsonObject] = []
+    records_left = MAX_SEARCHED
     for segment, low, high in spans:
-        file_id, average = segment["file_id"], max(segment["size"] // segment["records"], 1)
-        if left <= 0:
-            return items, (file_id, high if wanted.newest else low)
-        reach = left * average if where else _END
-        stopped = high - low > reach
+        file_id, average_bytes = segment["file_id"], max(segment["size"] // segment["records"], 1)
+        if records_left <= 0:
+            return items, (file_id, high if selection.newest else low)
+        max_bytes = records_left * average_bytes if where else _UNLIMITED
+        stopped = high - low > max_bytes
         if stopped:
-            low, high = (high - reach, high) if wanted.newest else (low, low + reach)
-        items += objects(
+            low, high = (high - max_bytes, high) if selection.newest else (low, low + max_bytes)
+        items += fetch_all(
             rows,
             f"select {_COLUMNS} from records where file_id = ?1 and position between ?2 and ?3 "
-            f"{where} order by position {'desc' if wanted.newest else ''} "
-            f"limit {LINES + 1 - len(items)}",
+            f"{where} order by position {'desc' if selection.newest else ''} "
+            f"limit {LIST_LIMIT + 1 - len(items)}",
             (file_id, low, high, *values),
         )
-        if len(items) > LINES:
+        if len(items) > LIST_LIMIT:
             return items, (file_id, items[-1]["position"])
         if stopped:
-            return items, (file_id, low - 1 if wanted.newest else high + 1)
-        left -= (high - low) // average
+            return items, (file_id, low - 1 if selection.newest else high + 1)
+        records_left -= (high - low) // average_bytes
     return items, None
 
 
-def _condition(wanted: Wanted) -> tuple[str, list[Any]]:
+def _filter_clause(selection: RecordSelection) -> tuple[str, list[Any]]:
     conditions, values = [], []
-    if wanted.key is not None:
+    if selection.key is not None:
         # The subquery skips most records without looking up their header, which is the slow part.
         conditions.append(
             "and key = ?4 and position in (select position from _record_rows where file_id = ?1 "
             "and position between ?2 and ?3 and coalesce(key = ?4, 1))"
         )
-        values.append(wanted.key)
-    if wanted.transaction is not None:
+        values.append(selection.key)
+    if selection.transaction is not None:
         conditions.append(f"and transactional_id = ?{4 + len(values)}")
-        values.append(wanted.transaction)
+        values.append(selection.transaction)
     return " ".join(conditions), values
 
 
-def next_record(rows: Rows, topic: SqlName, partition: SqlNumber, offset: int) -> Place | None:
-    """The place of the first record from ``offset`` on. Markers are skipped."""
-    wanted = Wanted(offset=offset)
-    items, _ = _read(rows, _spans(rows, _segments(rows, topic, partition, None), wanted), wanted)
+def next_record(
+    rows: Rows, topic: SqlName, partition: SqlNumber, offset: int
+) -> RecordLocation | None:
+    """Find the first record from ``offset`` on. Transaction markers are skipped."""
+    selection = RecordSelection(offset=offset)
+    items, _ = _read_page(
+        rows, _byte_ranges(rows, _list_segments(rows, topic, partition, None), selection), selection
+    )
     data = (item for item in items if item["transaction_marker"] is None)
     return next(((item["file_id"], item["position"]) for item in data), None)
 
 
-def offset_at(rows: Rows, place: Place) -> int | None:
-    """The offset of the record at a place."""
+def offset_at(rows: Rows, location: RecordLocation) -> int | None:
+    """Return the offset of the record at a location."""
     sql = "select record_offset from _record_rows where file_id = ? and position = ?"
-    found = first(rows, sql, place)
-    offset = None if found is None else found["record_offset"]
+    row = fetch_one(rows, sql, location)
+    offset = None if row is None else row["record_offset"]
     return None if offset is None else int(offset)
 
 
-def gap_before(rows: Rows, record: Object, asked: int | None) -> Object | None:
-    """The offsets that a reader has skipped to reach a record, and why. ``None`` if there are none.
+def gap_before(rows: Rows, record: JsonObject, requested: int | None) -> JsonObject | None:
+    """Describe the missing offsets before a record, or return ``None`` if there are none.
 
-    ``asked`` is the offset that the reader wanted. It comes from a URL, so it counts only if it
-    leads to this record. Without it, only damage directly before the record is reported. The
+    ``requested`` is the offset that the user asked for. It comes from a URL, so it counts only if
+    it leads to this record. Without it, only damage directly before the record is reported. The
     ``kind`` is ``None`` if no damage is known at the offset.
     """
-    address, offset = (name(record["topic"]), number(record["partition"])), record["record_offset"]
-    place = (record["file_id"], record["position"])
+    topic_partition, offset = (
+        (name(record["topic"]), number(record["partition"])),
+        record["record_offset"],
+    )
+    location = (record["file_id"], record["position"])
     if offset is None:
         return None
-    if asked is not None and (asked == offset or next_record(rows, *address, asked) != place):
-        asked = None
-    if asked is None and (offset == 0 or record["state"] == "deleted"):
+    if requested is not None and (
+        requested == offset or next_record(rows, *topic_partition, requested) != location
+    ):
+        requested = None
+    if requested is None and (offset == 0 or record["state"] == "deleted"):
         return None
     damage = if_known(
-        lambda: first(
+        lambda: fetch_one(
             rows,
             "select kind, first_offset, last_offset from damage where topic = ? and partition = ? "
             "and kind <> 'unreachable' and ? between first_offset and last_offset",
-            (*address, number(offset - 1 if asked is None else asked)),
+            (*topic_partition, number(offset - 1 if requested is None else requested)),
         )
     )
-    if damage is not None or asked is None:
+    if damage is not None or requested is None:
         return damage
-    return {"kind": None, "first_offset": asked, "last_offset": asked}
+    return {"kind": None, "first_offset": requested, "last_offset": requested}

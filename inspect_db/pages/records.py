@@ -1,6 +1,8 @@
-"""The JSON document that describes a record.
+"""Create the JSON document for the page of one record or journal frame.
 
-It has the fields and bytes of the record, and the positions of the previous and next records.
+The document has what the database knows about the record, and the positions of the previous and
+next records. If the server can read the log directory (``reader``), it also has the bytes of the
+record, split into fields.
 """
 
 from __future__ import annotations
@@ -21,7 +23,14 @@ from inspect_db.db.record_reader import (
     read,
     read_frame,
 )
-from inspect_db.pages import Object, findings_where, first, if_known, objects, staged_records
+from inspect_db.pages import (
+    JsonObject,
+    fetch_all,
+    fetch_one,
+    findings_where,
+    if_known,
+    staged_records,
+)
 from inspect_db.pages.record_fields import Field, fields_of
 from inspect_db.sql.functions import as_json, with_counted_offset
 
@@ -33,15 +42,15 @@ MAX_RAW_BYTES: Final = 4096
 _FIELD_BYTES: Final = DEFAULT_LIMIT
 
 
-def record(
+def describe_record(
     rows: Rows, reader: EvidenceReader | None, file_id: int, position: int, item: int = 0
-) -> Object | None:
+) -> JsonObject | None:
     """The JSON document that describes what is at a position in a file.
 
     The result is ``None`` if the database does not contain the file, or if the position is after
     the end of the file. The records of a journal frame are listed from the index ``item`` on.
     """
-    file = first(
+    file = fetch_one(
         rows,
         "select file_id, path, kind, type, size, mtime_ns, topic, partition, base_offset "
         "from files where file_id = ?",
@@ -49,29 +58,31 @@ def record(
     )
     if file is None or file["type"] != "file" or not 0 <= position <= (file["size"] or 0):
         return None
-    address = (file_id, position)
-    known = first(rows, "select * from records where file_id = ? and position = ?", address)
-    if known is not None:
-        known.pop("payload", None)
+    location = (file_id, position)
+    stored_record = fetch_one(
+        rows, "select * from records where file_id = ? and position = ?", location
+    )
+    if stored_record is not None:
+        stored_record.pop("payload", None)
     frame = None
     if file["kind"] == "journal":
-        frame = first(
+        frame = fetch_one(
             rows,
             "select transactional_id, kind, state, producer_epoch, revision, updated_at, "
             "after_damage, initialisation, outcome, length, file_id, position "
             "from journal_frames where file_id = ? and position = ?",
-            address,
+            location,
         )
     if frame is not None:
-        frame["content"] = staged_records.content(rows, reader, frame, start=item)
+        frame["content"] = staged_records.describe_frame_content(rows, reader, frame, start=item)
     return {
         "file": file,
         "position": position,
-        "record": known,
-        "consumer_record": if_known(lambda: _consumer(rows, file_id, position)),
+        "record": stored_record,
+        "consumer_record": if_known(lambda: _describe_consumer_record(rows, file_id, position)),
         "journal_frame": frame,
-        "neighbours": _neighbours(rows, file, position),
-        "bytes": _bytes(rows, reader, file, position, _raw_length(frame)),
+        "neighbours": _find_neighbours(rows, file, position),
+        "bytes": _describe_bytes(rows, reader, file, position, _raw_length(frame)),
         **findings_where(
             rows,
             "f.file_id = ? and f.position <= ? and f.position + max(coalesce(f.length, 1), 1) > ?",
@@ -80,52 +91,58 @@ def record(
     }
 
 
-def _consumer(rows: Rows, file_id: int, position: int) -> Object | None:
+def _describe_consumer_record(rows: Rows, file_id: int, position: int) -> JsonObject | None:
     """The effect of the record on consumer metadata, or ``None`` if it has none."""
-    address = (file_id, position)
-    found = first(
+    location = (file_id, position)
+    row = fetch_one(
         rows,
         "select log_partition, log_offset, state, disposition, code, generation, length "
         "from consumer_records where file_id = ? and position = ?",
-        address,
+        location,
     )
-    if found is None:
+    if row is None:
         return None
-    life = first(
+    lifecycle_record = fetch_one(
         rows,
         "select type, group_name, topic, partition_count, epoch, written_at "
         "from lifecycle_records where file_id = ? and position = ?",
-        address,
+        location,
     )
-    snapshot = first(
+    snapshot = fetch_one(
         rows,
         "select 'offset_snapshot' as type, group_name, topic, epoch, revision, committed_at "
         "from snapshots "
         "where file_id = ? and position = ?",
-        address,
+        location,
     )
-    return {**found, **(life or snapshot or {})}
+    return {**row, **(lifecycle_record or snapshot or {})}
 
 
 # -- neighbours ----------------------------------------------------------------------------
 
 
-def _neighbours(rows: Rows, file: Object, position: int) -> Object:
+def _find_neighbours(rows: Rows, file: JsonObject, position: int) -> JsonObject:
     """The previous record and the next record. They can be in other segments."""
     if file["kind"] == "journal":
         return {
-            "previous": _near(rows, "journal_frames", file["file_id"], position, back=True),
-            "next": _near(rows, "journal_frames", file["file_id"], position, back=False),
+            "previous": _nearest_in_table(
+                rows, "journal_frames", file["file_id"], position, back=True
+            ),
+            "next": _nearest_in_table(
+                rows, "journal_frames", file["file_id"], position, back=False
+            ),
         }
     return {
-        "previous": _in_partition(rows, file, position, back=True),
-        "next": _in_partition(rows, file, position, back=False),
+        "previous": _nearest_in_partition(rows, file, position, back=True),
+        "next": _nearest_in_partition(rows, file, position, back=False),
     }
 
 
-def _near(rows: Rows, table: str, file_id: int, position: int, *, back: bool) -> Object | None:
+def _nearest_in_table(
+    rows: Rows, table: str, file_id: int, position: int, *, back: bool
+) -> JsonObject | None:
     where, order = ("<", "desc") if back else (">", "asc")
-    return first(
+    return fetch_one(
         rows,
         f"select file_id, position from {table} where file_id = ? and position {where} ? "
         f"order by position {order} limit 1",
@@ -133,28 +150,30 @@ def _near(rows: Rows, table: str, file_id: int, position: int, *, back: bool) ->
     )
 
 
-def _in_file(rows: Rows, file_id: int, position: int, *, back: bool) -> Object | None:
+def _nearest_in_file(rows: Rows, file_id: int, position: int, *, back: bool) -> JsonObject | None:
     """The nearest record before or after a position in a file."""
-    return _near(rows, "_record_rows", file_id, position, back=back) or if_known(
-        lambda: _near(rows, "consumer_records", file_id, position, back=back)
+    return _nearest_in_table(rows, "_record_rows", file_id, position, back=back) or if_known(
+        lambda: _nearest_in_table(rows, "consumer_records", file_id, position, back=back)
     )
 
 
-def _in_partition(rows: Rows, file: Object, position: int, *, back: bool) -> Object | None:
+def _nearest_in_partition(
+    rows: Rows, file: JsonObject, position: int, *, back: bool
+) -> JsonObject | None:
     """The nearest record before or after a position, in this segment or in another one."""
-    if found := _in_file(rows, file["file_id"], position, back=back):
-        return found
+    if nearest := _nearest_in_file(rows, file["file_id"], position, back=back):
+        return nearest
     edge = 1 << 62 if back else -1
-    for other in _segments(rows, file, back=back):
-        if found := _in_file(rows, other["file_id"], edge, back=back):
-            return found
+    for other in _adjacent_segments(rows, file, back=back):
+        if nearest := _nearest_in_file(rows, other["file_id"], edge, back=back):
+            return nearest
     return None
 
 
-def _segments(rows: Rows, file: Object, *, back: bool) -> list[Object]:
+def _adjacent_segments(rows: Rows, file: JsonObject, *, back: bool) -> list[JsonObject]:
     """The previous or next live segments of the same partition, nearest first."""
     where, order = ("<", "desc") if back else (">", "asc")
-    return objects(
+    return fetch_all(
         rows,
         "select o.file_id from segments as s join segments as o on o.topic = s.topic "
         "and o.partition = s.partition and o.state = 'live' "
@@ -167,13 +186,13 @@ def _segments(rows: Rows, file: Object, *, back: bool) -> list[Object]:
 # -- bytes ---------------------------------------------------------------------------------
 
 
-def _raw_length(frame: Object | None) -> int:
+def _raw_length(frame: JsonObject | None) -> int:
     return RAW_BYTES if frame is None else min(int(frame["length"]), MAX_RAW_BYTES)
 
 
-def _bytes(
-    rows: Rows, reader: EvidenceReader | None, file: Object, position: int, length: int
-) -> Object:
+def _describe_bytes(
+    rows: Rows, reader: EvidenceReader | None, file: JsonObject, position: int, length: int
+) -> JsonObject:
     """The bytes of the record, or the reason why they are not shown."""
     if reader is None:
         return {"state": "no_evidence", "reason": "no directory with the evidence is named"}
@@ -181,7 +200,7 @@ def _bytes(
     try:
         frame = read_frame(rows, reader, file_id, position)
         if frame is not None:
-            return _frame(rows, file, frame)
+            return _describe_frame(rows, file, frame)
         raw = read(rows, reader, file_id, position, DEFAULT_LIMIT)
     except ReadRefused as error:
         return {"state": "refused", "reason": str(error)}
@@ -194,43 +213,44 @@ def _bytes(
         "proven": raw.proven,
         "grown": raw.grown,
         "hex": raw.data[:length].hex(),
-        "fields": _fields_begun(raw),
+        "fields": _describe_partial_fields(raw),
     }
 
 
-def _fields_begun(raw: Excerpt) -> list[Object]:
+def _describe_partial_fields(raw: Excerpt) -> list[JsonObject]:
     """The fields of an incomplete record. Empty if the bytes are not the start of a record."""
     if not raw.file.segment or raw.data[4:8] not in {codec.MAGIC, *LAYOUTS}:
         return []
-    found = [_field(item, raw.data) for item in fields_of(raw.data)]
-    if len(raw.data) < raw.file.size - raw.position and found[-1]["name"].endswith("cut off"):
-        found.pop()  # the file continues after the end of the excerpt
-    return found
+    fields = [_describe_field(item, raw.data) for item in fields_of(raw.data)]
+    if len(raw.data) < raw.file.size - raw.position and fields[-1]["name"].endswith("cut off"):
+        fields.pop()  # the file continues after the end of the excerpt
+    return fields
 
 
 def _why_no_record(raw: Excerpt) -> str | None:
     if not raw.file.segment:
         return None
-    left = raw.file.size - raw.position
-    if left < 4:
-        return f"only {left} bytes are left, too few for the length of a record"
+    remaining = raw.file.size - raw.position
+    if remaining < 4:
+        return f"only {remaining} bytes are left, too few for the length of a record"
     length = int.from_bytes(raw.data[:4], "big")
     if not length:
         return "the length of a record cannot be 0"
     if length > codec.MAX_RECORD_BYTES:
         return f"{length:,} cannot be the length of a record; {codec.MAX_RECORD_BYTES:,} can"
-    return f"a record of {length:,} bytes was begun, and {left - 4:,} bytes are left"
+    return f"a record of {length:,} bytes was begun, and {remaining - 4:,} bytes are left"
 
 
-def _frame(rows: Rows, file: Object, frame: Excerpt) -> Object:
+def _describe_frame(rows: Rows, file: JsonObject, frame: Excerpt) -> JsonObject:
+    """Describe the bytes of a complete record: its format, its fields, and its decoded form."""
     topic, partition = file["topic"] or "", file["partition"]
     try:
-        known = decode_any(
+        result = decode_any(
             frame.data[4:],
             topic.encode("utf-8", "surrogateescape"),
             partition if isinstance(partition, int) else -1,
         )
-        generation, decoded, reason = known.generation, known.extended or known.record, None
+        generation, decoded, reason = result.generation, result.extended or result.record, None
     except FormatError as error:
         generation, decoded, reason = None, None, f"{error.code}: {error}"
     if decoded is not None:
@@ -247,13 +267,14 @@ def _frame(rows: Rows, file: Object, frame: Excerpt) -> Object:
         "hex": frame.data[:DEFAULT_LIMIT].hex(),
         "generation": generation,
         "fields": [
-            _field(item, frame.data) for item in fields_of(frame.data, unversioned=unversioned)
+            _describe_field(item, frame.data)
+            for item in fields_of(frame.data, unversioned=unversioned)
         ],
         "decoded": json.loads(as_json(decoded, DEFAULT_LIMIT)) if decoded else None,
     }
 
 
-def _field(item: Field, frame: bytes) -> Object:
+def _describe_field(item: Field, frame: bytes) -> JsonObject:
     value: Any = item.value
     if isinstance(value, bytes):
         value = value[:_FIELD_BYTES].decode("utf-8", "surrogateescape")

@@ -1,7 +1,8 @@
-"""The JSON document of the search box: the records with a key, or with a text in their payload.
+"""Create the JSON document of the search page: the records with a key, or a text in their payload.
 
-The named queries do the search (:mod:`inspect_db.sql.search`). This module sorts their rows by
-where they are, and adds what a reader wants to know about each.
+The named queries do the search (:mod:`inspect_db.sql.search`). This module sorts the hits into
+sections: logs, orphaned directories, the transaction journal and the internal topic. It adds the
+payload of each hit, the outcome of its transaction, and the groups that have committed past it.
 """
 
 from __future__ import annotations
@@ -14,14 +15,14 @@ from typing import Final
 from cursus.layout import INTERNAL_TOPIC
 from inspect_db.db.record_reader import EvidenceReader, Rows
 from inspect_db.pages import (
-    LINES,
-    Object,
-    first,
+    LIST_LIMIT,
+    JsonObject,
+    decode_stored,
+    fetch_all,
+    fetch_one,
     if_known,
-    lacks_manifest,
-    objects,
+    is_manifest_missing,
     payloads,
-    plain,
     staged_records,
 )
 from inspect_db.schema.coverage import journal_lack
@@ -32,18 +33,18 @@ from inspect_db.sql.notes import on_losses, on_unread_folders
 from inspect_db.values import name, number
 
 #: Each query stops after this many rows.
-MOST: Final = 1000
-#: A hit names at most this many groups that have passed it, and as many that have not.
-_GROUPS: Final = 10
+MAX_HITS: Final = 1000
+#: A hit lists at most this many groups that have passed it, and as many that have not.
+_MAX_GROUPS: Final = 10
 _JOURNAL: Final = "journal_records"
 #: Each query, its parameter, and its share of the time that is left. The quick ones come first.
-_QUESTIONS: Final = (
+_QUERIES: Final = (
     (_JOURNAL, "key", 0.2),
     (_JOURNAL, "text", 0.3),
     ("records_of_key", "key", 0.5),
     ("payload_search", "text", 1.0),
 )
-_PLACES: Final = ("logs", "orphans", "journal", "internal")
+_SECTIONS: Final = ("logs", "orphans", "journal", "internal")
 _NOT_SEARCHED: Final = ("aggregate_snapshots", "metadata", "event_type")
 _RECORD: Final = """
 select file_id, length, key, payload, payload_bytes, transactional_id, transaction_marker
@@ -56,32 +57,32 @@ where (r.file_id, r.position) = (?, ?) and r.record_offset between t.first_offse
 """
 
 
-def search(
+def search_records(
     rows: Rows, reader: EvidenceReader | None, text: str, seconds: float, *, lost: bool = True
-) -> Object:
-    """The first hits in each kind of place. The queries end after about ``seconds`` in all.
+) -> JsonObject:
+    """Return the first hits of each section. The queries end after about ``seconds`` in total.
 
     ``complete`` is false if some keys or payloads were not searched, and ``notes`` says which.
     With ``lost``, a note also counts the lost offsets, which needs the table ``damage``.
     """
-    end = time.monotonic() + seconds
-    hits: dict[str, dict[tuple[object, ...], Object]] = {place: {} for place in _PLACES}
-    lack = journal_lack(rows) if text else None
-    notes, complete = [lack] if lack else [], not lack
-    orphans = _orphans(rows)
-    for query, parameter, share in _QUESTIONS if text else ():
-        if lack and query == _JOURNAL:
+    deadline = time.monotonic() + seconds
+    hits: dict[str, dict[tuple[object, ...], JsonObject]] = {section: {} for section in _SECTIONS}
+    journal_problem = journal_lack(rows) if text else None
+    notes, complete = [journal_problem] if journal_problem else [], not journal_problem
+    orphans = _find_orphans(rows)
+    for query, parameter, share in _QUERIES if text else ():
+        if journal_problem and query == _JOURNAL:
             continue
         subject = f"{'Keys' if parameter == 'key' else 'Payloads'} in the "
         subject += "journal" if query == _JOURNAL else "logs"
         try:
-            found = searching.answer(
+            result = searching.answer(
                 rows,
                 reader,
                 named_queries()[query],
                 {parameter: text},
-                most=MOST,
-                seconds=(end - time.monotonic()) * share,
+                most=MAX_HITS,
+                seconds=(deadline - time.monotonic()) * share,
                 escaped=True,
                 only="not in_log" if query == _JOURNAL else "true",
             )
@@ -89,14 +90,14 @@ def search(
             notes.append(f"{subject} were not searched. {error}")
             complete = False
             continue
-        notes += [f"{subject}: {it}" if it in found.gaps else it for it in found.notes]
-        complete = complete and not found.stopped and not found.gaps
-        for hit in _objects(found):
+        notes += [f"{subject}: {note}" if note in result.gaps else note for note in result.notes]
+        complete = complete and not result.stopped and not result.gaps
+        for hit in _decode_rows(result):
             if query == _JOURNAL and hit["in_log"]:
                 continue
-            place = "journal" if query == _JOURNAL else _place(hit, orphans)
-            address = (hit.get("path"), hit["position"], hit.get("item"))
-            hits[place].setdefault(address, hit | {"matches": []})["matches"].append(parameter)
+            section = "journal" if query == _JOURNAL else _section_of(hit, orphans)
+            location = (hit.get("path"), hit["position"], hit.get("item"))
+            hits[section].setdefault(location, hit | {"matches": []})["matches"].append(parameter)
     if text and (unread := if_known(lambda: on_unread_folders(rows))):
         notes += unread
         complete = False
@@ -104,67 +105,77 @@ def search(
         notes += on_losses(rows)
         for query in ("payload_search", _JOURNAL):
             notes += limit_notes.on_gaps(rows, named_queries()[query], {})
-    groups = cache(partial(_groups, rows))
-    document: Object = {"search": text, "complete": complete, "notes": list(dict.fromkeys(notes))}
-    for place, known in hits.items():
-        shown = list(known.values())[:LINES]
-        document[f"{place}_total"] = len(known)
-        document[place] = (
-            _of_journal(rows, reader, shown)
-            if place == "journal"
-            else _of_logs(rows, reader, shown, groups)
+    groups = cache(partial(_list_groups, rows))
+    document: JsonObject = {
+        "search": text,
+        "complete": complete,
+        "notes": list(dict.fromkeys(notes)),
+    }
+    for section, section_hits in hits.items():
+        shown = list(section_hits.values())[:LIST_LIMIT]
+        document[f"{section}_total"] = len(section_hits)
+        document[section] = (
+            _describe_journal_hits(rows, reader, shown)
+            if section == "journal"
+            else _describe_log_hits(rows, reader, shown, groups)
         )
     return document | {"has_evidence": reader is not None, "not_searched": _NOT_SEARCHED}
 
 
-def _objects(found: searching.Found) -> Iterator[Object]:
-    for row in found.rows:
-        yield {key: plain(key, value) for key, value in zip(found.columns, row, strict=True)}
+def _decode_rows(result: searching.Found) -> Iterator[JsonObject]:
+    for row in result.rows:
+        yield {
+            key: decode_stored(key, value) for key, value in zip(result.columns, row, strict=True)
+        }
 
 
-def _orphans(rows: Rows) -> set[str]:
-    if lacks_manifest(rows):
+def _find_orphans(rows: Rows) -> set[str]:
+    if is_manifest_missing(rows):
         return set()
-    found = if_known(lambda: objects(rows, "select topic from topics where declared = 0"))
-    return {item["topic"] for item in found or ()}
+    topics = if_known(lambda: fetch_all(rows, "select topic from topics where declared = 0"))
+    return {item["topic"] for item in topics or ()}
 
 
-def _place(hit: Object, orphans: set[str]) -> str:
+def _section_of(hit: JsonObject, orphans: set[str]) -> str:
     if hit["topic"] == INTERNAL_TOPIC:
         return "internal"
     return "orphans" if hit["topic"] in orphans else "logs"
 
 
-def _of_journal(rows: Rows, reader: EvidenceReader | None, hits: list[Object]) -> list[Object]:
+def _describe_journal_hits(
+    rows: Rows, reader: EvidenceReader | None, hits: list[JsonObject]
+) -> list[JsonObject]:
     sql = f"select {staged_records.COLUMNS} from staged_records where (position, item) = (?, ?)"
-    found = [hit | (first(rows, sql, (hit["position"], hit["item"])) or {}) for hit in hits]
-    return staged_records.with_payloads(rows, reader, found)
+    records = [hit | (fetch_one(rows, sql, (hit["position"], hit["item"])) or {}) for hit in hits]
+    return staged_records.with_payloads(rows, reader, records)
 
 
-def _of_logs(
+def _describe_log_hits(
     rows: Rows,
     reader: EvidenceReader | None,
-    hits: list[Object],
-    groups: Callable[[str, int], list[Object] | None],
-) -> list[Object]:
+    hits: list[JsonObject],
+    groups: Callable[[str, int], list[JsonObject] | None],
+) -> list[JsonObject]:
     for hit in hits:
-        hit |= first(rows, _RECORD, (name(hit["path"]), hit["position"])) or {}
-        hit["outcome"] = if_known(partial(_outcome, rows, hit))
-        hit["groups"] = _passing(groups(hit["topic"], hit["partition"]), hit["record_offset"])
+        hit |= fetch_one(rows, _RECORD, (name(hit["path"]), hit["position"])) or {}
+        hit["outcome"] = if_known(partial(_find_outcome, rows, hit))
+        hit["groups"] = _split_by_progress(
+            groups(hit["topic"], hit["partition"]), hit["record_offset"]
+        )
     return payloads.with_payloads(rows, reader, hits)
 
 
-def _outcome(rows: Rows, hit: Object) -> str | None:
-    """What has become of the transaction of a record, if it has one."""
-    found = first(rows, _OUTCOME, (hit["file_id"], hit["position"]))
-    return found["outcome"] if found else None
+def _find_outcome(rows: Rows, hit: JsonObject) -> str | None:
+    """Return the outcome of the transaction of a record, if it has one."""
+    row = fetch_one(rows, _OUTCOME, (hit["file_id"], hit["position"]))
+    return row["outcome"] if row else None
 
 
-def _groups(rows: Rows, topic: str, partition: int) -> list[Object] | None:
+def _list_groups(rows: Rows, topic: str, partition: int) -> list[JsonObject] | None:
     """The groups of a partition, including those of older releases, or ``None`` if unknown."""
     source = "where topic = ?1 and partition = ?2"
     return if_known(
-        lambda: objects(
+        lambda: fetch_all(
             rows,
             f"select group_name, committed_offset, 0 as historical from group_partitions {source} "
             f"union all select group_name, committed_offset, 1 from historical_offsets {source} "
@@ -174,15 +185,15 @@ def _groups(rows: Rows, topic: str, partition: int) -> list[Object] | None:
     )
 
 
-def _passing(groups: list[Object] | None, offset: int | None) -> Object | None:
-    """Which groups have committed a higher offset. ``None`` if nobody can tell."""
+def _split_by_progress(groups: list[JsonObject] | None, offset: int | None) -> JsonObject | None:
+    """Split groups by whether they have committed past ``offset``. Return ``None`` if unknown."""
     if groups is None or offset is None:
         return None
-    passed = [it for it in groups if (it["committed_offset"] or 0) > offset]
-    waiting = [it for it in groups if (it["committed_offset"] or 0) <= offset]
+    passed = [group for group in groups if (group["committed_offset"] or 0) > offset]
+    waiting = [group for group in groups if (group["committed_offset"] or 0) <= offset]
     return {
-        "passed": passed[:_GROUPS],
+        "passed": passed[:_MAX_GROUPS],
         "passed_total": len(passed),
-        "not_passed": waiting[:_GROUPS],
+        "not_passed": waiting[:_MAX_GROUPS],
         "not_passed_total": len(waiting),
     }

@@ -1,4 +1,9 @@
-"""The records that transactions have staged in the journal, with their payloads."""
+"""Read the records that transactions have staged, for the pages of transactions and search hits.
+
+A *staged* record is stored in the transaction journal until its transaction is decided. The
+database lists these records. Their payloads are decoded from the journal file, if the server can
+read the log directory (``reader``).
+"""
 
 from __future__ import annotations
 
@@ -9,62 +14,70 @@ from cursus.findings import FormatError
 from cursus.formats.metadata import journal as journal
 from cursus.replay.checks.journal_scan import VERSIONS
 from inspect_db.db.record_reader import DEFAULT_LIMIT, EvidenceReader, ReadRefused, Rows, read
-from inspect_db.pages import LINES, Object, first, objects, payloads, total
+from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch_one, payloads
 from inspect_db.schema.coverage import journal_lack
 from inspect_db.values import SqlName
 
 #: Maximum number of bytes of the journal that are decoded for one list.
-DECODED: Final = 4 << 20
+MAX_DECODED_BYTES: Final = 4 << 20
 COLUMNS: Final = (
     "transactional_id, producer_epoch, topic, partition, key, payload, payload_bytes, outcome, "
     "in_log, after_damage, file_id, position, item"
 )
 _CHANGED: Final = "the journal has changed since the database was built"
-_UNLISTED: Final = "The database has no records. Build it again with --records all."
+_NO_RECORDS: Final = "The database has no records. Build it again with --records all."
 
 
-def of_transaction(rows: Rows, reader: EvidenceReader | None, which: SqlName) -> Object:
+def list_staged_records(
+    rows: Rows, reader: EvidenceReader | None, transactional_id: SqlName
+) -> JsonObject:
     """The newest staged records of a transactional ID, or the ``reason`` why they are unknown."""
-    if lack := journal_lack(rows):
-        return {"reason": lack}
-    if total(rows, "select records <> 'all' from build"):
-        return {"reason": _UNLISTED}
+    if problem := journal_lack(rows):
+        return {"reason": problem}
+    if fetch_int(rows, "select records <> 'all' from build"):
+        return {"reason": _NO_RECORDS}
     source = "from staged_records where transactional_id = ?"
-    sql = f"select {COLUMNS} {source} order by position desc, item desc limit {LINES}"
+    sql = f"select {COLUMNS} {source} order by position desc, item desc limit {LIST_LIMIT}"
     return {
-        "items": with_payloads(rows, reader, objects(rows, sql, (which,))),
-        "items_total": total(rows, f"select count(*) {source}", (which,)),
+        "items": with_payloads(rows, reader, fetch_all(rows, sql, (transactional_id,))),
+        "items_total": fetch_int(rows, f"select count(*) {source}", (transactional_id,)),
         "has_evidence": reader is not None,
     }
 
 
-def with_payloads(rows: Rows, reader: EvidenceReader | None, items: list[Object]) -> list[Object]:
+def with_payloads(
+    rows: Rows, reader: EvidenceReader | None, items: list[JsonObject]
+) -> list[JsonObject]:
     """Set the ``payload`` of each record, or say in ``refused`` why it cannot be shown."""
     if reader is None:
         return payloads.with_payloads(rows, None, items)
-    left = DECODED
+    bytes_left = MAX_DECODED_BYTES
     sql = (
         "select file_id, position, length, producer_epoch, revision from journal_frames "
         "where position = ?"
     )
     ordered = sorted(items, key=lambda item: -item["position"])
-    for position, same in groupby(ordered, key=lambda item: item["position"]):
-        frame = first(rows, sql, (position,)) or {}
+    for position, frame_items in groupby(ordered, key=lambda item: item["position"]):
+        frame = fetch_one(rows, sql, (position,)) or {}
         try:
-            records = journal.records_in(_decoded(rows, reader, frame, left)[0])
+            records = journal.records_in(_decode_frame(rows, reader, frame, bytes_left)[0])
         except (ReadRefused, FormatError) as error:
-            for item in same:
+            for item in frame_items:
                 item |= {"payload": None, "refused": str(error)}
             continue
-        left -= frame["length"]
-        for item in same:
-            item |= {"payload": _record(records[item["item"]])["payload"], "refused": None}
+        bytes_left -= frame["length"]
+        for item in frame_items:
+            item |= {"payload": _describe_record(records[item["item"]])["payload"], "refused": None}
     return items
 
 
-def content(
-    rows: Rows, reader: EvidenceReader | None, frame: Object, most: int = DECODED, start: int = 0
-) -> Object:
+def describe_frame_content(
+    rows: Rows,
+    reader: EvidenceReader | None,
+    frame: JsonObject,
+    max_bytes: int = MAX_DECODED_BYTES,
+    start: int = 0,
+) -> JsonObject:
     """What a journal frame has staged, or the ``reason`` why this is not shown.
 
     The list of records omits the first ``start``.
@@ -72,7 +85,7 @@ def content(
     if reader is None:
         return {"reason": "the server has no log directory"}
     try:
-        envelope, payload = _decoded(rows, reader, frame, most)
+        envelope, payload = _decode_frame(rows, reader, frame, max_bytes)
     except (ReadRefused, FormatError) as error:
         return {"reason": str(error)}
     records = journal.records_in(envelope)
@@ -81,27 +94,29 @@ def content(
         offsets = envelope.delta["offsets_append"]
     start = start if start < len(records) else 0
     return {
-        "records": [_record(records[at]) for at in range(start, len(records))[:LINES]],
+        "records": [
+            _describe_record(records[index]) for index in range(start, len(records))[:LIST_LIMIT]
+        ],
         "records_skipped": start,
         "records_total": len(records),
         "offsets": [
-            {"group_name": it.group, "topic": it.topic, "partition": it.partition}
-            | {"committed_offset": it.offset}
-            for it, _ in zip(offsets, range(LINES), strict=False)
+            {"group_name": offset.group, "topic": offset.topic, "partition": offset.partition}
+            | {"committed_offset": offset.offset}
+            for offset, _ in zip(offsets, range(LIST_LIMIT), strict=False)
         ],
         "offsets_total": len(offsets),
         "json": payload[:DEFAULT_LIMIT].decode("utf-8", "surrogateescape"),
     }
 
 
-def _decoded(
-    rows: Rows, reader: EvidenceReader, frame: Object, most: int
+def _decode_frame(
+    rows: Rows, reader: EvidenceReader, frame: JsonObject, max_bytes: int
 ) -> tuple[journal.Envelope, bytes]:
-    """A frame and its payload. Raises :class:`ReadRefused` or :class:`FormatError`."""
-    if frame["length"] > most:
+    """Read and decode a frame. Raises :class:`ReadRefused` or :class:`FormatError`."""
+    if frame["length"] > max_bytes:
         raise ReadRefused("the frame is too large for this page; `inspect-db dump` prints it")
-    found = read(rows, reader, frame["file_id"], frame["position"], frame["length"])
-    data = found.data if found else b""
+    excerpt = read(rows, reader, frame["file_id"], frame["position"], frame["length"])
+    data = excerpt.data if excerpt else b""
     payload = data[4:-4]
     if not payload or journal.checksum(payload) != int.from_bytes(data[-4:], "big"):
         raise ReadRefused(_CHANGED)
@@ -112,7 +127,7 @@ def _decoded(
     return envelope, payload
 
 
-def _record(item: journal.StagedRecord) -> Object:
+def _describe_record(item: journal.StagedRecord) -> JsonObject:
     payload = item.message.payload.encode("utf-8", "surrogatepass")
     return {
         "topic": item.topic,

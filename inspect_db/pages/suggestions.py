@@ -1,4 +1,4 @@
-"""The names that are most similar to a name which the database does not have."""
+"""Suggest similar names, for the error page that says that a group, topic or file is unknown."""
 
 from __future__ import annotations
 
@@ -17,38 +17,43 @@ _KEYS: Final = {
     "code": ("finding_codes", "code"),
     "path": ("files", "path"),
 }
-_OFFERED: Final = 5
+_MAX_SUGGESTIONS: Final = 5
 #: Only the beginnings of long names are compared, because a comparison takes quadratic time.
-_COMPARED: Final = 80
+_COMPARED_LENGTH: Final = 80
 _CANDIDATES: Final = 100
 
 
-def nearest(rows: Rows, kind: str, wanted: SqlName) -> list[str]:
+def find_similar_names(rows: Rows, kind: str, unknown_name: SqlName) -> list[str]:
     """At most five names of this kind, the most similar first."""
     if kind not in _KEYS:
         return []
-    text = from_name(wanted)[:_COMPARED].lower()
-    likeness = {
-        found: SequenceMatcher(None, text, found[:_COMPARED].lower()).ratio()
-        + (text in found.lower())
-        for found in if_known(lambda: _candidates(rows, *_KEYS[kind], wanted, text)) or ()
+    text = from_name(unknown_name)[:_COMPARED_LENGTH].lower()
+    similarity = {
+        candidate: SequenceMatcher(None, text, candidate[:_COMPARED_LENGTH].lower()).ratio()
+        + (text in candidate.lower())
+        for candidate in if_known(lambda: _find_candidates(rows, *_KEYS[kind], unknown_name, text))
+        or ()
     }
-    best = sorted(likeness, key=lambda found: (-likeness[found], found))[:_OFFERED]
-    return [found for found in best if likeness[found] >= 0.5]
+    best = sorted(similarity, key=lambda candidate: (-similarity[candidate], candidate))[
+        :_MAX_SUGGESTIONS
+    ]
+    return [candidate for candidate in best if similarity[candidate] >= 0.5]
 
 
-def _candidates(rows: Rows, table: str, column: str, wanted: SqlName, text: str) -> list[str]:
+def _find_candidates(
+    rows: Rows, table: str, column: str, unknown_name: SqlName, text: str
+) -> list[str]:
     """The neighbours in sort order, and the names that contain either half of the text."""
     half = len(text) // 2
     searches = [
-        (f"{column} >= ? order by {column}", wanted),
-        (f"{column} < ? order by {column} desc", wanted),
+        (f"{column} >= ? order by {column}", unknown_name),
+        (f"{column} < ? order by {column} desc", unknown_name),
         *((f"instr(lower({column}), ?)", name(part)) for part in (text, text[:half], text[half:])),
     ]
     return [
-        from_name(found)
+        from_name(candidate)
         for where, value in searches
-        for (found,) in rows.execute(
+        for (candidate,) in rows.execute(
             f"select {column} from {table} where {where} limit {_CANDIDATES}", (value,)
         ).fetchall()
     ]

@@ -1,4 +1,7 @@
-"""The list of tables and views, grouped by subject."""
+"""Group the tables and views by subject, for Datasette's page about a database.
+
+The template ``database.html`` calls these functions with the tables that Datasette would list.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Any, Final
 
-from inspect_db.pages import Object
+from inspect_db.pages import JsonObject
 from inspect_db.schema import schema_objects, schema_scripts
 
 #: The heading for the tables of each schema script. The reference in ``docs/`` uses it too.
@@ -19,7 +22,7 @@ SUBJECTS: Final = {
     "007_later.sql": "Storage of later releases",
 }
 #: The most important tables, in the order in which an investigator needs them.
-FIRST: Final = (
+MAIN_TABLES: Final = (
     *("lifecycle_epochs", "group_lives", "offset_revisions", "offset_losses"),
     *("orphan_directories", "orphan_contents", "records", "findings"),
 )
@@ -38,7 +41,7 @@ limit 100"""
 def _describe_tables() -> dict[str, tuple[str, str]]:
     """The heading and the first sentence of each table and view, in the order of the list."""
     objects = schema_objects()
-    headings = dict.fromkeys(FIRST, "Start here: epochs, revisions, orphans, and records")
+    headings = dict.fromkeys(MAIN_TABLES, "Start here: epochs, revisions, orphans, and records")
     for script, text in schema_scripts():
         for name in re.findall(r"^create (?:table|view) (\w+)", text, re.MULTILINE):
             if name in objects:
@@ -49,22 +52,22 @@ def _describe_tables() -> dict[str, tuple[str, str]]:
     }
 
 
-def group_tables(listed: Iterable[Mapping[str, Any]]) -> dict[str, list[Object]]:
+def group_tables(tables: Iterable[Mapping[str, Any]]) -> dict[str, list[JsonObject]]:
     """The tables and views that Datasette lists, by heading, and each with a ``summary``.
 
     Datasette has already left out those that the user may not view.
     """
-    left = {item["name"]: item for item in listed}
-    groups: dict[str, list[Object]] = {}
+    ungrouped = {item["name"]: item for item in tables}
+    groups: dict[str, list[JsonObject]] = {}
     for name, (heading, summary) in _describe_tables().items():
-        if name in left:
-            groups.setdefault(heading, []).append({**left.pop(name), "summary": summary})
-    if left:
-        groups["Other tables"] = [{**item, "summary": ""} for item in left.values()]
+        if name in ungrouped:
+            groups.setdefault(heading, []).append({**ungrouped.pop(name), "summary": summary})
+    if ungrouped:
+        groups["Other tables"] = [{**item, "summary": ""} for item in ungrouped.values()]
     return groups
 
 
-def choose_first_query(listed: Iterable[Mapping[str, Any]]) -> str:
+def choose_first_query(tables: Iterable[Mapping[str, Any]]) -> str:
     """The SQL with which the editor opens. A database can be without groups."""
-    has_groups = any(it["name"] == "group_lives" and it.get("count") != 0 for it in listed)
+    has_groups = any(table["name"] == "group_lives" and table.get("count") != 0 for table in tables)
     return _EPOCHS if has_groups else _FINDINGS

@@ -1,4 +1,8 @@
-"""The JSON documents that describe a topic and a partition: definition, files and consumers."""
+"""Create the JSON documents for the list of topics, for one topic, and for one partition.
+
+They have the definition from the manifest, the segments, the damage and the consumer groups. A
+record is *unreachable* if it is intact, but comes after damage at which a broker stops reading.
+"""
 
 from __future__ import annotations
 
@@ -7,23 +11,23 @@ from typing import Final
 
 from inspect_db.db.record_reader import Rows
 from inspect_db.pages import (
-    LINES,
-    Object,
+    LIST_LIMIT,
+    JsonObject,
+    decode_stored,
+    fetch_all,
+    fetch_int,
+    fetch_one,
     findings_where,
-    first,
     if_known,
-    objects,
+    list_uncommitted,
     partial_note,
-    plain,
-    total,
-    uncommitted,
 )
-from inspect_db.pages.pagination import Listing, paged
-from inspect_db.pages.transactions import blocking
+from inspect_db.pages.pagination import Listing, locate_page
+from inspect_db.pages.transactions import list_blocking
 from inspect_db.values import SqlName, from_name
 
 #: Maximum number of partitions or segments on one page.
-PARTS: Final = 100
+ROWS_PER_PAGE: Final = 100
 #: The only damage of a partition is an unfinished last record that was never acknowledged.
 TORN_TAIL: Final = (
     "(cut_position is not null and damaged_offsets = 1 and readable and not missing_offsets "
@@ -65,23 +69,23 @@ TOPICS: Final = Listing(
 )
 
 
-def unreachable(rows: Rows) -> dict[str, int]:
+def count_unreachable(rows: Rows) -> dict[str, int]:
     """The number of unreachable records of each topic that has any."""
     sql = (
         "select topic, sum(coalesce(unreachable_data_records, unreachable_records)) as records "
         "from partitions where unreachable_records group by topic"
     )
-    found = if_known(lambda: objects(rows, sql))
-    return {item["topic"]: item["records"] for item in found or ()}
+    topics = if_known(lambda: fetch_all(rows, sql))
+    return {item["topic"]: item["records"] for item in topics or ()}
 
 
-def topic(rows: Rows, name: SqlName, page: int = 1) -> Object | None:
+def describe_topic(rows: Rows, name: SqlName, page: int = 1) -> JsonObject | None:
     """The JSON document that describes a topic.
 
     The result is ``None`` if the database does not contain the topic. If only consumer metadata
     refers to a topic, its document has no definition and no partitions.
     """
-    definition = first(
+    definition = fetch_one(
         rows,
         "select declared, state, lifecycle_epoch, marker_epoch, revision, declared_partitions, "
         "missing_partitions, "
@@ -94,19 +98,23 @@ def topic(rows: Rows, name: SqlName, page: int = 1) -> Object | None:
     for key in ("read_acl", "write_acl"):
         if definition and definition[key] is not None:
             definition[key] = json.loads(definition[key])
-    count = total(rows, "select count(*) from partitions where topic = ?", (name,))
-    position = paged(page, count, PARTS)
-    parts = objects(
+    count = fetch_int(rows, "select count(*) from partitions where topic = ?", (name,))
+    position = locate_page(page, count, ROWS_PER_PAGE)
+    partitions = fetch_all(
         rows,
         f"select {_PARTITION}, {TORN_TAIL} as torn_tail, "
         "(select coalesce(sum(size), 0) from segments as s "
         "where (s.topic, s.partition) = (p.topic, p.partition)) as bytes from partitions as p "
-        f"where topic = ? order by partition limit {PARTS} offset {position['skipped']}",
+        f"where topic = ? order by partition limit {ROWS_PER_PAGE} offset {position['skipped']}",
         (name,),
     )
-    if definition is None and not parts and not if_known(lambda: _named(rows, name)):
+    if (
+        definition is None
+        and not partitions
+        and not if_known(lambda: _is_in_consumer_metadata(rows, name))
+    ):
         return None
-    sums = first(
+    sums = fetch_one(
         rows,
         "select count(*) as segments, coalesce(sum(size), 0) as bytes, "
         "iif(count(*), sum(payload_bytes), 0) as payload_bytes, "
@@ -116,18 +124,18 @@ def topic(rows: Rows, name: SqlName, page: int = 1) -> Object | None:
     return {
         "topic": from_name(name),
         "definition": definition,
-        "parts": parts,
+        "parts": partitions,
         "parts_total": count,
         **position,
-        "records": total(
+        "records": fetch_int(
             rows, "select coalesce(sum(live_records), 0) from partitions where topic = ?", (name,)
         ),
-        "data_records": total(
+        "data_records": fetch_int(
             rows, "select total(data_records) from _topic_totals where topic = ?", (name,)
         ),
         "sums": sums,
-        **(if_known(lambda: _groups(rows, name)) or {"groups": None, "groups_total": None}),
-        **(if_known(lambda: blocking(rows, "topic = ?", (name,))) or _UNKNOWN_BLOCKING),
+        **(if_known(lambda: _list_groups(rows, name)) or {"groups": None, "groups_total": None}),
+        **(if_known(lambda: list_blocking(rows, "topic = ?", (name,))) or _UNKNOWN_BLOCKING),
         **findings_where(rows, "f.file_id in (select file_id from files where topic = ?)", (name,)),
         **partial_note(rows),
     }
@@ -136,140 +144,149 @@ def topic(rows: Rows, name: SqlName, page: int = 1) -> Object | None:
 _UNKNOWN_BLOCKING: Final = dict.fromkeys(("blocking", "blocking_total"))
 
 
-def _groups(rows: Rows, name: SqlName) -> Object:
+def _list_groups(rows: Rows, name: SqlName) -> JsonObject:
     return {
-        "groups": objects(
+        "groups": fetch_all(
             rows,
             "select group_name, state, epoch, partition_count, lag, last_activity, lost "
             "from consumer_groups left join _group_totals using (group_name) "
-            f"where topic = ? order by group_name limit {LINES}",
+            f"where topic = ? order by group_name limit {LIST_LIMIT}",
             (name,),
         ),
-        "groups_total": total(
+        "groups_total": fetch_int(
             rows, "select count(*) from consumer_groups where topic = ?", (name,)
         ),
     }
 
 
-def _named(rows: Rows, name: SqlName) -> bool:
+def _is_in_consumer_metadata(rows: Rows, name: SqlName) -> bool:
     """Does consumer metadata refer to this topic?"""
     return any(
-        total(rows, f"select exists (select 1 from {table} where topic = ?)", (name,))
+        fetch_int(rows, f"select exists (select 1 from {table} where topic = ?)", (name,))
         for table in ("lifecycle_records", "snapshots", "committed_offsets")
     )
 
 
-def partition(rows: Rows, name: SqlName, number: int | str, page: int = 1) -> Object | None:
+def describe_partition(
+    rows: Rows, name: SqlName, number: int | str, page: int = 1
+) -> JsonObject | None:
     """The JSON document that describes a partition.
 
     The result is ``None`` if the database does not contain the partition. A partition can exist
     without files if it is declared or has committed offsets. The values that would come from its
     files are then null.
     """
-    address = (name, number)
-    found = first(
+    topic_partition = (name, number)
+    summary = fetch_one(
         rows,
         f"select {_PARTITION}, {TORN_TAIL} as torn_tail from partitions "
         "where topic = ? and partition = ?",
-        address,
+        topic_partition,
     )
-    if found is None:
-        if not _expected(rows, name, number):
+    if summary is None:
+        if not _is_expected(rows, name, number):
             return None
-        found = dict.fromkeys((*_PARTITION.split(", "), "torn_tail"))
-        found |= {"partition": plain("partition", number)}
+        summary = dict.fromkeys((*_PARTITION.split(", "), "torn_tail"))
+        summary |= {"partition": decode_stored("partition", number)}
     where = "s.topic = ? and s.partition = ?"
-    count = total(rows, f"select count(*) from segments as s where {where}", address)
-    position = paged(page, count, PARTS)
+    count = fetch_int(rows, f"select count(*) from segments as s where {where}", topic_partition)
+    position = locate_page(page, count, ROWS_PER_PAGE)
     return {
-        **found,
+        **summary,
         "topic": from_name(name),
-        "segments": objects(
+        "segments": fetch_all(
             rows,
             "select s.file_id, f.path, s.base_offset, s.state, s.active, s.compacted, s.size, "
             "s.ends, s.end_position, s.first_offset, s.last_offset, s.records, "
             "s.control_records, "
             "s.previous_last, s.seam, s.records - s.reachable_records as unreachable_records "
             f"from segments as s join files as f on f.file_id = s.file_id where {where} "
-            f"order by s.state desc, s.base_offset limit {PARTS} offset {position['skipped']}",
-            address,
+            f"order by s.state desc, s.base_offset "
+            f"limit {ROWS_PER_PAGE} offset {position['skipped']}",
+            topic_partition,
         ),
         "segments_total": count,
         **position,
         **(
-            if_known(lambda: blocking(rows, "topic = ? and partition = ?", address))
+            if_known(lambda: list_blocking(rows, "topic = ? and partition = ?", topic_partition))
             or _UNKNOWN_BLOCKING
         ),
-        **(if_known(lambda: _damage(rows, address)) or {"damage": None, "damage_total": None}),
-        **(if_known(lambda: _committed(rows, address)) or dict.fromkeys(_OF_GROUPS)),
+        **(
+            if_known(lambda: _list_damage(rows, topic_partition))
+            or {"damage": None, "damage_total": None}
+        ),
+        **(
+            if_known(lambda: _list_committed(rows, topic_partition))
+            or dict.fromkeys(_COMMITTED_KEYS)
+        ),
         **partial_note(rows),
         **findings_where(
             rows,
             "f.file_id in (select file_id from files where topic = ? and partition = ?)",
-            address,
+            topic_partition,
         ),
     }
 
 
-def _damage(rows: Rows, address: tuple[SqlName, int | str]) -> Object:
+def _list_damage(rows: Rows, topic_partition: tuple[SqlName, int | str]) -> JsonObject:
     source = "from damage where topic = ? and partition = ?"
     return {
-        "damage": objects(
+        "damage": fetch_all(
             rows,
             f"select kind, first_offset, last_offset, records {source} "
-            f"order by first_offset limit {LINES}",
-            address,
+            f"order by first_offset limit {LIST_LIMIT}",
+            topic_partition,
         ),
-        "damage_total": total(rows, f"select count(*) {source}", address),
+        "damage_total": fetch_int(rows, f"select count(*) {source}", topic_partition),
     }
 
 
-_OF_GROUPS: Final = ("committed", "committed_total", "uncommitted", "uncommitted_total")
+_COMMITTED_KEYS: Final = ("committed", "committed_total", "uncommitted", "uncommitted_total")
 
 
-def _committed(rows: Rows, address: tuple[SqlName, int | str]) -> Object:
+def _list_committed(rows: Rows, topic_partition: tuple[SqlName, int | str]) -> JsonObject:
     source = "from committed_offsets where topic = ? and partition = ?"
     return {
-        "committed": objects(
+        "committed": fetch_all(
             rows,
             f"select group_name, committed_offset, unread, unreachable, place, disputed {source} "
-            f"order by committed_offset limit {LINES}",
-            address,
+            f"order by committed_offset limit {LIST_LIMIT}",
+            topic_partition,
         ),
-        "committed_total": total(rows, f"select count(*) {source}", address),
-        **uncommitted(rows, "topic = ? and partition = ?", address),
+        "committed_total": fetch_int(rows, f"select count(*) {source}", topic_partition),
+        **list_uncommitted(rows, "topic = ? and partition = ?", topic_partition),
     }
 
 
-def _expected(rows: Rows, name: SqlName, number: int | str) -> bool:
+def _is_expected(rows: Rows, name: SqlName, number: int | str) -> bool:
     """Is the partition declared, or does a group read it?"""
-    known = total(
+    exists = fetch_int(
         rows,
         "select exists (select 1 from group_partitions where topic = ?1 and partition = ?2) "
         "or exists (select 1 from topics where topic = ?1 and declared_partitions > ?2) "
         "or exists (select 1 from offset_history where topic = ?1 and partition = ?2)",
         (name, number),
     )
-    return bool(known)
+    return bool(exists)
 
 
 #: Maximum number of items of each kind in a diagram: segments, damaged ranges, committed offsets.
-DRAWN: Final = 5000
+MAX_DRAWN: Final = 5000
 
 
-def outline(rows: Rows, name: SqlName, number: int | str) -> Object:
+def read_diagram_data(rows: Rows, name: SqlName, number: int | str) -> JsonObject:
     """The segments, damaged ranges and committed offsets that the diagram of a partition shows."""
-    address = (name, number)
-    where = f"where topic = ? and partition = ? order by {{}} limit {DRAWN}"
+    topic_partition = (name, number)
+    where = f"where topic = ? and partition = ? order by {{}} limit {MAX_DRAWN}"
     damage = f"select kind, first_offset, last_offset from damage {where.format('first_offset')}"
     committed = f"select committed_offset from committed_offsets {where.format('committed_offset')}"
     return {
-        "segments": objects(
+        "segments": fetch_all(
             rows,
             "select base_offset, first_offset, last_offset, previous_last, active, state, "
             f"compacted, seam from segments {where.format('state desc, base_offset')}",
-            address,
+            topic_partition,
         ),
-        "damage": if_known(lambda: objects(rows, damage, address)) or [],
-        "committed": if_known(lambda: objects(rows, committed, address)) or [],
+        "damage": if_known(lambda: fetch_all(rows, damage, topic_partition)) or [],
+        "committed": if_known(lambda: fetch_all(rows, committed, topic_partition)) or [],
     }

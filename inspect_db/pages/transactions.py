@@ -1,4 +1,8 @@
-"""The JSON documents for transactions: the list, the history of an ID, and a journal frame."""
+"""Create the JSON documents for the list of transactions, and for one transactional ID.
+
+The transaction journal has one *frame* for each change of state. An undecided transaction *blocks*
+a partition: read-committed consumers cannot get past its first record.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +10,16 @@ from collections.abc import Iterable
 from typing import Final
 
 from inspect_db.db.record_reader import EvidenceReader, Rows
-from inspect_db.pages import LINES, Object, findings_where, first, objects, staged_records, total
-from inspect_db.pages.pagination import Choice, Listing, paged
+from inspect_db.pages import (
+    LIST_LIMIT,
+    JsonObject,
+    fetch_all,
+    fetch_int,
+    fetch_one,
+    findings_where,
+    staged_records,
+)
+from inspect_db.pages.pagination import Listing, ListOptions, locate_page
 from inspect_db.values import SqlName, SqlNumber, from_name, name, number
 
 #: Consumers that read only committed records stop at the first record with such an outcome.
@@ -39,101 +51,116 @@ _LIST: Final = Listing(
 )
 
 
-def transactions(rows: Rows, choice: Choice) -> Object:
+def list_transactions(rows: Rows, choice: ListOptions) -> JsonObject:
     """A page of transactional IDs, and the partitions that are blocked."""
-    return _LIST.read(rows, choice) | blocking(rows)
+    return _LIST.read(rows, choice) | list_blocking(rows)
 
 
-def earlier_aborts(rows: Rows) -> int:
-    """The number of aborts that the list lacks, because their ID has a later state."""
-    return total(
+def count_earlier_aborts(rows: Rows) -> int:
+    """Count the aborts that the list does not show, because their ID has a later state."""
+    return fetch_int(
         rows,
         "select count(*) from journal_frames where outcome = 'aborted' "
         "and position not in (select position from transactions)",
     )
 
 
-def blocking(rows: Rows, where: str = "1", values: Iterable[SqlName | SqlNumber] = ()) -> Object:
+def list_blocking(
+    rows: Rows, where: str = "1", values: Iterable[SqlName | SqlNumber] = ()
+) -> JsonObject:
     """The records of transactions at which read-committed consumers have to wait."""
     source = f"from transaction_partitions where {_BLOCKS} and {where}"
     values = tuple(values)
     return {
-        "blocking": objects(
+        "blocking": fetch_all(
             rows,
             "select transactional_id, producer_epoch, topic, partition, outcome, first_offset, "
-            f"written_records {source} order by topic, partition, first_offset limit {LINES}",
+            f"written_records {source} order by topic, partition, first_offset limit {LIST_LIMIT}",
             values,
         ),
-        "blocking_total": total(rows, f"select count(*) {source}", values),
+        "blocking_total": fetch_int(rows, f"select count(*) {source}", values),
     }
 
 
-def transaction(
-    rows: Rows, reader: EvidenceReader | None, which: SqlName, page: int, *, records: bool = True
-) -> Object | None:
+def describe_transaction(
+    rows: Rows,
+    reader: EvidenceReader | None,
+    transactional_id: SqlName,
+    page: int,
+    *,
+    records: bool = True,
+) -> JsonObject | None:
     """The history of a transactional ID, or ``None`` if neither the journal nor a log has it.
 
-    For a reader who may not view ``records``, ``staged`` is null.
+    For a user who may not view ``records``, ``staged`` is null.
     """
-    key = (which,)
-    frames, written = (
-        total(rows, f"select count(*) from {table} where transactional_id = ?", key)
+    key = (transactional_id,)
+    frame_count, partition_count = (
+        fetch_int(rows, f"select count(*) from {table} where transactional_id = ?", key)
         for table in ("journal_frames", "transaction_partitions")
     )
-    if not frames and not written:
+    if not frame_count and not partition_count:
         return None
-    position = paged(page, frames, LINES)
-    history = objects(
+    position = locate_page(page, frame_count, LIST_LIMIT)
+    history = fetch_all(
         rows,
         "select file_id, position, length, kind, state, producer_epoch, revision, updated_at, "
         "after_damage, initialisation, outcome from journal_frames where transactional_id = ? "
-        f"order by position desc limit {LINES} offset {position['skipped']}",
+        f"order by position desc limit {LIST_LIMIT} offset {position['skipped']}",
         key,
     )
-    left = staged_records.DECODED
+    bytes_left = staged_records.MAX_DECODED_BYTES
     for item in history:
-        item["content"] = staged_records.content(rows, reader, item, most=left)
-        left -= item["length"] if "records" in item["content"] else 0
+        item["content"] = staged_records.describe_frame_content(
+            rows, reader, item, max_bytes=bytes_left
+        )
+        bytes_left -= item["length"] if "records" in item["content"] else 0
         item["content"].pop("json", None)
-    held = blocking(rows, "transactional_id = ?", key)
+    blocked = list_blocking(rows, "transactional_id = ?", key)
     return {
-        "transactional_id": from_name(which),
-        "last": first(rows, f"select {_STATE} from transactions where transactional_id = ?", key),
-        "staged": staged_records.of_transaction(rows, reader, which) if records else None,
+        "transactional_id": from_name(transactional_id),
+        "last": fetch_one(
+            rows, f"select {_STATE} from transactions where transactional_id = ?", key
+        ),
+        "staged": staged_records.list_staged_records(rows, reader, transactional_id)
+        if records
+        else None,
         "frames": history,
-        "frames_total": frames,
+        "frames_total": frame_count,
         **position,
-        "parts": objects(
+        "parts": fetch_all(
             rows,
             "select producer_epoch, topic, partition, outcome, written_records, first_offset, "
             "last_offset, marker, marker_offset, staged_records, staged_offsets "
             "from transaction_partitions where transactional_id = ? "
-            f"order by producer_epoch desc, topic, partition limit {LINES}",
+            f"order by producer_epoch desc, topic, partition limit {LIST_LIMIT}",
             key,
         ),
-        "parts_total": written,
-        "offsets": objects(
+        "parts_total": partition_count,
+        "offsets": fetch_all(
             rows,
             "select group_name, topic, partition, committed_offset from staged_offsets "
-            f"where transactional_id = ? order by item limit {LINES}",
+            f"where transactional_id = ? order by item limit {LIST_LIMIT}",
             key,
         ),
-        **held,
-        "blocking": [item | _waiting(rows, item) for item in held["blocking"]],
+        **blocked,
+        "blocking": [item | _find_waiting_groups(rows, item) for item in blocked["blocking"]],
         **findings_where(
             rows, "json_valid(f.detail) and json_extract(f.detail, '$.transactional_id') = ?", key
         ),
     }
 
 
-def _waiting(rows: Rows, blocked: Object) -> Object:
+def _find_waiting_groups(rows: Rows, blocked: JsonObject) -> JsonObject:
     """The end of a blocked partition, and the groups that have not passed the blocking record."""
-    address = (name(blocked["topic"]), number(blocked["partition"]))
-    end = first(rows, "select log_end from partitions where topic = ? and partition = ?", address)
-    groups = objects(
+    topic_partition = (name(blocked["topic"]), number(blocked["partition"]))
+    end = fetch_one(
+        rows, "select log_end from partitions where topic = ? and partition = ?", topic_partition
+    )
+    groups = fetch_all(
         rows,
         "select group_name from committed_offsets where topic = ? and partition = ? "
         "and committed_offset <= ? limit 6",
-        (*address, number(blocked["first_offset"])),
+        (*topic_partition, number(blocked["first_offset"])),
     )
     return (end or {"log_end": None}) | {"groups": groups[:5], "more_groups": len(groups) > 5}

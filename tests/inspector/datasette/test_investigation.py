@@ -233,7 +233,7 @@ def test_records_are_listed_from_an_offset_and_by_key(monkeypatch, newest):
         assert [
             (it["record_offset"], it["payload"].encode("utf-8", "surrogateescape")) for it in found
         ] == [(it.offset, it.payload[:1024]) for it in wanted[:25]]
-    monkeypatch.setattr(record_list, "SEARCHED", 100)
+    monkeypatch.setattr(record_list, "MAX_SEARCHED", 100)
     key = next(record.key for record in known[400:] if record.key)
     assert [it["record_offset"] for it in listed(f"{order}&key={key.decode()}")] == [
         record.offset for record in known if record.key == key

@@ -119,7 +119,7 @@ def test_only_a_whole_search_says_that_there_is_no_record(small):
 
 
 def test_a_search_that_stops_says_so(monkeypatch):
-    monkeypatch.setattr(search, "MOST", 30)
+    monkeypatch.setattr(search, "MAX_HITS", 30)
     answer = found(site(SHOP), SHOP, "e")
     assert not answer["complete"]
     assert any("stopped" in note for note in answer["notes"])

@@ -19,7 +19,7 @@ HOME = f"/-/cursus/{SHOP}/timeline"
 
 @pytest.fixture(autouse=True)
 def _small_parts(monkeypatch):
-    monkeypatch.setattr(event_scan, "_PART_BYTES", 20_000)
+    monkeypatch.setattr(event_scan, "_CHUNK_BYTES", 20_000)
     monkeypatch.setattr(event_scan, "_FEW_COMMITS", 15)
 
 
@@ -69,7 +69,7 @@ def test_the_page_the_query_and_the_csv_file_have_the_same_events(query, where):
 
 @pytest.mark.parametrize("order", ["newest", "oldest"])
 def test_folding_loses_no_event_and_hides_no_deletion(order, monkeypatch):
-    monkeypatch.setattr("inspect_db.pages.events.PAGE", 7)
+    monkeypatch.setattr("inspect_db.pages.events.PAGE_SIZE", 7)
     waiting = stored_events()[:: 1 if order == "oldest" else -1]
     special = set(stored_events("event like 'group%' or outcome = 'aborted'"))
     items = [it for page in pages(fold="on", order=order) for it in page["items"]]

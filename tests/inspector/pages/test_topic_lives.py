@@ -417,7 +417,7 @@ def test_the_page_of_a_group_gives_the_cause_that_the_page_of_its_topic_gives(wo
 
 
 def test_the_page_of_a_long_history_says_which_steps_it_has_searched(world, monkeypatch):
-    monkeypatch.setattr(missed_records, "_SHORT", 5)
+    monkeypatch.setattr(missed_records, "_SHORT_HISTORY", 5)
     world.create("orders")
     world.register("billing", "orders")
     for offset in (1, 2, 3, 5000, 5001, 5002):

@@ -26,4 +26,4 @@ def command(database: str) -> None:
     """
     from inspect_db.datasette import metadata
 
-    write_json(metadata.document(database))
+    write_json(metadata.build_metadata_file(database))

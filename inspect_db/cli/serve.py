@@ -116,7 +116,7 @@ def _serve(
 
     with server.listen(host, port) as waiting:
         shown = f"[{host}]" if ":" in host else host
-        page = f"http://{shown}:{waiting.getsockname()[1]}{server.home(datasette)}"
+        page = f"http://{shown}:{waiting.getsockname()[1]}{server.overview_path(datasette)}"
         say(f"serving {named} at {page} (Ctrl-C ends it)")
         if evidence is None and (option := server.evidence_option(name)):
             say("To see payloads, start it again with this option:")

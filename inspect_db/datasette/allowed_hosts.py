@@ -1,7 +1,9 @@
-"""Decide by its host name what a request to ``inspect-db serve`` gets.
+"""Filter the requests to ``inspect-db serve`` by their host name.
 
-Listening on loopback does not keep others out. A proxy forwards their requests, and a browser lets
-a foreign web page read the answers if the name of that page is made to resolve to 127.0.0.1.
+Listening on loopback does not keep others out. A proxy forwards their requests, and with DNS
+rebinding, a foreign web page can make a browser read our responses from 127.0.0.1. So
+:class:`HostRules` wraps the ASGI application. It rejects host names that ``--allow-host`` does not
+list, and can send remote requests to a second application that shows no payloads.
 """
 
 from __future__ import annotations
@@ -18,27 +20,27 @@ from inspect_db.failure import Failure
 App = Callable[[Any, Any, Any], Awaitable[None]]
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9_.-]+?)\.?)(?::[0-9]*)?")
 _FORWARDED_HOST: Final = re.compile(r'(?:^|[;,])\s*host="?([^";,]*)', re.IGNORECASE)
-_OF_PROXIES: Final = re.compile(r"via|.*(forwarded|real-ip|client-ip|connecting-ip).*")
+_PROXY_HEADER: Final = re.compile(r"via|.*(forwarded|real-ip|client-ip|connecting-ip).*")
 #: A client chooses the names, so only this many are remembered and reported.
-_MOST_WARNINGS: Final = 20
+_MAX_WARNINGS: Final = 20
 _REFUSAL: Final = b"This server does not answer for this host name. See its option --allow-host.\n"
 
 
-def allowed_name(typed: str) -> str:
-    """The value of ``--allow-host`` as requests are compared with it. Raises :class:`Failure`."""
-    name = _name(typed) or _name(f"[{typed}]")
+def allowed_name(text: str) -> str:
+    """Normalise a value of ``--allow-host``. Raises :class:`Failure` if it is not a host name."""
+    name = _parse_host(text) or _parse_host(f"[{text}]")
     if name is None or name.startswith("."):
         raise Failure(
-            f"--allow-host needs one host name in ASCII, such as storage.example.org, not {typed!r}"
+            f"--allow-host needs one host name in ASCII, such as storage.example.org, not {text!r}"
         )
     return name
 
 
-def _name(host: str) -> str | None:
-    """The name without its port, or ``None`` if the text is no host."""
-    found = _HOST.fullmatch(host.strip().lower())
+def _parse_host(host: str) -> str | None:
+    """Return the host name in lower case and without its port, or ``None`` if it is invalid."""
+    match = _HOST.fullmatch(host.strip().lower())
     try:
-        return found and (found[2] or str(ipaddress.IPv6Address(found[1])))
+        return match and (match[2] or str(ipaddress.IPv6Address(match[1])))
     except ValueError:
         return None
 
@@ -51,11 +53,13 @@ def _is_loopback(name: str) -> bool:
 
 
 def _headers(scope: Mapping[str, Any]) -> list[tuple[str, str]]:
-    return [(key.decode("latin-1").lower(), it.decode("latin-1")) for key, it in scope["headers"]]
+    return [
+        (key.decode("latin-1").lower(), value.decode("latin-1")) for key, value in scope["headers"]
+    ]
 
 
-def _names_asked(scope: Mapping[str, Any]) -> list[str]:
-    """Each name that the request was sent to, also before a proxy. An invalid one is empty."""
+def _requested_hosts(scope: Mapping[str, Any]) -> list[str]:
+    """List the host names of a request, including forwarded ones. An invalid name is empty."""
     headers = _headers(scope)
     hosts = [value for key, value in headers if key == "host"] or [""]
     for key, value in headers:
@@ -63,26 +67,34 @@ def _names_asked(scope: Mapping[str, Any]) -> list[str]:
             hosts += value.split(",")
         elif key == "forwarded":
             hosts += _FORWARDED_HOST.findall(value)
-    return [_name(host) or "" for host in hosts]
+    return [_parse_host(host) or "" for host in hosts]
 
 
 def _is_proxied(scope: Mapping[str, Any]) -> bool:
-    # By default, nginx adds no header and names the loopback address, but it speaks HTTP/1.0.
+    # By default, nginx adds no header and sends the loopback address as the host, but it speaks
+    # HTTP/1.0.
     return scope.get("http_version") == "1.0" or any(
-        _OF_PROXIES.fullmatch(key) for key, _ in _headers(scope)
+        _PROXY_HEADER.fullmatch(key) for key, _ in _headers(scope)
     )
 
 
 @dataclass
 class HostRules:
-    """If any names are ``allowed``, all others except loopback names are refused."""
+    """The host names that the server accepts, and the function that prints its warnings.
+
+    Loopback names are always accepted. If ``allowed`` is empty, so are all other names.
+    """
 
     allowed: frozenset[str]
-    say: Callable[[str], None]
+    print_warning: Callable[[str], None]
     _warned: set[str] = field(default_factory=set)
 
     def guard(self, application: App, for_others: App | None = None) -> App:
-        """Apply the rules. ``for_others`` answers all but direct requests for a loopback name."""
+        """Wrap ``application``, so that each request is checked first.
+
+        If ``for_others`` is given, it handles every request that is not a direct one to a loopback
+        name.
+        """
 
         async def guarded(scope: Any, receive: Any, send: Any) -> None:
             chosen = application
@@ -93,7 +105,8 @@ class HostRules:
         return guarded
 
     def _choose(self, scope: Mapping[str, Any], for_others: App | None) -> App | None:
-        foreign = [name for name in _names_asked(scope) if not _is_loopback(name)]
+        """Return the application for a request, or ``None`` for the default one."""
+        foreign = [name for name in _requested_hosts(scope) if not _is_loopback(name)]
         unlisted = [name for name in foreign if name not in self.allowed]
         if unlisted and self.allowed:
             self._warn(unlisted[0], "was refused, because --allow-host does not list this name")
@@ -110,12 +123,12 @@ class HostRules:
         return None
 
     def _warn(self, name: str | None, outcome: str) -> None:
-        what = f"for {safe_text(name, 100)}" if name else "without a valid host name"
-        what = "through a proxy" if name is None else what
-        if what not in self._warned and len(self._warned) < _MOST_WARNINGS:
-            self._warned.add(what)
-            last = " Further names are not reported." * (len(self._warned) == _MOST_WARNINGS)
-            self.say(f"warning: a request {what} {outcome}.{last}")
+        origin = f"for {safe_text(name, 100)}" if name else "without a valid host name"
+        origin = "through a proxy" if name is None else origin
+        if origin not in self._warned and len(self._warned) < _MAX_WARNINGS:
+            self._warned.add(origin)
+            suffix = " Further names are not reported." * (len(self._warned) == _MAX_WARNINGS)
+            self.print_warning(f"warning: a request {origin} {outcome}.{suffix}")
 
 
 async def _refuse(scope: Any, _: Any, send: Any) -> None:

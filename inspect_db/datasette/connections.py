@@ -5,11 +5,11 @@ file. It does not use private members. There are three differences:
 
 - Datasette keeps connections open, but a build or an update replaces the file. So before each use,
   a connection to an old file is replaced.
-- There are three groups of threads (*lanes*): for our pages, for Datasette's tables, and for SQL
+- There are three thread pools: for our pages, for Datasette's tables, and for SQL
   from clients. So SQL from a client cannot delay other pages. If a client disconnects, its query is
   stopped.
-- The values in one response have at most :data:`ANSWER` bytes. The values in all responses that are
-  not yet sent have at most :data:`ALL_ANSWERS` bytes.
+- The values in one response have at most :data:`MAX_RESPONSE_BYTES` bytes. The values in all
+  unsent responses have at most :data:`MAX_UNSENT_BYTES` bytes.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from datasette.utils.asgi import BadRequest
 
 from inspect_db.datasette import csv_files, permissions, queries
 from inspect_db.datasette.metadata import LABELS
-from inspect_db.datasette.urls import QUERY
+from inspect_db.datasette.urls import QUERY_PREFIX
 from inspect_db.db.database import DatabaseFileError, read_only_uri, readable_path
 from inspect_db.schema import hidden_tables
 from inspect_db.schema.coverage import lacking
@@ -47,53 +47,56 @@ from inspect_db.sql.parameters import Adapted
 from inspect_db.sql.search import SEARCHES, Found
 
 #: Maximum size in bytes of the values in one response. This is enough for 100 payloads of 64 KiB.
-ANSWER: Final = 8 << 20
+MAX_RESPONSE_BYTES: Final = 8 << 20
 #: Maximum size in bytes of the values in all unsent responses. The same values need more memory as
 #: JSON.
-ALL_ANSWERS: Final = 24 << 20
+MAX_UNSENT_BYTES: Final = 24 << 20
 #: What a number, and each row, counts towards these limits in a long download.
-_VALUE: Final = 16
+_VALUE_BYTES: Final = 16
 #: Number of SQLite instructions between two checks of the time limit.
 _INSTRUCTIONS: Final = 10_000
 
 #: Tables that SQLite uses internally.
 _STATISTICS: Final = ("sqlite_stat1", "sqlite_stat4")
-#: Views that were tables in an earlier release. Their rows keep their addresses.
-_KEYS: Final = {
+#: Views that were tables in an earlier release. Their rows keep their URLs.
+_VIEW_KEYS: Final = {
     "consumer_records": ["file_id", "position"],
     "snapshots": ["file_id", "position"],
     "snapshot_offsets": ["file_id", "position", "partition"],
 }
 
-Lane = Literal["page", "table", "sql"]
+#: The thread pool of a request: our pages, Datasette's tables, or SQL from a client.
+PoolName = Literal["page", "table", "sql"]
 Signature = tuple[int, int, int, int]
 
 
 def signature(path: str) -> Signature | None:
     """Values that identify the file at ``path``, or ``None`` if it is not a regular file."""
     try:
-        found = os.stat(path)
+        status = os.stat(path)
     except (OSError, ValueError):
         return None
-    if not stat.S_ISREG(found.st_mode):
+    if not stat.S_ISREG(status.st_mode):
         return None  # opening a pipe could block
-    return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns
+    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns
 
 
-# -- cost of a request ---------------------------------------------------------------------
+# -- memory limits -------------------------------------------------------------------------
 
 
 @dataclass
-class Cost:
-    """The memory that the response to a request uses.
+class RequestState:
+    """What the middleware knows about a request, and the memory that its response uses.
 
     ``query`` is true if the page can report that rows were omitted. On other pages, a response that
     is too large is an error. ``table`` is the requested table or named query, and ``export`` is
     true if the client asks for JSON or CSV. ``row`` is true if it asks for one row by its key.
     ``shape`` is the ``_shape`` of JSON, and empty for the default.
+
+    ``reserved_bytes`` counts towards :data:`MAX_UNSENT_BYTES` until the request has ``ended``.
     """
 
-    lane: Lane
+    pool: PoolName
     query: bool = False
     csv: bool = False
     table: str = ""
@@ -101,116 +104,119 @@ class Cost:
     database: str | None = None
     row: bool = False
     shape: str | None = None
-    held: int = 0
+    reserved_bytes: int = 0
     ended: bool = False
     remarks: queries.Remarks = field(default_factory=queries.Remarks)
 
     @property
     def statement(self) -> bool:
         """Is the request for SQL or a named query? These have no next page, unlike a table."""
-        return self.query and (self.table in {"", "-"} or self.table.startswith(QUERY))
+        return self.query and (self.table in {"", "-"} or self.table.startswith(QUERY_PREFIX))
 
 
-class _Memory:
+class _MemoryBudget:
     """Counts the bytes of the values in all unsent responses."""
 
     def __init__(self) -> None:
         self._held = 0
         self._lock = threading.Lock()
 
-    def take(self, cost: Cost, size: int) -> bool:
+    def reserve(self, request: RequestState, size: int) -> bool:
         """Count more bytes for a response. Return False if this would exceed the limit."""
-        if cost.csv:  # CSV is sent in parts, so count only the largest part
-            size = max(size - cost.held, 0)
+        if request.csv:  # CSV is sent in parts, so count only the largest part
+            size = max(size - request.reserved_bytes, 0)
         with self._lock:
-            if cost.ended:
+            if request.ended:
                 return True  # the client has disconnected, so the response is discarded
-            if self._held + size > ALL_ANSWERS:
+            if self._held + size > MAX_UNSENT_BYTES:
                 return False
             self._held += size
-            cost.held += size
+            request.reserved_bytes += size
             return True
 
-    def give_back(self, cost: Cost) -> None:
+    def release(self, request: RequestState) -> None:
         """Subtract the bytes of a response that was sent or cancelled."""
         with self._lock:
-            self._held -= cost.held
-            cost.held, cost.ended = 0, True
+            self._held -= request.reserved_bytes
+            request.reserved_bytes, request.ended = 0, True
 
 
-_memory: Final = _Memory()
-_current: Final[ContextVar[Cost | None]] = ContextVar("cursus_cost", default=None)
+_memory: Final = _MemoryBudget()
+_current: Final[ContextVar[RequestState | None]] = ContextVar("cursus_request", default=None)
 
 
-def current_cost() -> Cost | None:
-    """The cost of the current request.
-
-    It is ``None`` if the request is not for one of our databases.
-    """
+def current_request() -> RequestState | None:
+    """Return the current request, or ``None`` if it is not for one of our databases."""
     return _current.get()
 
 
 @contextmanager
-def counted(cost: Cost) -> Iterator[None]:
-    """Count the bytes of a response towards the limits until the response is sent."""
-    token = _current.set(cost)
+def track_request(request: RequestState) -> Iterator[None]:
+    """Make ``request`` the current request, and release its memory when the response is sent."""
+    token = _current.set(request)
     try:
         yield
     finally:
         _current.reset(token)
-        _memory.give_back(cost)
+        _memory.release(request)
 
 
 def _fetch(
-    cursor: Iterable[Any], most: int | None, cost: Cost | None, whole: bool
+    cursor: Iterable[Any], max_rows: int | None, request: RequestState | None, fetch_all: bool
 ) -> tuple[list[Any], bool]:
     """Return the rows of a query, and whether there are more rows.
 
-    ``most`` is the maximum number of rows to return. A download that should be ``whole`` continues
+    ``max_rows`` is the maximum number of rows to return. With ``fetch_all``, a download continues
     after that, until it reaches the limit of size or time.
     """
     rows: list[Any] = []
-    held = 0
-    cut = False
+    total_bytes = 0
+    truncated = False
     for row in cursor:
         size = sum(len(value) for value in row if isinstance(value, str | bytes))
-        large = held + size > ANSWER
-        if large and (cost is None or cost.csv or not cost.query):
+        too_large = total_bytes + size > MAX_RESPONSE_BYTES
+        if too_large and (request is None or request.csv or not request.query):
             raise BadRequest(
-                f"The answer has more than {ANSWER >> 20} MiB. Ask for fewer rows or columns."
+                f"The answer has more than {MAX_RESPONSE_BYTES >> 20} MiB. "
+                "Ask for fewer rows or columns."
             )
-        cut = large or len(rows) == most
-        if cut:
+        truncated = too_large or len(rows) == max_rows
+        if truncated:
             break
         rows.append(row)
-        held += size
-    if cut and whole:
+        total_bytes += size
+    if truncated and fetch_all:
         try:
-            for more in chain([row], cursor):
-                held += sum(len(it) if isinstance(it, str | bytes) else _VALUE for it in more)
-                if held + _VALUE * len(rows) > ANSWER:
+            for extra_row in chain([row], cursor):
+                total_bytes += sum(
+                    len(value) if isinstance(value, str | bytes) else _VALUE_BYTES
+                    for value in extra_row
+                )
+                if total_bytes + _VALUE_BYTES * len(rows) > MAX_RESPONSE_BYTES:
                     break
-                rows.append(more)
+                rows.append(extra_row)
             else:
-                cut = False
+                truncated = False
         except sqlite3.OperationalError as error:
             if error.args != ("interrupted",):
                 raise
-    if cost is not None and not _memory.take(cost, held):
+    if request is not None and not _memory.reserve(request, total_bytes):
         raise BadRequest("The server is sending other large answers. Ask again, or for fewer rows.")
-    return rows, cut
+    return rows, truncated
 
 
 def _as_text(row: Any) -> Any:
     """Convert binary values to text, because Datasette cannot write them to a CSV file."""
     if not any(isinstance(value, bytes) for value in row):
         return row
-    texts = (csv_files.carried(value) if isinstance(value, bytes) else value for value in row)
+    texts = (
+        csv_files.encode_blob_cell(value) if isinstance(value, bytes) else value for value in row
+    )
     return CustomRow(row.keys(), dict(zip(row.keys(), texts, strict=True)))
 
 
-def _as_written(statement: Adapted, results: Results, *, keyed: bool) -> Results:
-    """Give the columns the names that they had before the statement was adapted.
+def _restore_column_names(statement: Adapted, results: Results, *, keyed: bool) -> Results:
+    """Give the columns their original names, which adapting the statement can have changed.
 
     If the rows become JSON objects, they are ``keyed``, and each column needs its own name.
     """
@@ -229,9 +235,12 @@ def _as_written(statement: Adapted, results: Results, *, keyed: bool) -> Results
 
 
 class EvidenceConnection(sqlite3.Connection):
-    """A connection. ``refusal`` is the error message of an SQL function that failed."""
+    """A connection that knows which file it has opened, and can report the tables that it reads.
 
-    seen: Signature | None = None
+    ``refusal`` is the error message of an SQL function that failed.
+    """
+
+    file_signature: Signature | None = None
     refusal: str | None = None
     _authorizer: Callable[..., int] | None = None
 
@@ -241,22 +250,26 @@ class EvidenceConnection(sqlite3.Connection):
         super().set_authorizer(authorizer_callback)
 
     def note_reads(self, reads: set[str]) -> None:
-        """Add what is read from now on to ``reads``. SQLite compiles cached statements again."""
+        """Add each table that is read from now on to ``reads``.
 
-        def noted(action: int, first: Any, second: Any, database: Any, view: Any) -> int:
+        Setting an authorizer makes SQLite compile cached statements again, so these are covered
+        too.
+        """
+
+        def authorize(action: int, first: Any, second: Any, database: Any, view: Any) -> int:
             permissions.note_read(reads, action, first, second, view)
             if self._authorizer is None:
                 return sqlite3.SQLITE_OK
             return self._authorizer(action, first, second, database, view)
 
-        super().set_authorizer(noted)
+        super().set_authorizer(authorize)
 
 
-class Mistake(sqlite3.OperationalError, BadRequest):  # type: ignore[misc]  # no types
+class InvalidQuery(sqlite3.OperationalError, BadRequest):  # type: ignore[misc]  # no types
     """SQLite rejects the SQL or a parameter. Datasette returns the HTTP status 400."""
 
 
-class _Work:
+class _Job:
     """A function that a thread calls for one request, and its time limit."""
 
     def __init__(self, function: Callable[[Any], Any], seconds: float) -> None:
@@ -267,14 +280,14 @@ class _Work:
 
     def run(self, connection: EvidenceConnection) -> Any:
         """Call the function. SQLite stops after the time limit or when the client disconnects."""
-        end = time.monotonic() + self.seconds
+        deadline = time.monotonic() + self.seconds
         connection.refusal = None
         connection.note_reads(self.reads)
         connection.set_progress_handler(
-            lambda: self.abandoned or time.monotonic() > end, _INSTRUCTIONS
+            lambda: self.abandoned or time.monotonic() > deadline, _INSTRUCTIONS
         )
         try:
-            answer = self.function(connection)
+            result = self.function(connection)
         except MemoryError:
             raise sqlite3.OperationalError("The query needs too much memory.") from None
         except Exception as error:
@@ -285,7 +298,7 @@ class _Work:
             connection.set_progress_handler(None, _INSTRUCTIONS)
         if connection.refusal is not None:
             raise sqlite3.OperationalError(connection.refusal) from None
-        return answer
+        return result
 
 
 class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no types
@@ -294,19 +307,19 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
     def __init__(self, datasette: Any, path: str, is_mutable: bool) -> None:
         super().__init__(datasette, path=path, is_mutable=is_mutable)
         self._of_thread = threading.local()
-        self._lanes: dict[Lane, ThreadPoolExecutor] = {}
+        self._pools: dict[PoolName, ThreadPoolExecutor] = {}
 
     @property
     def size(self) -> int:
         """The size of the current file in bytes, or 0 if there is no file."""
-        seen = signature(self.path)
-        return seen[2] if seen is not None else 0
+        current_file = signature(self.path)
+        return current_file[2] if current_file is not None else 0
 
     @property
     def mtime_ns(self) -> int | None:
         """The modification time of the current file, or ``None`` if there is no file."""
-        seen = signature(self.path)
-        return seen[3] if seen is not None else None
+        current_file = signature(self.path)
+        return current_file[3] if current_file is not None else None
 
     async def hidden_table_names(self) -> list[str]:
         """The tables that Datasette does not list."""
@@ -321,15 +334,18 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         return LABELS.get(table)
 
     async def table_counts(self, limit: int = 10) -> Any:
-        """The rows of every table. Datasette 1.0 counts on a query's page, and hides the denied."""
-        with permissions.visiting(None):
+        """Count the rows of every table, without our permission check.
+
+        Datasette 1.0 calls this on the page of a query, and hides the denied tables itself.
+        """
+        with permissions.checking_as(None):
             return await super().table_counts(limit)
 
     async def primary_keys(self, table: str) -> list[str]:
-        """The columns in the address of a row. The page of a view needs none."""
-        cost = _current.get()
-        if cost is not None and cost.row and table in _KEYS:
-            return list(_KEYS[table])
+        """The columns in the URL of a row. The page of a whole view needs none."""
+        request = _current.get()
+        if request is not None and request.row and table in _VIEW_KEYS:
+            return list(_VIEW_KEYS[table])
         return list(await super().primary_keys(table))
 
     def connect(self, write: bool = False) -> sqlite3.Connection:
@@ -340,17 +356,17 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         """
         if write:
             raise sqlite3.OperationalError("a database is read-only")
-        seen = signature(self.path)
+        current_file = signature(self.path)
         path = str(self.path)
         with suppress(DatabaseFileError):  # Datasette can still show the tables as they are
             path = readable_path(path)
         connection = sqlite3.connect(
-            read_only_uri(path) if seen is not None else ":memory:",
-            uri=seen is not None,
+            read_only_uri(path) if current_file is not None else ":memory:",
+            uri=current_file is not None,
             check_same_thread=False,
             factory=EvidenceConnection,
         )
-        connection.seen = seen
+        connection.file_signature = current_file
         connection.row_factory = sqlite3.Row
         connection.text_factory = partial(str, encoding="utf-8", errors="replace")
         # This import makes Datasette load our hooks, so our package must already be imported.
@@ -361,11 +377,11 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
 
     def _connection(self) -> Any:
         """The connection of this thread to the current file."""
-        known = getattr(self._of_thread, "connection", None)
-        if known is not None and known.seen == signature(self.path):
-            return known
-        if known is not None:
-            known.close()
+        current = getattr(self._of_thread, "connection", None)
+        if current is not None and current.file_signature == signature(self.path):
+            return current
+        if current is not None:
+            current.close()
         self._of_thread.connection = self.connect()
         return self._of_thread.connection
 
@@ -378,10 +394,11 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
     ) -> Any:
         """Run ``fn`` on a connection to the current file.
 
-        Raises ``Forbidden`` if it has read what the user may not view, in place of its result or
-        its own error. If the SQL is not ``ours``, Datasette has checked all but the evidence.
+        If ``fn`` has read a table that the user may not view, ``Forbidden`` replaces its result or
+        its own error. If the SQL is not ``ours``, Datasette has checked the tables itself, and only
+        reads of the log directory are checked here.
         """
-        work = _Work(fn, seconds or self.ds.setting("sql_time_limit_ms") / 1000)
+        work = _Job(fn, seconds or self.ds.setting("sql_time_limit_ms") / 1000)
         try:
             return await self._run(work)
         except asyncio.CancelledError:
@@ -391,15 +408,15 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
             reads = work.reads if ours else work.reads & {permissions.EVIDENCE}
             await permissions.require(self.ds, self.name, reads)
 
-    async def _run(self, work: _Work) -> Any:
+    async def _run(self, work: _Job) -> Any:
         threads = self.ds.setting("num_sql_threads")
         if not threads:
             return work.run(self._connection())
-        cost = _current.get()
-        lane = cost.lane if cost else "page"
-        if lane not in self._lanes:
-            self._lanes[lane] = ThreadPoolExecutor(threads, f"cursus-{lane}")
-        future = self._lanes[lane].submit(lambda: work.run(self._connection()))
+        request = _current.get()
+        pool = request.pool if request else "page"
+        if pool not in self._pools:
+            self._pools[pool] = ThreadPoolExecutor(threads, f"cursus-{pool}")
+        future = self._pools[pool].submit(lambda: work.run(self._connection()))
         try:
             return await asyncio.wrap_future(future)
         finally:
@@ -429,96 +446,115 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         """Run one statement as Datasette does, but limit the size of the result."""
         setting = self.ds.setting
         milliseconds = min(custom_time_limit or 1 << 31, setting("sql_time_limit_ms"))
-        most = setting("max_returned_rows")
-        if most == (page_size or setting("default_page_size")):
-            most += 1  # Datasette reads one more row to find out whether there is another page
-        cost = _current.get()
-        download = truncate and cost is not None and cost.export and cost.statement
-        whole = download and cost is not None and cost.csv and setting("allow_csv_stream")
+        max_rows = setting("max_returned_rows")
+        if max_rows == (page_size or setting("default_page_size")):
+            max_rows += 1  # Datasette reads one more row to find out whether there is another page
+        request = _current.get()
+        download = truncate and request is not None and request.export and request.statement
+        fetch_all = download and request is not None and request.csv and setting("allow_csv_stream")
         # Datasette 1.0, which has `allowed`, returns objects by default.
-        objects = {"objects", "object", "array", *[""] * hasattr(self.ds, "allowed")}
-        keyed = cost is not None and cost.shape in objects
+        object_shapes = {"objects", "object", "array", *[""] * hasattr(self.ds, "allowed")}
+        keyed = request is not None and request.shape in object_shapes
 
         def run(connection: sqlite3.Connection, statement: Adapted, values: Any) -> Results:
             # Close the cursor here. Otherwise, the garbage collector could close the cursor in
             # another thread, and that thread would have to wait for the next query of this
             # connection.
             with closing(connection.execute(statement.sql, values)) as cursor:
-                rows, cut = _fetch(cursor, most if truncate and most else None, cost, whole)
-                if cost is not None and cost.csv and not cost.query:
+                rows, truncated = _fetch(
+                    cursor, max_rows if truncate and max_rows else None, request, fetch_all
+                )
+                if request is not None and request.csv and not request.query:
                     rows = list(map(_as_text, rows))
-                return _as_written(statement, Results(rows, cut, cursor.description), keyed=keyed)
+                return _restore_column_names(
+                    statement, Results(rows, truncated, cursor.description), keyed=keyed
+                )
 
-        def searched(connection: sqlite3.Connection, found: Found) -> Results:
+        def wrap_search_result(connection: sqlite3.Connection, result: Found) -> Results:
             # Datasette expects the rows of sqlite3, which take their names from a cursor.
-            names = ", ".join(f'null as "{column}"' for column in found.columns)
+            names = ", ".join(f'null as "{column}"' for column in result.columns)
             with closing(connection.execute(f"select {names}")) as cursor:
-                made = (sqlite3.Row(cursor, row) for row in found.rows)
-                rows, cut = _fetch(made, most or None, cost, whole)
-                return Results(rows, cut or found.stopped, cursor.description)
+                converted = (sqlite3.Row(cursor, row) for row in result.rows)
+                rows, truncated = _fetch(converted, max_rows or None, request, fetch_all)
+                return Results(rows, truncated or result.stopped, cursor.description)
 
         # Only the statement whose rows the client gets is truncated. Others count or sample.
-        shown = truncate and cost is not None and cost.lane != "page"
+        is_main_query = truncate and request is not None and request.pool != "page"
         remarks = queries.Remarks()
         # A user who may not view the evidence still searches the payloads in the database.
-        evidence = False
-        if shown and cost is not None and cost.table.removeprefix(QUERY) in SEARCHES:
+        may_read_files = False
+        if (
+            is_main_query
+            and request is not None
+            and request.table.removeprefix(QUERY_PREFIX) in SEARCHES
+        ):
             with suppress(Forbidden):
                 await permissions.require(self.ds, self.name, {permissions.EVIDENCE})
-                evidence = True
+                may_read_files = True
 
-        def ask(connection: sqlite3.Connection) -> Results:
-            if cost is None or cost.lane == "page":
+        def run_query(connection: sqlite3.Connection) -> Results:
+            if request is None or request.pool == "page":
                 return run(connection, Adapted(sql, {}), {} if params is None else params)
-            if shown and isinstance(params, dict):
-                found = queries.named(
+            if is_main_query and isinstance(params, dict):
+                result = queries.prepare_named(
                     connection,
-                    cost.table,
+                    request.table,
                     sql,
                     params,
                     remarks,
-                    export=cost.export,
-                    most=None if whole else most or None,
+                    export=request.export,
+                    max_rows=None if fetch_all else max_rows or None,
                     seconds=milliseconds / 1000,
-                    evidence=evidence,
+                    evidence=may_read_files,
                 )
-                if isinstance(found, Found):
-                    return searched(connection, found)
-                if found is not None:
-                    return run(connection, *found)
-            from_client = cost.lane == "sql" and cost.table in {"", "-"}
-            statement, values = queries.statement(connection, sql, params, typed=from_client)
+                if isinstance(result, Found):
+                    return wrap_search_result(connection, result)
+                if result is not None:
+                    return run(connection, *result)
+            from_client = request.pool == "sql" and request.table in {"", "-"}
+            statement, values = queries.prepare_statement(
+                connection, sql, params, typed=from_client
+            )
             remarks.notes += statement.notes
             results = run(connection, statement, values)
-            if shown and from_client:
+            if is_main_query and from_client:
                 queries.require_known(connection, str(self.path), sql)
             return results
 
         visit = permissions.current_visit()
         try:
             # For the page of a query, Datasette 1.0 also counts the rows of all tables.
-            aside = cost is not None and cost.table.startswith(QUERY) and not truncate
-            ours = bool(visit and visit.added) and not aside
-            results = await self.execute_fn(ask, milliseconds / 1000, ours=ours)
-            if shown and cost is not None:
-                # Notes come from tables, so a reader gets them only with permission.
-                cost.remarks.lack, cost.remarks.asked = remarks.lack, remarks.asked
-                cost.remarks.cut = len(results.rows) if download and results.truncated else None
-                for more in queries.further_notes(sql, remarks, milliseconds / 1000, evidence):
+            is_row_count = (
+                request is not None and request.table.startswith(QUERY_PREFIX) and not truncate
+            )
+            ours = bool(visit and visit.added) and not is_row_count
+            results = await self.execute_fn(run_query, milliseconds / 1000, ours=ours)
+            if is_main_query and request is not None:
+                # Notes come from tables, so a user gets them only with permission.
+                request.remarks.missing_data, request.remarks.executed = (
+                    remarks.missing_data,
+                    remarks.executed,
+                )
+                request.remarks.truncated_at = (
+                    len(results.rows) if download and results.truncated else None
+                )
+                for find_notes in queries.further_notes(
+                    sql, remarks, milliseconds / 1000, may_read_files
+                ):
                     with suppress(Forbidden):
-                        remarks.notes += await self.execute_fn(more)
-                cost.remarks.notes = remarks.notes
+                        remarks.notes += await self.execute_fn(find_notes)
+                request.remarks.notes = remarks.notes
             return results
         except (sqlite3.Error, QueryError) as error:
             if error.args == ("interrupted",):
                 raise QueryInterrupted(error, sql, params) from None
             message = with_nearest_columns(str(error), sql)
-            if cost is not None and cost.csv:
+            if request is not None and request.csv:
                 raise BadRequest(message) from None  # Datasette would send an empty CSV file
-            raise Mistake(message) from None
+            raise InvalidQuery(message) from None
 
     def close(self) -> None:
         """Stop all queries. Each connection is closed when its thread exits."""
-        for lane in self._lanes.values():
-            lane.shutdown(wait=False, cancel_futures=True)
+        for pool in self._pools.values():
+            pool.shutdown(wait=False, cancel_futures=True)
         super().close()

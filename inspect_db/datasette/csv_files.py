@@ -1,8 +1,11 @@
-"""Make the CSV files of our databases complete, and as safe as the output of ``--csv``.
+"""Post-process Datasette's CSV responses, for :mod:`inspect_db.datasette.middleware`.
 
-Datasette has no hook for the cells of a CSV file. The rows cannot be changed before Datasette gets
-them, because it uses their values to find the next rows and the labels of foreign keys. So the
-cells are rewritten in the response. Datasette sends each row as a whole.
+Each cell is escaped as in the output of ``--csv``, so that a spreadsheet cannot take it for a
+formula. Datasette has no hook for the cells of a CSV file. The rows cannot be changed before
+Datasette gets them, because it uses their values to find the next rows and the labels of foreign
+keys. So the cells are rewritten in the response, in which each message has whole rows.
+
+The download of a table is also buffered, so that its headers can say whether it is complete.
 """
 
 from __future__ import annotations
@@ -17,47 +20,51 @@ from typing import Any, Final
 from cursus.console.display import cell_text
 
 Send = Callable[[Any], Awaitable[None]]
-#: More bytes than these wait in a temporary file, because a client can read slowly.
+#: A larger response is buffered in a temporary file, because a client can read slowly.
 _IN_MEMORY: Final = 1 << 20
 _CELL: Final = re.compile(r'"([^"]*(?:""[^"]*)*)"|[^,\r\n]+')
 _NEGATIVE: Final = re.compile(r"-[0-9]+(?:\.[0-9]+)?(?:e[-+]?[0-9]+)?")
-_CARRIED: Final = re.compile(r"\0((?:[0-9a-f]{2})*)")
+_BLOB_CELL: Final = re.compile(r"\0((?:[0-9a-f]{2})*)")
 
 
-def carried(data: bytes) -> str:
-    """Text that takes bytes through Datasette's CSV writer. No stored text contains NUL."""
+def encode_blob_cell(data: bytes) -> str:
+    """Encode bytes as NUL and hexadecimal digits, because Datasette's CSV writer needs text.
+
+    No stored text contains NUL, so :func:`_escape_cell` can recognise the value and decode it.
+    """
     return f"\0{data.hex()}"
 
 
 def from_first_row(url: str) -> str:
-    """Remove the page from the URL of a CSV file."""
+    """Remove the page token from the URL of a CSV file, so that it begins with the first row."""
     path, _, query = url.partition("?")
-    return path + "?" + "&".join(it for it in query.split("&") if not it.startswith("_next="))
+    return path + "?" + "&".join(item for item in query.split("&") if not item.startswith("_next="))
 
 
-class _Enough(BaseException):
+class _StopStream(BaseException):
     """Ends a stream. Datasette would write any ``Exception`` into the file."""
 
 
-async def collected(
+async def send_buffered(
     stream: Callable[[Send], Awaitable[None]],
     send: Send,
-    cut: Callable[[int], None],
+    on_truncated: Callable[[int], None],
     *,
-    most_bytes: int,
-    most_lines: int | None,
+    max_bytes: int,
+    max_lines: int | None,
     seconds: float,
 ) -> None:
-    """Send a ``stream`` only after its end, so that the headers can say whether it is whole.
+    """Buffer the response of ``stream``, and send it when it has ended.
 
-    If it fails or passes a limit, ``cut`` gets the number of lines that are sent.
+    If the stream fails or exceeds a limit, ``on_truncated`` is called with the number of lines that
+    will be sent. That happens before the headers are sent, so they can report it.
     """
-    end = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     start: Any = None
     lines = 0
     with SpooledTemporaryFile(_IN_MEMORY) as file:
 
-        async def keep(message: Any) -> None:
+        async def buffer(message: Any) -> None:
             nonlocal start, lines
             if message["type"] == "http.response.start" and message["status"] == 200:
                 start = message
@@ -65,47 +72,47 @@ async def collected(
                 await send(message)
             elif body := message.get("body"):
                 failed = not body.endswith(b"\r\n")  # Datasette has written an error
-                late = lines > 1 and time.monotonic() > end
-                if failed or late or file.tell() + len(body) > most_bytes:
-                    cut(lines)
-                    raise _Enough
+                late = lines > 1 and time.monotonic() > deadline
+                if failed or late or file.tell() + len(body) > max_bytes:
+                    on_truncated(lines)
+                    raise _StopStream
                 file.write(body)
                 lines += 1
 
-        with suppress(_Enough):
-            await stream(keep)
-        if most_lines is not None and lines > most_lines:
-            cut(lines)
+        with suppress(_StopStream):
+            await stream(buffer)
+        if max_lines is not None and lines > max_lines:
+            on_truncated(lines)
         if start is not None:
             await send(start)
             file.seek(0)
-            while part := file.read(1 << 16):
-                await send({"type": "http.response.body", "body": part, "more_body": True})
+            while block := file.read(1 << 16):
+                await send({"type": "http.response.body", "body": block, "more_body": True})
             await send({"type": "http.response.body", "body": b""})
 
 
-def neutralising(send: Send) -> Send:
+def with_escaped_cells(send: Send) -> Send:
     """Wrap the ASGI function ``send``, so that it rewrites each cell of a CSV response."""
     is_csv = False
 
-    async def sent(message: Any) -> None:
+    async def send_escaped(message: Any) -> None:
         nonlocal is_csv
         if message["type"] == "http.response.start":
             kinds = [value for key, value in message["headers"] if key.lower() == b"content-type"]
             is_csv = message["status"] == 200 and not any(b"html" in kind for kind in kinds)
         elif is_csv and message.get("body"):
             text = message["body"].decode("utf-8", "surrogateescape")
-            message = {**message, "body": _CELL.sub(_cell, text).encode()}
+            message = {**message, "body": _CELL.sub(_escape_cell, text).encode()}
         await send(message)
 
-    return sent
+    return send_escaped
 
 
-def _cell(match: re.Match[str]) -> str:
+def _escape_cell(match: re.Match[str]) -> str:
     text = match[0] if match[1] is None else match[1].replace('""', '"')
     if _NEGATIVE.fullmatch(text):
         return text
-    if binary := _CARRIED.fullmatch(text):
+    if binary := _BLOB_CELL.fullmatch(text):
         text = bytes.fromhex(binary[1]).decode("utf-8", "surrogateescape")
     text = cell_text(text)
     return '"{}"'.format(text.replace('"', '""')) if not text or re.search('[",]', text) else text

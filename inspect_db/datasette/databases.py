@@ -1,4 +1,4 @@
-"""Recognise our databases, and restrict their connections.
+"""Recognise our databases among those of Datasette, and restrict their connections.
 
 The file header of our databases contains our application ID and a schema version. The schema
 version shows whether this release can read the database. The plugin does not change other
@@ -61,15 +61,15 @@ _versions: dict[str, tuple[Signature, int | None]] = {}
 
 
 def database_version(path: str | None) -> int | None:
-    """The schema version of the database at ``path``, or ``None`` if it is not a database."""
-    seen = signature(str(path)) if path else None
-    if path is None or seen is None:
+    """Return the schema version of the file at ``path``, or ``None`` if it is not our database."""
+    current_file = signature(str(path)) if path else None
+    if path is None or current_file is None:
         return None
     path = str(path)
-    known = _versions.get(path)
-    if known is None or known[0] != seen:
-        known = _versions[path] = (seen, database_files.database_version(path))
-    return known[1]
+    cached = _versions.get(path)
+    if cached is None or cached[0] != current_file:
+        cached = _versions[path] = (current_file, database_files.database_version(path))
+    return cached[1]
 
 
 def is_ours(datasette: Any, name: str) -> bool:
@@ -78,27 +78,27 @@ def is_ours(datasette: Any, name: str) -> bool:
     return database is not None and database_version(database.path) in READABLE_VERSIONS
 
 
-def ours(datasette: Any) -> Iterator[tuple[str, Any]]:
+def list_ours(datasette: Any) -> Iterator[tuple[str, Any]]:
     """Yield each of our databases that this release can read, with its name."""
     for name, database in datasette.databases.items():
         if database_version(database.path) in READABLE_VERSIONS:
             yield name, database
 
 
-def adopt(datasette: Any) -> None:
+def reopen_ours(datasette: Any) -> None:
     """Open each of our databases as :class:`EvidenceDatabase`."""
     for name, database in list(datasette.databases.items()):
         if isinstance(database, EvidenceDatabase) or database_version(database.path) is None:
             continue
-        own = EvidenceDatabase(datasette, database.path, database.is_mutable)
+        replacement = EvidenceDatabase(datasette, database.path, database.is_mutable)
         datasette.remove_database(name)
-        datasette.add_database(own, name=name, route=database.route)
+        datasette.add_database(replacement, name=name, route=database.route)
 
 
 # -- connections -----------------------------------------------------------------------------
 
 
-def prepare(connection: Any, datasette: Any, name: str) -> None:
+def prepare_connection(connection: Any, datasette: Any, name: str) -> None:
     """Add functions and limits to a connection to one of our databases."""
     database = datasette.databases.get(name)
     if database is None:
@@ -106,10 +106,12 @@ def prepare(connection: Any, datasette: Any, name: str) -> None:
     # If another file has replaced one of our databases, the limits still apply.
     if not isinstance(database, EvidenceDatabase) and database_version(database.path) is None:
         return
-    functions.register(connection, reader_of(datasette, name), partial(_create, connection))
-    _create(connection, "cursus_name", given_name, 1)
-    _create(connection, "cursus_time", given_time, 1)
-    _create(connection, "cursus_number", given_number, 2)
+    functions.register(
+        connection, reader_of(datasette, name), partial(_register_function, connection)
+    )
+    _register_function(connection, "cursus_name", parse_form_name, 1)
+    _register_function(connection, "cursus_time", parse_form_time, 1)
+    _register_function(connection, "cursus_number", parse_form_number, 2)
     connection.execute("pragma query_only = 1")
     connection.setlimit(sqlite3.SQLITE_LIMIT_ATTACHED, 0)
     connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, MAX_VALUE)
@@ -124,7 +126,7 @@ def evidence_of(datasette: Any, name: str) -> str | None:
 
 
 def reader_of(datasette: Any, name: str) -> EvidenceReader | None:
-    """A new reader for the evidence of this database. The evidence can be an archive."""
+    """Create a reader for the log directory or archive of this database, if one is configured."""
     evidence = evidence_of(datasette, name)
     if evidence is None:
         return None
@@ -134,10 +136,12 @@ def reader_of(datasette: Any, name: str) -> EvidenceReader | None:
         return EvidenceReader(evidence)  # pages still work, and each read reports the problem
 
 
-def _create(connection: Any, name: str, function: Callable[..., Any], arguments: int) -> None:
+def _register_function(
+    connection: Any, name: str, function: Callable[..., Any], arguments: int
+) -> None:
     """Register an SQL function, and store the message of its first error in the connection."""
 
-    def told(*values: Any) -> Any:
+    def call(*values: Any) -> Any:
         try:
             return function(*values)
         except (ReadRefused, QueryError) as error:
@@ -148,7 +152,7 @@ def _create(connection: Any, name: str, function: Callable[..., Any], arguments:
             connection.interrupt()
             return None
 
-    connection.create_function(name, arguments, told, deterministic=True)
+    connection.create_function(name, arguments, call, deterministic=True)
 
 
 def _authorize(
@@ -170,16 +174,16 @@ def _authorize(
 # -- values from forms -------------------------------------------------------------------------
 
 
-def given_name(text: Any) -> SqlValue:
+def parse_form_name(text: Any) -> SqlValue:
     """Convert a name from text to its stored form. Empty text becomes null."""
     return typed_name(str(text)) if text not in {None, ""} else None
 
 
-def given_time(text: Any) -> SqlValue:
+def parse_form_time(text: Any) -> SqlValue:
     """Convert a time to its stored form. Empty text becomes null. Raises :class:`QueryError`."""
     return moment("a parameter", str(text)) if text not in {None, ""} else None
 
 
-def given_number(text: Any, default: Any) -> SqlValue:
+def parse_form_number(text: Any, default: Any) -> SqlValue:
     """Convert text to a number, and empty text to ``default``. Raises :class:`QueryError`."""
     return integer("a parameter", str(text)) if text not in {None, ""} else default

@@ -1,4 +1,8 @@
-"""The hooks that Datasette calls. They affect only our databases."""
+"""The plugin hooks that Datasette calls.
+
+They affect only our databases, which are those that ``inspect-db build`` has written. Each hook
+delegates to another module of this package.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +26,8 @@ from inspect_db.datasette import (
     table_pages,
     versions,
 )
-from inspect_db.datasette.connections import current_cost
-from inspect_db.datasette.urls import QUERY, Addresses, addresses_in
+from inspect_db.datasette.connections import current_request
+from inspect_db.datasette.urls import QUERY_PREFIX, PageUrls, page_urls
 from inspect_db.pages import table_list
 
 __all__ = [
@@ -52,29 +56,29 @@ def startup(datasette: Any) -> Any:
     if handler := sys.modules.get("datasette.handle_exception"):
         vars(handler)["rich"] = None
     try:
-        databases.adopt(datasette)
+        databases.reopen_ours(datasette)
     except (AttributeError, TypeError) as error:
-        _step_back("answers have no limit of bytes", error)
+        _warn_unsupported("answers have no limit of bytes", error)
 
     async def describe() -> None:
         try:
-            for name, item in databases.ours(datasette):
-                await versions.describe(datasette, addresses_in(datasette, item), name)
+            for name, item in databases.list_ours(datasette):
+                await versions.store_metadata(datasette, page_urls(datasette, item), name)
         except (AttributeError, TypeError, sqlite3.Error) as error:
-            _step_back("tables and queries have no descriptions", error)
+            _warn_unsupported("tables and queries have no descriptions", error)
 
     return describe if versions.stores_metadata(datasette) else None
 
 
-def _step_back(without: str, error: Exception) -> None:
+def _warn_unsupported(consequence: str, error: Exception) -> None:
     """Report that a feature does not work with this release of Datasette."""
-    sys.stderr.write(f"cursus-storage: {without} in this release of Datasette ({error})\n")
+    sys.stderr.write(f"cursus-storage: {consequence} in this release of Datasette ({error})\n")
 
 
 @hookimpl
 def prepare_connection(conn: Any, database: str, datasette: Any) -> None:
     """Add functions and limits to connections to our databases."""
-    databases.prepare(conn, datasette, database)
+    databases.prepare_connection(conn, datasette, database)
 
 
 @hookimpl
@@ -82,18 +86,23 @@ def get_metadata(
     datasette: Any, key: str | None, database: str | None, table: str | None
 ) -> dict[str, Any]:
     """The descriptions of tables and columns of our databases, for Datasette 0.65."""
-    found = {}
-    for name, item in databases.ours(datasette):
+    entries = {}
+    for name, item in databases.list_ours(datasette):
         if database in {None, name}:
-            entry = metadata.of_database(addresses_in(datasette, item), key, table)
+            entry = metadata.describe_database(page_urls(datasette, item), key, table)
             if entry:
-                found[name] = _copied(entry)
-    return {"databases": found} if found else {}
+                entries[name] = _copy_entry(entry)
+    return {"databases": entries} if entries else {}
 
 
-def _copied(entry: dict[str, Any]) -> dict[str, Any]:
-    """Datasette writes the user's metadata into ours, which would share one ``allow`` among all."""
-    return {key: _copied(it) if type(it) is dict else it for key, it in entry.items()}
+def _copy_entry(entry: dict[str, Any]) -> dict[str, Any]:
+    """Copy an entry deeply, because Datasette merges the user's metadata into ours.
+
+    Without a copy, the ``allow`` rule of one database would apply to all of them.
+    """
+    return {
+        key: _copy_entry(value) if type(value) is dict else value for key, value in entry.items()
+    }
 
 
 @hookimpl
@@ -112,8 +121,8 @@ def render_cell(
     if not databases.is_ours(datasette, database):
         return None
     limit = datasette.setting("truncate_cells_html") or None
-    own = addresses_in(datasette, datasette.databases[database])
-    return cells.render(row, value, column, table, own, limit)
+    urls = page_urls(datasette, datasette.databases[database])
+    return cells.render(row, value, column, table, urls, limit)
 
 
 @hookimpl
@@ -121,14 +130,14 @@ def extra_css_urls(database: str | None, view_name: str | None, datasette: Any) 
     """The style sheets for Datasette's own pages about our databases."""
     if view_name == "index":  # it is ours only if it lists no other database
         listed = datasette.databases.keys() - {"_internal"}
-        database = min(listed) if listed and listed == _overviews(datasette).keys() else None
-    return _static(datasette, database, "theme.css", "datasette.css", "tables.css")
+        database = min(listed) if listed and listed == _overview_urls(datasette).keys() else None
+    return _static_urls(datasette, database, "theme.css", "datasette.css", "tables.css")
 
 
 @hookimpl
 def extra_js_urls(database: str | None, datasette: Any) -> list[str]:
     """The script that adds the labels which Datasette's forms lack."""
-    return _static(datasette, database, "labels.js")
+    return _static_urls(datasette, database, "labels.js")
 
 
 @hookimpl
@@ -137,16 +146,18 @@ def extra_template_vars(
 ) -> dict[str, Any]:
     """What our templates add to a page of Datasette: the navigation bar, notes and headings."""
     if view_name == "index":
-        return {"cursus_overviews": _overviews(datasette)}
-    name = _ours(datasette, database)
+        return {"cursus_overviews": _overview_urls(datasette)}
+    name = _our_database_name(datasette, database)
     if name is None:
         return {}
-    request = current_cost()
-    section = "Queries" if request and request.table.startswith(QUERY) else "SQL"
-    at = addresses_in(datasette, datasette.databases[name])
-    bar = {"at": at, "section": section, "list": datasette.urls.path("/-/cursus")}
+    request = current_request()
+    section = "Queries" if request and request.table.startswith(QUERY_PREFIX) else "SQL"
+    urls = page_urls(datasette, datasette.databases[name])
+    bar = {"at": urls, "section": section, "list": datasette.urls.path("/-/cursus")}
     notes = [safe_text(note) for note in request.remarks.notes] if request else []
-    return {"cursus": bar | {"notes": notes, "occasions": metadata.occasions()} | _FOR_TEMPLATES}
+    return {
+        "cursus": bar | {"notes": notes, "occasions": metadata.query_headings()} | _FOR_TEMPLATES
+    }
 
 
 _FOR_TEMPLATES: Final[dict[str, Any]] = {
@@ -158,24 +169,24 @@ _FOR_TEMPLATES: Final[dict[str, Any]] = {
     "group_tables": table_list.group_tables,
     "link_queries": filters.link_queries,
     "list_tables": table_pages.list_tables,
-    "prose": filters.prose,
+    "prose": filters.render_prose,
 }
 
 
-def _overviews(datasette: Any) -> dict[str, str]:
+def _overview_urls(datasette: Any) -> dict[str, str]:
     """The URL of the overview of each of our databases."""
-    return {name: addresses_in(datasette, item).home for name, item in databases.ours(datasette)}
+    return {name: page_urls(datasette, item).home for name, item in databases.list_ours(datasette)}
 
 
-def _ours(datasette: Any, database: str | None) -> str | None:
+def _our_database_name(datasette: Any, database: str | None) -> str | None:
     """The name of our database that a page is about. Error pages do not pass the name."""
-    if database is None and (request := current_cost()) is not None:
+    if database is None and (request := current_request()) is not None:
         database = request.database
     return database if database and databases.is_ours(datasette, database) else None
 
 
-def _static(datasette: Any, database: str | None, *names: str) -> list[str]:
-    if _ours(datasette, database) is None:
+def _static_urls(datasette: Any, database: str | None, *names: str) -> list[str]:
+    if _our_database_name(datasette, database) is None:
         return []
     # Datasette sees from the type of each URL that it already begins with `base_url`.
     return [datasette.urls.static_plugins(databases.PLUGIN, name) for name in names]
@@ -184,7 +195,7 @@ def _static(datasette: Any, database: str | None, *names: str) -> list[str]:
 @hookimpl
 def register_routes() -> list[tuple[str, Callable[..., Any]]]:
     """The URLs of our pages, and the functions that handle them."""
-    return [(pattern, permissions.protected(view)) for pattern, view in routes.ROUTES]
+    return [(pattern, permissions.with_permission_check(view)) for pattern, view in routes.ROUTES]
 
 
 @hookimpl
@@ -197,7 +208,7 @@ def actor_from_request(request: Any) -> None:
 @hookimpl
 def asgi_wrapper(datasette: Any) -> Callable[[Any], Any]:
     """Check and limit the requests for our databases."""
-    return middleware.guard(datasette)
+    return middleware.create_wrapper(datasette)
 
 
 @hookimpl(hookwrapper=True)
@@ -206,10 +217,10 @@ def handle_exception(datasette: Any, exception: BaseException) -> Generator[None
 
     Datasette calls no other hook for its error pages, so they would lack our navigation bar.
     """
-    middleware.blame(exception)
+    middleware.report_as_client_error(exception)
     outcome = yield
-    if own := middleware.error_page(datasette, exception):
-        outcome.force_result([own])
+    if response := middleware.error_page(datasette, exception):
+        outcome.force_result([response])
 
 
 @hookimpl
@@ -218,8 +229,8 @@ def menu_links(datasette: Any, actor: Any) -> Any:
 
     async def links() -> list[dict[str, str]]:
         return [
-            {"href": addresses_in(datasette, item).home, "label": f"{name}: would a broker start?"}
-            for name, item in databases.ours(datasette)
+            {"href": page_urls(datasette, item).home, "label": f"{name}: would a broker start?"}
+            for name, item in databases.list_ours(datasette)
             if await permissions.may_view(datasette, actor, name)
         ]
 
@@ -231,5 +242,5 @@ def database_actions(datasette: Any, database: str) -> Iterable[dict[str, str]]:
     """The link from Datasette's page about a database to our pages."""
     if not databases.is_ours(datasette, database):
         return []
-    own: Addresses = addresses_in(datasette, datasette.databases[database])
-    return [{"href": own.home, "label": "Would a broker start?"}]
+    urls: PageUrls = page_urls(datasette, datasette.databases[database])
+    return [{"href": urls.home, "label": "Would a broker start?"}]

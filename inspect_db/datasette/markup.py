@@ -1,4 +1,4 @@
-"""The tables and bars of our pages.
+"""The functions with which our Jinja templates draw HTML tables and small bars.
 
 The content security policy forbids inline styles, so a bar is a small SVG.
 """
@@ -20,7 +20,7 @@ Column = str | tuple[str, str]
 _CELL: Final = re.compile(r'<td(?: class="([^"]*)")?>(.*?)</td>', re.DOTALL)
 
 
-def table(
+def render_table(
     *columns: Column,
     caller: Callable[[], str],
     kind: str = "",
@@ -35,9 +35,9 @@ def table(
     titles = [column if isinstance(column, str) else column[0] for column in columns]
     labels = cycle((escape(title.lstrip("#")), title.startswith("#")) for title in titles)
 
-    def labelled(cell: re.Match[str]) -> str:
-        label, figure = next(labels)
-        kinds = " ".join(filter(None, (cell[1], "figure" if figure else None)))
+    def add_label(cell: re.Match[str]) -> str:
+        label, is_number = next(labels)
+        kinds = " ".join(filter(None, (cell[1], "figure" if is_number else None)))
         return f'<td class="{kinds}" data-label="{label}"><div>{cell[2].strip()}</div></td>'
 
     return Markup(
@@ -45,35 +45,39 @@ def table(
         "</div>"
     ).format(
         f"{kind} sortable" if changed else kind,
-        Markup("").join(_heading(column, sort, changed) for column in columns),
+        Markup("").join(_render_heading(column, sort, changed) for column in columns),
         # The block has escaped all text, so each <td> in it comes from the template.
-        Markup(_CELL.sub(labelled, str(caller()))),
+        Markup(_CELL.sub(add_label, str(caller()))),
     )
 
 
-def _heading(column: Column, sort: str, changed: Callable[..., str] | None) -> Markup:
+def _render_heading(column: Column, sort: str, changed: Callable[..., str] | None) -> Markup:
     title, order = (column, "") if isinstance(column, str) else column
     text = escape(title.lstrip("#"))
-    more = Markup(' class="figure"' if title.startswith("#") else "")
+    attributes = Markup(' class="figure"' if title.startswith("#") else "")
     if order and changed:
         if order.lstrip("-") == sort.lstrip("-"):
-            down = sort.startswith("-")
-            more += Markup(' aria-sort="{}"').format("descending" if down else "ascending")
-            order = sort[1:] if down else f"-{sort}"
+            descending = sort.startswith("-")
+            attributes += Markup(' aria-sort="{}"').format(
+                "descending" if descending else "ascending"
+            )
+            order = sort[1:] if descending else f"-{sort}"
         text = Markup('<a href="{}">{}</a>').format(changed(sort=order, page=None), text)
-    return Markup('<th scope="col"{}>{}</th>').format(more, text)
+    return Markup('<th scope="col"{}>{}</th>').format(attributes, text)
 
 
-def bar(value: Any, most: Any, kind: str = "") -> Markup:
-    """A bar whose length is the share that ``value`` has of ``most``."""
-    return stretch(0, value, 0, most, kind)
+def render_bar(value: Any, maximum: Any, kind: str = "") -> Markup:
+    """Draw a bar whose length is the ratio of ``value`` to ``maximum``."""
+    return render_range(0, value, 0, maximum, kind)
 
 
-def stretch(first: Any, end: Any, low: Any, high: Any, kind: str = "") -> Markup:
+def render_range(first: Any, end: Any, low: Any, high: Any, kind: str = "") -> Markup:
     """A bar from ``first`` to ``end`` on a scale from ``low`` to ``high``."""
     if not all(isinstance(value, int) for value in (first, end, low, high)):
         return Markup("")
-    start, stop = (min(max(100 * (at - low) / max(high - low, 1), 0), 100) for at in (first, end))
+    start, stop = (
+        min(max(100 * (bound - low) / max(high - low, 1), 0), 100) for bound in (first, end)
+    )
     width = max(stop - start, 1.5) if end > first else 0
     shape = f'<rect x="{min(start, 100 - width):.1f}%" width="{width:.1f}%" height="100%"/>'
     return Markup(f'<svg class="bar {escape(kind)}" aria-hidden="true">{shape}</svg>')
@@ -85,8 +89,8 @@ def largest(items: list[JsonObject], key: str) -> int:
 
 
 GLOBALS: Final[dict[str, Any]] = {
-    "table": table,
-    "bar": bar,
-    "stretch": stretch,
+    "table": render_table,
+    "bar": render_bar,
+    "stretch": render_range,
     "largest": largest,
 }

@@ -1,7 +1,10 @@
-"""The descriptions that Datasette shows: tables, columns, and named queries.
+"""Create Datasette's metadata: the descriptions of tables and columns, and our named queries.
 
 The descriptions come from the comments of the schema and from the headers of the queries. The pages
 in ``docs/`` are generated from the same texts.
+
+The plugin passes this metadata to Datasette. For a Datasette without the plugin, ``inspect-db
+metadata`` prints it as a file (:func:`build_metadata_file`).
 
 The ``units`` feature of Datasette is not used, because it evaluates arithmetic in filters, and
 ``9**9**9`` would block the server. Instead, :mod:`inspect_db.datasette.cells` adds the units.
@@ -23,15 +26,17 @@ import apsw
 
 from inspect_db.check.judgement import stored_headline
 from inspect_db.compat.unconverted import NEEDS_PACKAGE, runnable
-from inspect_db.datasette.urls import Addresses, query_name
+from inspect_db.datasette.urls import PageUrls, query_name
 from inspect_db.db.database import SCHEMA_VERSION, as_stored, reading
 from inspect_db.pages.table_list import MAIN_TABLES
 from inspect_db.schema import RECORD_VIEWS, hidden_tables, schema_objects
 from inspect_db.schema.coverage import Coverage, coverage_of
 from inspect_db.sql.catalogue import NamedQuery, Parameter, by_occasion, named_queries
 
-Address = Callable[[str], str]
-Given = Callable[[Parameter], str]
+#: Returns the URL of the table or query with a name.
+UrlFunction = Callable[[str], str]
+#: Returns the SQL expression that converts the form field of a parameter.
+ParameterSql = Callable[[Parameter], str]
 #: Default parameters for the pages of tables. Row counts and facets of records are turned off,
 #: because they would read every record.
 DEFAULTS: Final[dict[str, dict[str, str]]] = {
@@ -50,7 +55,8 @@ _KEYS: Final = {
     *("label_column", "hidden", "columns", "sortable_columns"),
 }
 
-#: Only the plugin gives the text of a filter the type of its column, and adds notes to an answer.
+#: Warnings for a Datasette without the plugin. Only the plugin converts the text of a filter to the
+#: type of its column, and adds notes to a result.
 _NO_NUMBERS: Final = (
     "<b>A filter on a number, such as partition = 3, can miss every row here,</b> because "
     "Datasette compares it as text. Use SQL, add <code>?_where=partition=3</code> to the address, "
@@ -63,9 +69,9 @@ _NO_NOTES: Final = (
 
 
 @cache
-def tables() -> dict[str, dict[str, Any]]:
+def describe_tables() -> dict[str, dict[str, Any]]:
     """The metadata of each table and view."""
-    found: dict[str, dict[str, Any]] = {}
+    entries: dict[str, dict[str, Any]] = {}
     for item in schema_objects().values():
         entry: dict[str, Any] = {
             "description": item.comment,
@@ -78,52 +84,54 @@ def tables() -> dict[str, dict[str, Any]]:
             entry["label_column"] = LABELS[item.name]
         if item.name in RECORD_VIEWS:
             entry["sortable_columns"] = []
-        found[item.name] = entry
-    return found | {name: {"hidden": True} for name in hidden_tables()}
+        entries[item.name] = entry
+    return entries | {name: {"hidden": True} for name in hidden_tables()}
 
 
-def of_database(addresses: Addresses, key: str | None, table: str | None) -> dict[str, Any]:
+def describe_database(urls: PageUrls, key: str | None, table: str | None) -> dict[str, Any]:
     """The metadata of a database."""
     if key is not None and key not in _KEYS:
         return {}
     if table is not None:
-        entry = tables().get(table)
+        entry = describe_tables().get(table)
         return {"tables": {table: entry}} if entry else {}
-    return {"description_html": description_in(addresses), "tables": tables()}
+    return {"description_html": describe_with_plugin(urls), "tables": describe_tables()}
 
 
-def description(first: str, query: Address, table: Address) -> str:
+def describe_without_plugin(
+    verdict_html: str, query_url: UrlFunction, table_url: UrlFunction
+) -> str:
     """The text at the top of Datasette's page about a database. It links to queries and tables.
 
-    ``first`` is HTML with the verdict.
+    ``verdict_html`` is HTML with the verdict.
     """
-    lines = [first]
-    for heading, found in by_occasion().items():
+    lines = [verdict_html]
+    for heading, group in by_occasion().items():
         links = (
-            f'<a href="{escape(query(query_name(item.name)))}">{escape(item.title)}</a>'
-            for item in found
+            f'<a href="{escape(query_url(query_name(item.name)))}">{escape(item.title)}</a>'
+            for item in group
             if not item.databases
         )
         lines.append(f"{heading}: {', '.join(links)}")
-    lines.append(_first_tables(table))
+    lines.append(_link_main_tables(table_url))
     return "".join(f"<p>{line}</p>" for line in lines)
 
 
-def description_in(addresses: Addresses) -> str:
+def describe_with_plugin(urls: PageUrls) -> str:
     """The text at the top of Datasette's page about a database, if our pages exist too."""
     return (
-        f'<p>The <a href="{escape(addresses.home)}">overview</a> says whether a broker would '
-        f'start, and the <a href="{escape(addresses.page("queries"))}">named queries</a> answer '
+        f'<p>The <a href="{escape(urls.home)}">overview</a> says whether a broker would '
+        f'start, and the <a href="{escape(urls.page("queries"))}">named queries</a> answer '
         "common questions.</p>"
     )
 
 
-def _first_tables(table: Address) -> str:
+def _link_main_tables(table: UrlFunction) -> str:
     links = (f'<a href="{escape(table(name))}">{name}</a>' for name in MAIN_TABLES)
     return f"Tables to begin with: {', '.join(links)}"
 
 
-def document(path: str) -> dict[str, Any]:
+def build_metadata_file(path: str) -> dict[str, Any]:
     """The metadata that Datasette needs for a database if the plugin is not installed.
 
     Raises :class:`Failure`.
@@ -133,8 +141,12 @@ def document(path: str) -> dict[str, Any]:
         (row,) = rows.execute("select records, payload_bytes, schema_version, verdict from build")
         records, payload_bytes, version, verdict = map(str, row)
         word, sentence = stored_headline(rows, verdict)
-        canned = queries(
-            records, int(payload_bytes), _plain, version=int(version), coverage=coverage_of(rows)
+        canned = canned_queries(
+            records,
+            int(payload_bytes),
+            _portable_parameter_sql,
+            version=int(version),
+            coverage=coverage_of(rows),
         )
         with as_stored(rows) as stored:
             for entry in canned.values():
@@ -142,20 +154,20 @@ def document(path: str) -> dict[str, Any]:
                 if stored is not rows:
                     _fit_to_older_schema(entry, stored)
     css = (resources.files("inspect_db.datasette") / "static" / "tables.css").read_text("utf-8")
-    described = {table: dict(entry) for table, entry in tables().items()}
+    described = {table: dict(entry) for table, entry in describe_tables().items()}
     for entry in described.values():
         if "description" in entry:
             text = escape(entry.pop("description"))
             entry["description_html"] = f"{text}<p>{_NO_NUMBERS}</p><style>{css}</style>"
 
-    def beside(item: str) -> str:
+    def relative_url(item: str) -> str:
         return f"{quote(os.fsencode(name))}/{item}"
 
     return {
         "databases": {
             name: {
-                "description_html": description(
-                    f"<b>{word}</b>: {escape(sentence)}", beside, beside
+                "description_html": describe_without_plugin(
+                    f"<b>{word}</b>: {escape(sentence)}", relative_url, relative_url
                 ),
                 "tables": described,
                 "queries": canned,
@@ -165,7 +177,10 @@ def document(path: str) -> dict[str, Any]:
 
 
 def _fit_to_older_schema(entry: dict[str, Any], stored: apsw.Connection) -> None:
-    """Without the plugin, Datasette reads the file itself and not its converted copy."""
+    """Adapt a query to a database with an older schema.
+
+    Without the plugin, Datasette reads the file itself, and not the copy in the current schema.
+    """
     sql, empty = runnable(stored, entry["sql"])
     entry["sql"] = sql or message_sql(NEEDS_PACKAGE)
     if empty:
@@ -178,10 +193,10 @@ def _fit_to_older_schema(entry: dict[str, Any], stored: apsw.Connection) -> None
 # -- named queries -----------------------------------------------------------------------------
 
 
-def queries(
+def canned_queries(
     records: str,
     payload_bytes: int,
-    given: Given | None = None,
+    parameter_sql: ParameterSql | None = None,
     *,
     version: int = SCHEMA_VERSION,
     more: Iterable[NamedQuery] = (),
@@ -189,25 +204,25 @@ def queries(
 ) -> dict[str, dict[str, Any]]:
     """Every named query as a canned query.
 
-    ``given`` returns the SQL for the value of a parameter. By default, this SQL uses the functions
-    of the plugin. ``records`` and ``payload_bytes`` are the options with which the database was
-    built. If the database lacks data that a query needs, the query returns only a message.
-    ``version`` is the schema with which it was built. ``more`` adds or replaces queries.
+    ``parameter_sql`` returns the SQL for the value of a parameter. By default, this SQL uses the
+    functions of the plugin. ``records`` and ``payload_bytes`` are the options with which the
+    database was built. If the database lacks data that a query needs, the query returns only a
+    message. ``version`` is the schema with which it was built. ``more`` adds or replaces queries.
     """
-    found = {}
+    entries = {}
     for query in (*named_queries().values(), *more):
         if query.databases:
             continue  # clients must not open other files
         missing = coverage.refusal(query.name) if coverage else None
         missing = missing or query.missing(records, payload_bytes, version)
-        found[query_name(query.name)] = {
-            "sql": form_sql(query, given) if missing is None else message_sql(missing),
+        entries[query_name(query.name)] = {
+            "sql": form_sql(query, parameter_sql) if missing is None else message_sql(missing),
             "title": query.title,
-            "description_html": _help(query),
+            "description_html": _query_help_html(query),
             "params": [item.name for item in query.parameters],
             "hide_sql": True,
         }
-    return found
+    return entries
 
 
 def message_sql(message: str) -> str:
@@ -216,31 +231,38 @@ def message_sql(message: str) -> str:
 
 
 @cache
-def occasions() -> dict[str, str]:
+def query_headings() -> dict[str, str]:
     """The heading of each canned query, in the order of the headings."""
-    return {query_name(it.name): head for head, found in by_occasion().items() for it in found}
+    return {
+        query_name(query.name): heading
+        for heading, group in by_occasion().items()
+        for query in group
+    }
 
 
 @lru_cache(maxsize=512)  # Datasette asks for all queries many times in one request
-def form_sql(query: NamedQuery, given: Given | None = None) -> str:
+def form_sql(query: NamedQuery, parameter_sql: ParameterSql | None = None) -> str:
     """The SQL of a query, adapted for use in a form.
 
     A form sends an empty string for each field that is left blank.
     """
     sql = query.sql
     for item in query.parameters:
-        sql = re.sub(rf"(?<![:\w]):{item.name}\b", (given or _given)(item), sql)
+        sql = re.sub(
+            rf"(?<![:\w]):{item.name}\b", (parameter_sql or _plugin_parameter_sql)(item), sql
+        )
     return sql
 
 
-def _given(item: Parameter) -> str:
+def _plugin_parameter_sql(item: Parameter) -> str:
+    """An SQL expression that converts a parameter with the functions of the plugin."""
     if item.kind == "integer":
         default = int(item.default) if item.default is not None else "null"
         return f"cursus_number(:{item.name}, {default})"
     return f"cursus_{item.kind}(:{item.name})"
 
 
-def _plain(item: Parameter) -> str:
+def _portable_parameter_sql(item: Parameter) -> str:
     """An SQL expression for the value of a parameter. It does not use the plugin's functions."""
     value = f"nullif(:{item.name}, '')"
     if item.kind == "integer":
@@ -252,20 +274,21 @@ def _plain(item: Parameter) -> str:
 
 
 @lru_cache(maxsize=512)
-def _help(query: NamedQuery) -> str:
+def _query_help_html(query: NamedQuery) -> str:
     advice = re.sub(r"`([^`]+)`", r"<code>\1</code>", escape(query.how_to_read))
     lines = [f"<p>{escape(query.question)}</p>", f"<p>{advice}</p>"]
     lines.append(f"<p>In a terminal: <code>inspect-db query DATABASE {query.name}</code></p>")
     if query.parameters:
         items = "".join(
-            f"<li><code>{escape(item.name)}</code>: {escape(item.help)}{_wanted(item)}</li>"
+            f"<li><code>{escape(item.name)}</code>: {escape(item.help)}"
+            f"{_describe_default(item)}</li>"
             for item in query.parameters
         )
         lines.append(f"<ul>{items}</ul>")
     return "".join(lines)
 
 
-def _wanted(item: Parameter) -> str:
+def _describe_default(item: Parameter) -> str:
     if item.required:
         return " It is required."
     return f" The default is {escape(item.default)}." if item.default is not None else ""

@@ -1,4 +1,4 @@
-"""Draw the offsets of a partition as SVG.
+"""Draw the segments, damage and committed offsets of a partition as SVG, for its page.
 
 The diagram is stretched to the width of the page, which would distort text. So it contains only
 shapes, and the page explains them. The style sheet sets the colour of each class of shapes.
@@ -21,12 +21,12 @@ from markupsafe import Markup
 from cursus.console.terminal import counted
 
 WIDTH: Final = 1000
-_ROW: Final = 22
+_ROW_HEIGHT: Final = 22
 _TOP: Final = 6
 #: Maximum number of rows. Further overlapping segments are drawn in the last row.
-_ROWS: Final = 6
+_MAX_ROWS: Final = 6
 #: Minimum width of a shape, so that it is visible.
-_THIN: Final = 2.0
+_MIN_WIDTH: Final = 2.0
 _HATCH: Final = Markup(
     '<defs><pattern id="hatch" width="6" height="6" patternUnits="userSpaceOnUse">'
     '<rect class="hatch" width="3" height="6"/></pattern></defs>'
@@ -63,8 +63,12 @@ class _Span:
     row: int = 0
 
 
-def partition(document: dict[str, Any], outline: dict[str, Any]) -> Markup:
-    """The diagram of a partition. It is empty if there are no segments."""
+def draw_partition(document: dict[str, Any], outline: dict[str, Any]) -> Markup:
+    """Draw the diagram of a partition. It is empty if there are no segments.
+
+    Both arguments come from :mod:`inspect_db.pages.topics`: the document of the partition, and the
+    data for its diagram.
+    """
     segments = outline["segments"]
     spans = list(_spans(segments))
     damage = [
@@ -83,18 +87,21 @@ def partition(document: dict[str, Any], outline: dict[str, Any]) -> Markup:
     ]
     if not spans or not marks:
         return Markup("")
-    places = [value for _, value in marks] + commits
-    places += [place for span in spans for place in (span.start, span.end)]
-    places += [place for _, first, last in damage for place in (first, last + 1)]
-    scale = _Scale(min(places), max(places))
-    bars, rows = _bars(spans, scale)
-    height = _TOP * 2 + rows * _ROW
+    offsets = [value for _, value in marks] + commits
+    offsets += [offset for span in spans for offset in (span.start, span.end)]
+    offsets += [offset for _, first, last in damage for offset in (first, last + 1)]
+    scale = _Scale(min(offsets), max(offsets))
+    bars, rows = _arrange_bars(spans, scale)
+    height = _TOP * 2 + rows * _ROW_HEIGHT
     shapes = [
-        *_overlaps(segments, scale, height),
-        *(_rect(bar) for bar in bars),
-        *_damage(damage, scale, height),
-        *(_line("mark commit", scale(at), height - _TOP, height) for at in dict.fromkeys(commits)),
-        *(_line(f"mark {name}", scale(value), 0, height) for name, value in marks),
+        *_draw_overlaps(segments, scale, height),
+        *(_draw_bar(bar) for bar in bars),
+        *_draw_damage(damage, scale, height),
+        *(
+            _draw_line("mark commit", scale(commit), height - _TOP, height)
+            for commit in dict.fromkeys(commits)
+        ),
+        *(_draw_line(f"mark {name}", scale(value), 0, height) for name, value in marks),
     ]
     title = Markup("<title>{}</title>").format(_title(document, len(segments)))
     return Markup(
@@ -139,72 +146,80 @@ def _kind(item: dict[str, Any]) -> str:
     return "compacted" if item["compacted"] else "plain"
 
 
-def _bars(spans: Iterable[_Span], scale: _Scale) -> tuple[list[_Bar], int]:
+def _arrange_bars(spans: Iterable[_Span], scale: _Scale) -> tuple[list[_Bar], int]:
     """Arrange the segments as bars in rows. Return the bars and the number of rows."""
     bars: list[_Bar] = []
-    rows: list[int] = []
+    row_ends: list[int] = []
     first_deleted: int | None = None
     for span in spans:
         if span.kind == "deleted" and first_deleted is None:
-            first_deleted = len(rows)
+            first_deleted = len(row_ends)
         base = first_deleted if span.kind == "deleted" and first_deleted is not None else span.row
-        row = next((at for at in range(base, len(rows)) if rows[at] <= span.start), len(rows))
-        row = min(row, max(_ROWS - 1, base))
-        if row == len(rows):
-            rows.append(span.end)
-        rows[row] = max(rows[row], span.end)
-        _add(bars, _Bar(span.kind, row, scale(span.start), scale(span.end)))
-    return bars, max(len(rows), 1)
+        row = next(
+            (index for index in range(base, len(row_ends)) if row_ends[index] <= span.start),
+            len(row_ends),
+        )
+        row = min(row, max(_MAX_ROWS - 1, base))
+        if row == len(row_ends):
+            row_ends.append(span.end)
+        row_ends[row] = max(row_ends[row], span.end)
+        _add_bar(bars, _Bar(span.kind, row, scale(span.start), scale(span.end)))
+    return bars, max(len(row_ends), 1)
 
 
-def _add(bars: list[_Bar], bar: _Bar) -> None:
+def _add_bar(bars: list[_Bar], bar: _Bar) -> None:
+    """Append a bar, or merge it into the previous one if both are too narrow to distinguish."""
     last = bars[-1] if bars else None
     if last is not None and (last.kind, last.row) == (bar.kind, bar.row):
-        narrow = bar.end - bar.start < 2 * _THIN and last.end - last.start < 4 * _THIN
-        if narrow and bar.start - last.end < _THIN / 4:
+        narrow = bar.end - bar.start < 2 * _MIN_WIDTH and last.end - last.start < 4 * _MIN_WIDTH
+        if narrow and bar.start - last.end < _MIN_WIDTH / 4:
             last.end = max(last.end, bar.end)
             return
     bars.append(bar)
 
 
-def _rect(bar: _Bar) -> Markup:
+def _draw_bar(bar: _Bar) -> Markup:
     # Leave a small gap between adjacent bars, so that the user can count them.
-    width = max(bar.end - bar.start - 1.2, _THIN)
+    width = max(bar.end - bar.start - 1.2, _MIN_WIDTH)
     return Markup('<rect class="segment {}" x="{:.2f}" y="{}" width="{:.2f}" height="{}"/>').format(
-        bar.kind, bar.start, _TOP + bar.row * _ROW + 2, width, _ROW - 4
+        bar.kind, bar.start, _TOP + bar.row * _ROW_HEIGHT + 2, width, _ROW_HEIGHT - 4
     )
 
 
 # -- missing, damaged and unreachable offsets -----------------------------------------------
 
 
-def _damage(damage: Iterable[tuple[str, int, int]], scale: _Scale, height: int) -> Iterator[Markup]:
+def _draw_damage(
+    damage: Iterable[tuple[str, int, int]], scale: _Scale, height: int
+) -> Iterator[Markup]:
     """Draw missing and damaged offsets over the full height, and unreachable records as bars."""
-    last: tuple[str, float] = "", -WIDTH
+    last_kind, last_stop = "", float(-WIDTH)
     for kind, first, end in damage:
         start, stop = scale(first), scale(end + 1)
-        if last[0] == kind and stop - last[1] < _THIN / 4:
+        if last_kind == kind and stop - last_stop < _MIN_WIDTH / 4:
             continue  # the previous shape would hide this one
-        last = kind, stop
-        top, tall = (_TOP + 2, _ROW - 4) if kind == "unreachable" else (0, height)
-        yield _box(kind, start, stop, top, tall)
+        last_kind, last_stop = kind, stop
+        top, tall = (_TOP + 2, _ROW_HEIGHT - 4) if kind == "unreachable" else (0, height)
+        yield _draw_box(kind, start, stop, top, tall)
 
 
-def _overlaps(segments: Iterable[dict[str, Any]], scale: _Scale, height: int) -> Iterator[Markup]:
+def _draw_overlaps(
+    segments: Iterable[dict[str, Any]], scale: _Scale, height: int
+) -> Iterator[Markup]:
     """Draw the offsets that are in two segments."""
     for item in segments:
         if item["seam"] == "overlap" and item["previous_last"] is not None:
             start, end = sorted((scale(item["previous_last"] + 1), scale(item["base_offset"])))
-            yield _box("overlap", start, end, 0, height)
+            yield _draw_box("overlap", start, end, 0, height)
 
 
-def _box(kind: str, start: float, end: float, top: int, height: int) -> Markup:
+def _draw_box(kind: str, start: float, end: float, top: int, height: int) -> Markup:
     return Markup('<rect class="{}" x="{:.2f}" y="{}" width="{:.2f}" height="{}"/>').format(
-        kind, start, top, max(end - start, _THIN), height
+        kind, start, top, max(end - start, _MIN_WIDTH), height
     )
 
 
-def _line(kind: str, at: float, top: int, bottom: int) -> Markup:
+def _draw_line(kind: str, x: float, top: int, bottom: int) -> Markup:
     return Markup('<line class="{}" x1="{:.2f}" x2="{:.2f}" y1="{}" y2="{}"/>').format(
-        kind, at, at, top, bottom
+        kind, x, x, top, bottom
     )

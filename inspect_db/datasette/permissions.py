@@ -1,11 +1,12 @@
-"""Hold everything that the plugin adds to Datasette's permissions.
+"""Apply Datasette's table permissions to the pages, queries and functions that the plugin adds.
 
 A page does not declare what it reads. SQLite reports each table and view while it compiles the
 statements, and :func:`require` checks them before the result leaves the connection
 (``EvidenceDatabase.execute_fn``). So a new page or query is covered without any code of its own.
 
-Datasette decides alone about its own pages: tables, views, SQL from clients and the queries of the
-metadata. Only what :func:`is_added` names, and the functions that read the evidence, need more.
+Datasette checks its own pages itself: tables, views, SQL from clients and the queries of the
+metadata. There, we check only the targets of :func:`is_added`, and the SQL functions that read the
+files of the log directory (the *evidence*).
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from typing import Any, Final
 from datasette import Forbidden
 from datasette.utils import tilde_decode
 
-from inspect_db.datasette.urls import QUERY
+from inspect_db.datasette.urls import QUERY_PREFIX
 from inspect_db.schema import hidden_tables, schema_objects, schema_scripts
 from inspect_db.sql.functions import FUNCTIONS
 
@@ -36,7 +37,7 @@ _TOTALS: Final = {"_group_totals": {"consumer_groups"}, "_topic_totals": {"topic
 
 @dataclass
 class Visit:
-    """A request. ``added`` is true if the plugin has added its target to Datasette."""
+    """The permission state of one request. ``added`` is true if the plugin has added its target."""
 
     added: bool = False
     request: Any = None
@@ -53,8 +54,8 @@ def current_visit() -> Visit | None:
 
 
 @contextmanager
-def visiting(visit: Visit | None) -> Iterator[None]:
-    """Read on behalf of ``visit``. With ``None``, the plugin reads for itself and unchecked."""
+def checking_as(visit: Visit | None) -> Iterator[None]:
+    """Check the reads in this block against the user of ``visit``. ``None`` turns the check off."""
     token = _visit.set(visit)
     try:
         yield
@@ -69,11 +70,11 @@ def note_read(
     if action == sqlite3.SQLITE_FUNCTION and (second or "").lower() in FUNCTIONS:
         reads.add(EVIDENCE)
     names = (first if action == sqlite3.SQLITE_READ else None, view)
-    reads.update(name.lower() for name in names if name and name.lower() in _needs())
+    reads.update(name.lower() for name in names if name and name.lower() in _required_tables())
 
 
 @cache
-def _sources() -> dict[str, set[str]]:
+def _view_sources() -> dict[str, set[str]]:
     """For each view, the names in its ``from`` and ``join`` clauses."""
     text = re.sub("--.*", "", "\n".join(script for _, script in schema_scripts()))
     views = re.findall(r"^create view (\w+)(.+?);", text, re.MULTILINE | re.DOTALL)
@@ -81,18 +82,18 @@ def _sources() -> dict[str, set[str]]:
 
 
 @cache
-def _needs() -> dict[str, set[str]]:
+def _required_tables() -> dict[str, set[str]]:
     """For everything that can be read, the tables that the user must be allowed to view.
 
-    Nobody can be expected to deny an internal table, so it is as private as the views of it.
-    Without such a view, it is as private as the evidence.
+    An administrator will not think of denying an internal table. So it needs permission for all
+    views that are based on it. If there is no such view, it needs permission for every table.
     """
     listed = schema_objects()
     needs = {name: {name} for name in (*listed, *hidden_tables())}
-    for view in listed.keys() & _sources().keys():
-        for source in _sources()[view] & set(hidden_tables()):
+    for view in listed.keys() & _view_sources().keys():
+        for source in _view_sources()[view] & set(hidden_tables()):
             needs[source].add(view)
-    for name in set(hidden_tables()) - _sources().keys():
+    for name in set(hidden_tables()) - _view_sources().keys():
         if needs[name] == {name}:
             needs[name] |= _TOTALS.get(name, listed.keys())
     needs[_STAGED].add("records")
@@ -100,36 +101,45 @@ def _needs() -> dict[str, set[str]]:
 
 
 def is_added(table: str) -> bool:
-    """Is this a named query, or a way around a denied table: unlisted, or with records?"""
+    """Does this table or query need our check in addition to that of Datasette?
+
+    That is true for our named queries, and for hidden tables and views of ``records``, through
+    which a user could read the data of a denied table.
+    """
     name = table.lower()
     return (
-        name.startswith(QUERY)
+        name.startswith(QUERY_PREFIX)
         or name in (*hidden_tables(), _STAGED)
-        or "records" in _sources().get(name, ())
+        or "records" in _view_sources().get(name, ())
     )
 
 
 async def require(datasette: Any, database: str, reads: Iterable[str]) -> None:
     """Raise ``Forbidden`` unless the current user may view everything in ``reads``."""
     visit = _visit.get()
-    tables = {table for name in reads for table in _needs()[name]}
+    tables = {table for name in reads for table in _required_tables()[name]}
     if visit is None or not tables:
         return
     actor = visit.request.actor if visit.request is not None else None
-    with visiting(None):  # Datasette reads the database to answer
+    with checking_as(None):  # Datasette reads the database for its decision
         if database not in visit.allowed:
-            visit.allowed[database] = await _surely_allowed(datasette, actor, database)
+            visit.allowed[database] = await _prefetch_allowed(datasette, actor, database)
         for table in sorted(tables - visit.allowed[database]):
             if not await may_view(datasette, actor, database, table):
                 raise Forbidden(f"This needs permission to view the table {table}")
             visit.allowed[database].add(table)
 
 
-async def _surely_allowed(datasette: Any, actor: Any, database: str) -> set[str]:
-    """Most of the tables that the user may view. Asking for each takes longer than a page."""
+async def _prefetch_allowed(datasette: Any, actor: Any, database: str) -> set[str]:
+    """Return tables that the user may view, with one check. The set may be incomplete.
+
+    Checking each table separately would take longer than the page itself.
+    """
     if hasattr(datasette, "allowed"):
-        found = await datasette.allowed_resources("view-table", actor, parent=database, limit=1000)
-        return {item.child for item in found.resources}
+        allowed = await datasette.allowed_resources(
+            "view-table", actor, parent=database, limit=1000
+        )
+        return {item.child for item in allowed.resources}
     from datasette.plugins import pm
 
     deciding = {hook.plugin_name for hook in pm.hook.permission_allowed.get_hookimpls()}
@@ -139,8 +149,8 @@ async def _surely_allowed(datasette: Any, actor: Any, database: str) -> set[str]
         return set()
     # In 0.65, a table without a rule of its own follows its database.
     described = datasette.metadata("tables", database=database) or {}
-    return _needs().keys() - {
-        name.lower() for name, it in described.items() if "allow" in (it or ())
+    return _required_tables().keys() - {
+        name.lower() for name, entry in described.items() if "allow" in (entry or ())
     }
 
 
@@ -166,7 +176,7 @@ async def may_view(
     return bool(await datasette.allowed(action=action, resource=resource, actor=actor))
 
 
-def protected(view: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+def with_permission_check(view: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
     """Wrap the handler of a route, so that everything that it reads is checked.
 
     The user must be allowed to view the database in the URL, or else the instance.
@@ -178,7 +188,7 @@ def protected(view: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[An
         database = next(names, None)
         if not await may_view(datasette, request.actor, database):
             raise Forbidden("view-database" if database else "view-instance")
-        with visiting(Visit(added=True, request=request)):
+        with checking_as(Visit(added=True, request=request)):
             return await view(datasette, request)
 
     return handle

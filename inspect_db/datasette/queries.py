@@ -1,7 +1,11 @@
-"""Give Datasette's statements the checks, parameters and notes of :mod:`inspect_db.sql`.
+"""Apply the checks, parameter conversion and notes of :mod:`inspect_db.sql` to Datasette's queries.
 
-Pages show the notes above the result. JSON has them in the key ``notes`` if its shape has room for
-it, and every download has them in the header ``Cursus-Note``.
+So a query gives the same result in the browser as with ``inspect-db query``.
+:mod:`inspect_db.datasette.connections` calls this module for each statement.
+
+A *note* warns that a result may be incomplete or misleading. Pages show the notes above the result.
+JSON has them in the key ``notes`` if it is an object with metadata, and every download has them in
+the header ``Cursus-Note``.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from typing import Any, Final
 from cursus.console.display import safe_text, strict_json
 from inspect_db.datasette import metadata
 from inspect_db.datasette.csv_files import Send
-from inspect_db.datasette.urls import QUERY
+from inspect_db.datasette.urls import QUERY_PREFIX
 from inspect_db.db.database import reading
 from inspect_db.schema import Rows
 from inspect_db.schema.coverage import coverage_of, statement_refusal
@@ -26,29 +30,30 @@ from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries,
 from inspect_db.sql.parameters import Adapted, prepared
 from inspect_db.values import SqlValue
 
-_CUT: Final = "only the first {:,} rows are included. `inspect-db query` prints all rows."
+_TRUNCATED: Final = "only the first {:,} rows are included. `inspect-db query` prints all rows."
 #: A search uses this share of the time limit. It needs the rest to end its last step, and to sort.
 _SEARCHING: Final = 0.7
 
 
 @dataclass
 class Remarks:
-    """What a response says besides its rows.
+    """The notes of a response, and the facts from which further notes are derived.
 
-    ``named`` is true for a named query, and ``lack`` is why the database cannot answer it.
-    ``cut`` is the number of rows in a download that lacks the remaining rows. ``asked`` is the
-    named query that has run, with its parameters as typed, and ``values`` has their stored forms.
+    ``named`` is true for a named query, and ``missing_data`` says why the database cannot run it.
+    ``truncated_at`` is the number of rows in an incomplete download. ``executed`` is the named
+    query that has run, with its parameters as the user entered them. ``values`` has their stored
+    forms.
     """
 
     notes: list[str] = field(default_factory=list)
     named: bool = False
-    lack: str | None = None
-    cut: int | None = None
-    asked: tuple[NamedQuery, dict[str, str]] | None = None
+    missing_data: str | None = None
+    truncated_at: int | None = None
+    executed: tuple[NamedQuery, dict[str, str]] | None = None
     values: Mapping[str, SqlValue] = field(default_factory=dict)
 
 
-def named(
+def prepare_named(
     rows: Rows,
     table: str,
     sql: str,
@@ -56,45 +61,57 @@ def named(
     remarks: Remarks,
     *,
     export: bool,
-    most: int | None,
+    max_rows: int | None,
     seconds: float,
     evidence: bool,
 ) -> tuple[Adapted, Mapping[str, Any]] | search.Found | None:
-    """The statement and values for a named query, or ``None`` if ``sql`` is something else.
+    """Return the statement and values for a named query, or ``None`` if ``sql`` is something else.
 
-    For a search, the result is the answer itself, with at ``most`` so many rows, in less than
-    ``seconds``. It reads the files only if the user may view the ``evidence``.
-    Raises :class:`QueryError`.
+    A search is run at once, and its result is returned instead. It has at most ``max_rows`` rows,
+    takes less than ``seconds``, and reads the log directory only if ``evidence`` is true. Raises
+    :class:`QueryError`.
     """
-    name = table.removeprefix(QUERY)
-    forms = [it for it in (named_queries().get(name), deprecated_queries().get(name)) if it]
-    if not table.startswith(QUERY) or not forms:
+    name = table.removeprefix(QUERY_PREFIX)
+    variants = [
+        variant
+        for variant in (named_queries().get(name), deprecated_queries().get(name))
+        if variant
+    ]
+    if not table.startswith(QUERY_PREFIX) or not variants:
         return None
     reader = functions.reader_of(rows) if evidence else None
-    if (lack := checks.lack(rows, forms[0])) and sql == metadata.message_sql(lack):
-        if checks.lack(rows, search.with_evidence(forms[0], reader)):
-            remarks.named, remarks.lack = True, lack
+    if (problem := checks.lack(rows, variants[0])) and sql == metadata.message_sql(problem):
+        if checks.lack(rows, search.with_evidence(variants[0], reader)):
+            remarks.named, remarks.missing_data = True, problem
             return Adapted(sql, {}), {}
-        sql = metadata.form_sql(forms[0])
+        sql = metadata.form_sql(variants[0])
     # The configuration of Datasette can give the same name to another query.
-    query = next((it for it in forms if sql == metadata.form_sql(it)), None)
+    query = next((variant for variant in variants if sql == metadata.form_sql(variant)), None)
     if query is None:
         return None
     remarks.named = True
-    given = _given(forms, form, remarks)
-    blank = [item.name for item in query.parameters if item.required and item.name not in given]
-    if blank and not export:  # the reader has only opened the form
+    parameters = _filled_fields(variants, form, remarks)
+    blank = [
+        item.name for item in query.parameters if item.required and item.name not in parameters
+    ]
+    if blank and not export:  # the user has only opened the form
         remarks.notes.append(f"enter {' and '.join(blank)} to get an answer.")
         return Adapted(f"select * from ({query.sql}\n) limit 0", {}), _nulls(query)
-    remarks.asked = query, given
-    if search.is_search(query, given):
-        found = search.answer(
-            rows, reader, query, given, most=most, seconds=seconds * _SEARCHING, escaped=True
+    remarks.executed = query, parameters
+    if search.is_search(query, parameters):
+        result = search.answer(
+            rows,
+            reader,
+            query,
+            parameters,
+            most=max_rows,
+            seconds=seconds * _SEARCHING,
+            escaped=True,
         )
-        remarks.notes += found.notes
-        return found
-    query, values, said = checks.checked(rows, query, given, escaped=True)
-    remarks.notes += [*said, *notes.on_query(rows, query, values)]
+        remarks.notes += result.notes
+        return result
+    query, values, check_notes = checks.checked(rows, query, parameters, escaped=True)
+    remarks.notes += [*check_notes, *notes.on_query(rows, query, values)]
     remarks.values = values
     return Adapted(query.sql, {}), values
 
@@ -102,23 +119,28 @@ def named(
 def further_notes(
     sql: str, remarks: Remarks, seconds: float, evidence: bool
 ) -> list[Callable[[Rows], tuple[str, ...]]]:
-    """The functions for notes that need other tables than the answer. Each can be forbidden."""
+    """Return the functions that compute notes from other tables than the result has read.
+
+    The caller runs each one separately, because the user may lack permission for some of them.
+    """
     if not remarks.named:
-        return [partial(_on_sql, note, sql) for note in (notes.on_statement, notes.on_committed)]
-    if remarks.asked is None:
+        return [
+            partial(_find_sql_notes, note, sql) for note in (notes.on_statement, notes.on_committed)
+        ]
+    if remarks.executed is None:
         return []
-    query, given = remarks.asked
+    query, parameters = remarks.executed
     return [
-        partial(_on_journal, query, given, seconds, evidence),
+        partial(_find_journal_notes, query, parameters, seconds, evidence),
         *(
-            partial(search.on_logs, note=note, query=query, given=given, escaped=True)
+            partial(search.on_logs, note=note, query=query, given=parameters, escaped=True)
             for note in search.ON_LOGS
         ),
-        *(partial(_on_cuts, check, query, remarks) for check in limit_notes.CHECKS),
+        *(partial(_run_limit_check, check, query, remarks) for check in limit_notes.CHECKS),
     ]
 
 
-def _on_cuts(
+def _run_limit_check(
     check: limit_notes.Check, query: NamedQuery, remarks: Remarks, rows: Rows
 ) -> tuple[str, ...]:
     try:
@@ -129,14 +151,14 @@ def _on_cuts(
         return (notes.Cut("there was no time to check whether the answer is complete."),)
 
 
-def _on_journal(
-    query: NamedQuery, given: Mapping[str, str], seconds: float, evidence: bool, rows: Rows
+def _find_journal_notes(
+    query: NamedQuery, parameters: Mapping[str, str], seconds: float, evidence: bool, rows: Rows
 ) -> tuple[str, ...]:
-    """The notes on what the journal has besides the answer of a named query."""
+    """Return notes about matching records that are only in the transaction journal."""
     reader = functions.reader_of(rows) if evidence else None
     try:
         return search.on_journal(
-            rows, reader, query, given, seconds=seconds * _SEARCHING, escaped=True
+            rows, reader, query, parameters, seconds=seconds * _SEARCHING, escaped=True
         )
     except sqlite3.OperationalError as error:
         if error.args != ("interrupted",):
@@ -148,34 +170,37 @@ def _nulls(query: NamedQuery) -> dict[str, int | None]:
     return {item.name: 0 if item.kind == "integer" else None for item in query.parameters}
 
 
-def _given(forms: list[NamedQuery], form: Mapping[str, str], remarks: Remarks) -> dict[str, str]:
-    """The fields that the reader has filled in.
+def _filled_fields(
+    variants: list[NamedQuery], form: Mapping[str, str], remarks: Remarks
+) -> dict[str, str]:
+    """Return the fields of the form that the user has filled in.
 
     A URL can have parameters for other purposes, so only those that look misspelt cause an error.
     """
-    known = {item.name for query in forms for item in query.parameters}
-    given = {}
+    known = {item.name for query in variants for item in query.parameters}
+    parameters = {}
     for key, text in form.items():
         if key.startswith("_") or not text:
             continue
         if key in known or get_close_matches(key[:80].lower(), known):
-            given[key] = text
+            parameters[key] = text
         else:
-            remarks.notes.append(f"query {forms[0].name} has no parameter {key[:80]!r}")
-    return given
+            remarks.notes.append(f"query {variants[0].name} has no parameter {key[:80]!r}")
+    return parameters
 
 
-def statement(rows: Rows, sql: str, values: Any, *, typed: bool) -> tuple[Adapted, Any]:
-    """Any other statement and its values."""
+def prepare_statement(rows: Rows, sql: str, values: Any, *, typed: bool) -> tuple[Adapted, Any]:
+    """Prepare a statement that is not a named query, and convert its values."""
     if isinstance(values, Mapping) and (values or typed):
         adapted, values = prepared(rows, sql, dict(values.items()), typed=typed)
-        said = dict.fromkeys((*adapted.notes, *notes.on_escapes(sql, values)))
-        return replace(adapted, notes=tuple(said)), values
+        unique_notes = dict.fromkeys((*adapted.notes, *notes.on_escapes(sql, values)))
+        return replace(adapted, notes=tuple(unique_notes)), values
     return Adapted(sql, {}), {} if values is None else values
 
 
 def require_known(rows: Rows, path: str, sql: str) -> None:
-    """Raise :class:`QueryError` if a statement names a column for which there was no evidence.
+    """Raise :class:`QueryError` if a statement uses a column that a partial database has no data
+    for.
 
     The statement must have passed the authorizer, because it is compiled again without one.
     """
@@ -185,7 +210,9 @@ def require_known(rows: Rows, path: str, sql: str) -> None:
                 raise QueryError(refusal)
 
 
-def _on_sql(note: Callable[[Rows, str], tuple[str, ...]], sql: str, rows: Rows) -> tuple[str, ...]:
+def _find_sql_notes(
+    note: Callable[[Rows, str], tuple[str, ...]], sql: str, rows: Rows
+) -> tuple[str, ...]:
     return note(rows, sql) if _is_ours(rows) else ()
 
 
@@ -197,37 +224,41 @@ def _is_ours(rows: Rows) -> bool:
     return True
 
 
-def remarking(send: Send, remarks: Remarks, *, in_body: bool, csv: bool) -> Send:
+def add_notes_to_download(send: Send, remarks: Remarks, *, in_body: bool, csv: bool) -> Send:
     """Wrap the ASGI function ``send``, so that it adds the remarks to a download."""
 
-    async def sent(message: Any) -> None:
+    async def send_with_notes(message: Any) -> None:
         nonlocal in_body
         if message["type"] == "http.response.start":
-            in_body = in_body and message["status"] == 200 and bool(remarks.notes or remarks.lack)
-            kept = [it for it in message["headers"] if not in_body or it[0] != b"content-length"]
+            in_body = (
+                in_body and message["status"] == 200 and bool(remarks.notes or remarks.missing_data)
+            )
+            headers = [
+                item for item in message["headers"] if not in_body or item[0] != b"content-length"
+            ]
             texts = [safe_text(text, 1000) for text in remarks.notes[:8]]
-            if remarks.cut is not None:
-                texts.append(_CUT.format(remarks.cut))
-            if csv and (file := _incomplete_file(remarks)):
+            if remarks.truncated_at is not None:
+                texts.append(_TRUNCATED.format(remarks.truncated_at))
+            if csv and (file := _incomplete_file_name(remarks)):
                 # People see no headers, and another line would break the programs that read CSV.
                 name = f'attachment; filename="{file}"'.encode()
-                kept = [it for it in kept if it[0].lower() != b"content-disposition"]
-                kept.append((b"content-disposition", name))
-            added = [(b"cursus-note", it.encode("ascii", "backslashreplace")) for it in texts]
-            message = {**message, "headers": [*kept, *added]}
+                headers = [item for item in headers if item[0].lower() != b"content-disposition"]
+                headers.append((b"content-disposition", name))
+            added = [(b"cursus-note", item.encode("ascii", "backslashreplace")) for item in texts]
+            message = {**message, "headers": [*headers, *added]}
         elif in_body and not message.get("more_body"):
             message = {**message, "body": _with_remarks(message["body"], remarks)}
         await send(message)
 
-    return sent
+    return send_with_notes
 
 
-def _incomplete_file(remarks: Remarks) -> str | None:
+def _incomplete_file_name(remarks: Remarks) -> str | None:
     """The name of a CSV file that lacks rows."""
-    if remarks.cut is not None:
-        return f"incomplete-first-{remarks.cut}-rows.csv"
-    if remarks.asked and any(isinstance(note, notes.Cut) for note in remarks.notes):
-        return f"incomplete-{remarks.asked[0].name}.csv"
+    if remarks.truncated_at is not None:
+        return f"incomplete-first-{remarks.truncated_at}-rows.csv"
+    if remarks.executed and any(isinstance(note, notes.Cut) for note in remarks.notes):
+        return f"incomplete-{remarks.executed[0].name}.csv"
     return None
 
 
@@ -238,6 +269,10 @@ def _with_remarks(body: bytes, remarks: Remarks) -> bytes:
         return body
     if not isinstance(document, dict):
         return body
-    # Released programs get the message of a lack as the only row, with the status 200.
-    lack = {"ok": False, "error": remarks.lack} if remarks.lack else {"notes": remarks.notes}
-    return strict_json(document | lack).encode()
+    # For compatibility, a message about missing data is also the only row, and the status is 200.
+    extra = (
+        {"ok": False, "error": remarks.missing_data}
+        if remarks.missing_data
+        else {"notes": remarks.notes}
+    )
+    return strict_json(document | extra).encode()

@@ -29,8 +29,8 @@ from cursus import __version__
 from cursus.console.display import safe_text, strict_json
 from inspect_db.datasette import databases, markup, permissions
 from inspect_db.datasette.connections import EvidenceDatabase
-from inspect_db.datasette.filters import FILTERS, finalize, short
-from inspect_db.datasette.urls import Addresses, addresses_in, decode, typed_name
+from inspect_db.datasette.filters import FILTERS, finalize, truncate
+from inspect_db.datasette.urls import PageUrls, decode, page_urls, typed_name
 from inspect_db.db.record_reader import EvidenceReader, Rows
 from inspect_db.pages import JsonObject, is_manifest_missing, partial_note
 from inspect_db.pages.legacy_keys import add_old_keys
@@ -52,24 +52,24 @@ _STYLES: Final = ("theme.css", "cursus.css")
 _LOG: Final = logging.getLogger("inspect_db.datasette.answers")
 
 
-class Absent(Exception):
+class PageNotFound(Exception):
     """The page does not exist. The message says why.
 
-    ``offers`` has the name and URL of each page that the reader may have meant.
+    ``suggestions`` has the name and URL of each page that the user may have meant.
     """
 
     def __init__(
-        self, message: str, status: int = 404, offers: Iterable[tuple[str, str]] = ()
+        self, message: str, status: int = 404, suggestions: Iterable[tuple[str, str]] = ()
     ) -> None:
         super().__init__(message)
         self.status = status
-        self.offers = list(offers)
+        self.suggestions = list(suggestions)
 
 
 @cache
 def environment() -> Environment:
-    """The environment of our templates. :func:`show.finalize` escapes every text."""
-    found = Environment(
+    """The environment of our templates. ``finalize`` escapes every text."""
+    jinja = Environment(
         loader=PackageLoader("inspect_db.datasette", "templates/cursus"),
         autoescape=True,
         finalize=finalize,
@@ -77,9 +77,9 @@ def environment() -> Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    found.filters.update(FILTERS)
-    found.globals.update(markup.GLOBALS)
-    return found
+    jinja.filters.update(FILTERS)
+    jinja.globals.update(markup.GLOBALS)
+    return jinja
 
 
 class Page:
@@ -93,34 +93,34 @@ class Page:
     ) -> None:
         self.reader = reader
         self.query = dict(parse_qsl(request.query_string, errors="surrogateescape"))
-        self.addresses = addresses_in(datasette, database)
+        self.urls = page_urls(datasette, database)
         self.datasette = datasette
         self.database = database
         self.rows = rows
-        self.given: dict[str, str] = request.url_vars
+        self.url_vars: dict[str, str] = request.url_vars
         self.request_path = "/-/cursus" + str(request.path).partition("/-/cursus")[2]
-        self.json = bool(self.given.get("json"))
+        self.json = bool(self.url_vars.get("json"))
 
     def name(self, kind: str, part: str) -> Any:
         """Decode a name in the URL to its stored form."""
-        found = decode(self.rows, kind, self.given[part])
-        if found is None:
-            raise Absent(f"no {kind} of this name is in the database")
-        return found
+        name = decode(self.rows, kind, self.url_vars[part])
+        if name is None:
+            raise PageNotFound(f"no {kind} of this name is in the database")
+        return name
 
     def number(self, part: str) -> int:
         """Parse a number in the URL."""
-        text = self.given[part]
+        text = self.url_vars[part]
         if len(text) > DIGITS or int(text) >= 1 << 64:
-            raise Absent("no number in the database is that large")
+            raise PageNotFound("no number in the database is that large")
         return int(text)
 
-    def asked_name(self, parameter: str) -> SqlName | None:
-        """A name that the reader has typed into a form, or ``None`` for an empty field."""
+    def name_parameter(self, parameter: str) -> SqlName | None:
+        """A name that the user has typed into a form, or ``None`` for an empty field."""
         text = self.query.get(parameter)
         return typed_name(text) if text else None
 
-    def asked_number(self, parameter: str) -> int | None:
+    def number_parameter(self, parameter: str) -> int | None:
         """A number in the query string. It can have separators, as our pages print them."""
         text = self.query.get(parameter, "").replace(",", "").strip()
         if not text:
@@ -130,64 +130,67 @@ class Page:
         return int(text)
 
     @property
-    def choice(self) -> ListOptions:
-        """How the reader wants a list to be filtered and sorted, and which page of it."""
+    def list_options(self) -> ListOptions:
+        """How the user wants a list to be filtered and sorted, and which page of it."""
         get = self.query.get
-        page = self.asked_number("page") or 1
-        return ListOptions(self.asked_name("q") or "", get("only", ""), get("sort", ""), page)
+        page = self.number_parameter("page") or 1
+        return ListOptions(self.name_parameter("q") or "", get("only", ""), get("sort", ""), page)
 
-    def unknown(self, kind: str, wanted: SqlName, address: Callable[[str], str]) -> Absent:
-        """The error for a name that the database does not have. It offers similar names."""
-        return Absent(
-            f'the database has no {kind} "{short(from_name(wanted), 80)}"',
-            offers=(
-                (found, address(found)) for found in find_similar_names(self.rows, kind, wanted)
+    def unknown_name_error(
+        self, kind: str, unknown_name: SqlName, url_of: Callable[[str], str]
+    ) -> PageNotFound:
+        """Create the error for a name that the database does not have, with similar names."""
+        return PageNotFound(
+            f'the database has no {kind} "{truncate(from_name(unknown_name), 80)}"',
+            suggestions=(
+                (found, url_of(found))
+                for found in find_similar_names(self.rows, kind, unknown_name)
             ),
         )
 
-    def changed(self, **values: object) -> str:
+    def url_with(self, **values: object) -> str:
         """The URL of this page with other parameters. ``None`` removes a parameter."""
         query = {key: value for key, value in (self.query | values).items() if value is not None}
         path = str(self.datasette.urls.path(self.request_path))
         return f"{path}?{urlencode(query, errors='surrogateescape')}" if query else path
 
-    def answer(
+    def respond(
         self, template: str, document: JsonObject | None, status: int = 200, **more: Any
     ) -> Any:
         """Return the document as an HTML page or as JSON."""
         if document is None:
-            raise Absent("nothing in the database has this URL")
+            raise PageNotFound("nothing in the database has this URL")
         document |= partial_note(self.rows)
         if self.json:
             add_old_keys(self.rows, template.removesuffix(".html"), document)
-            return json_answer(document, status)
-        return html_answer(
+            return json_response(document, status)
+        return html_response(
             self.datasette,
             template,
             status,
-            at=self.addresses,
+            at=self.urls,
             doc=document,
-            twin=self._twin(),
-            changed=self.changed,
+            twin=self._json_url(),
+            changed=self.url_with,
             asked=self.query,
             lacks_manifest=cache(lambda: is_manifest_missing(self.rows)),
             **more,
         )
 
-    def _twin(self) -> str:
+    def _json_url(self) -> str:
         """The URL of the JSON version of this page."""
         path = str(self.datasette.urls.path(self.request_path))
-        # Not by the whole path: a name with a dot can be typed with or without its encoding.
+        # Omit the database: a dot in its name can be in the URL with or without encoding.
         page = self.request_path.removeprefix("/-/cursus/").partition("/")[2].rstrip("/")
         # `inventory.json` is the report of `cursus-storage`.
         other = {"": "/overview", "inventory": "/inventory/page"}
         if page in other:
-            path = self.addresses.home + other[page]
-        _, mark, query = self.changed().partition("?")
+            path = self.urls.home + other[page]
+        _, mark, query = self.url_with().partition("?")
         return f"{path}.json{mark}{query}"
 
 
-def html_answer(datasette: Any, template: str, status: int = 200, **values: Any) -> Any:
+def html_response(datasette: Any, template: str, status: int = 200, **values: Any) -> Any:
     """Create an HTML response."""
     urls = datasette.urls
     text = (
@@ -204,9 +207,9 @@ def html_answer(datasette: Any, template: str, status: int = 200, **values: Any)
     return Response.html(text, status=status, headers=dict(HEADERS))
 
 
-def json_answer(document: Any, status: int = 200) -> Any:
+def json_response(document: Any, status: int = 200) -> Any:
     """Create a JSON response. In names, bytes that are not valid UTF-8 become lone surrogates."""
-    return json_text(f"{_indented(document)}\n", status)
+    return json_text_response(f"{_indented(document)}\n", status)
 
 
 def _indented(document: Any) -> str:
@@ -218,7 +221,7 @@ def _indented(document: Any) -> str:
         return strict_json(document, indent=2)
 
 
-def json_text(text: str, status: int = 200) -> Any:
+def json_text_response(text: str, status: int = 200) -> Any:
     """Create a response with text that is JSON already."""
     return Response(
         text, status=status, headers=dict(HEADERS), content_type="application/json; charset=utf-8"
@@ -229,7 +232,7 @@ def json_text(text: str, status: int = 200) -> Any:
 
 View = Callable[[Page], Any]
 #: What a view or its template raises for rows that are missing or have the wrong type.
-_IMPOSSIBLE: Final = (
+_BAD_DATA_ERRORS: Final = (
     ArithmeticError,
     AttributeError,
     LookupError,
@@ -239,7 +242,7 @@ _IMPOSSIBLE: Final = (
 )
 
 
-def on_database(
+def create_handler(
     view: View, *, evidence: bool = False, optional: Sequence[str] = ()
 ) -> Callable[..., Any]:
     """Create the request handler for a view of one database.
@@ -250,9 +253,9 @@ def on_database(
     """
 
     async def handle(datasette: Any, request: Any) -> Any:
-        at, shows_optional = None, False
+        urls, shows_optional = None, False
 
-        def show(connection: Rows) -> Any:
+        def run_view(connection: Rows) -> Any:
             reader = databases.reader_of(datasette, database.name) if evidence else None
             with nullcontext() if reader is None else closing(reader):
                 page = Page(datasette, database, request, connection, reader)
@@ -260,7 +263,7 @@ def on_database(
                 return view(page)
 
         try:
-            database = _database(datasette, tilde_decode(request.url_vars["database"]))
+            database = _find_database(datasette, tilde_decode(request.url_vars["database"]))
             unchecked = not isinstance(database, EvidenceDatabase)
             if unchecked or (evidence and databases.evidence_of(datasette, database.name)):
                 await permissions.require(datasette, database.name, [permissions.EVIDENCE])
@@ -268,19 +271,21 @@ def on_database(
                 with suppress(Forbidden):
                     await permissions.require(datasette, database.name, optional)
                     shows_optional = True
-            at = addresses_in(datasette, database)
-            return await database.execute_fn(show)
-        except Absent as absent:
-            return refusal(datasette, request.path, str(absent), absent.status, at, absent.offers)
+            urls = page_urls(datasette, database)
+            return await database.execute_fn(run_view)
+        except PageNotFound as absent:
+            return error_response(
+                datasette, request.path, str(absent), absent.status, urls, absent.suggestions
+            )
         except ParameterError as error:
-            return refusal(datasette, request.path, str(error), 400, at)
+            return error_response(datasette, request.path, str(error), 400, urls)
         except sqlite3.Error as error:
-            if lacked := lacking(error):
-                return refusal(datasette, request.path, lacked, 404, at)
+            if missing_data := lacking(error):
+                return error_response(datasette, request.path, missing_data, 404, urls)
             late = str(error) == "interrupted"
             message = "this took too long and was ended" if late else f"SQLite says: {error}"
-            return refusal(datasette, request.path, message, 503, at)
-        except _IMPOSSIBLE:
+            return error_response(datasette, request.path, message, 503, urls)
+        except _BAD_DATA_ERRORS:
             # Either another program has changed the database, or this is a bug of ours.
             _LOG.exception("%s cannot be shown", safe_text(request.path, 200))
             message = (
@@ -288,39 +293,45 @@ def on_database(
                 "database again. If the error remains, it is a bug, and the server's log has the "
                 "details"
             )
-            return refusal(datasette, request.path, message, 500, at)
+            return error_response(datasette, request.path, message, 500, urls)
 
     return handle
 
 
-def _database(datasette: Any, route: str) -> Any:
+def _find_database(datasette: Any, route: str) -> Any:
     try:
         database = datasette.get_database(route=route)
     except KeyError:
-        raise Absent("there is no database of this name") from None
+        raise PageNotFound("there is no database of this name") from None
     version = databases.database_version(database.path)
     if version is None:
-        raise Absent("this database is not a database made by `inspect-db build`")
+        raise PageNotFound("this database is not a database made by `inspect-db build`")
     if not databases.is_ours(datasette, database.name):
-        raise Absent(
+        raise PageNotFound(
             f"this database has schema version {version}, which this release does not read; "
             "build it again: inspect-db build LOG_DIR -o DATABASE"
         )
     return database
 
 
-def refusal(
+def error_response(
     datasette: Any,
     path: str,
     message: str,
     status: int,
-    at: Addresses | None = None,
-    offers: Iterable[tuple[str, str]] = (),
+    urls: PageUrls | None = None,
+    suggestions: Iterable[tuple[str, str]] = (),
 ) -> Any:
     """Create a response that explains why the page cannot be shown."""
     if path.endswith(".json"):
-        similar = {"nearest": [name for name, _ in offers]} if offers else {}
-        return json_answer({"ok": False, "error": message, **similar}, status)
-    return html_answer(
-        datasette, "absent.html", status, at=at, message=message, status_code=status, offers=offers
+        similar = {"nearest": [name for name, _ in suggestions]} if suggestions else {}
+        return json_response({"ok": False, "error": message, **similar}, status)
+    return html_response(
+        datasette,
+        "absent.html",
+        status,
+        at=urls,
+        message=message,
+        status_code=status,
+        offers=suggestions,
     )

@@ -1,4 +1,8 @@
-"""Serve a database read-only with Datasette."""
+"""Set up Datasette for ``inspect-db serve``: the database, the application and the socket.
+
+The *evidence* is the log directory or archive from which the pages read payloads. Datasette is an
+optional dependency, so the functions import it only when they need it.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ from inspect_db.failure import Failure
 #: Datasette's default is one second, which is too short for queries that read all records.
 TIME_LIMIT_MS: Final = 5000
 #: Maximum memory in bytes that SQLite may use for all queries together.
-MEMORY: Final = 128 << 20
+MAX_SQLITE_MEMORY: Final = 128 << 20
 #: Environment variable with the path of the log directory from which records are read.
 EVIDENCE: Final = "CURSUS_EVIDENCE"
 
@@ -37,25 +41,28 @@ def check(database: str, evidence: str | None) -> None:
         open_directory(sources.kept(evidence).files(), walk=False).close()
 
 
-def has_records(named: Sequence[str]) -> bool:
-    """Is this one source from which records can be read? Raises :class:`Failure`."""
-    return len(named) == 1 and sources.kept(named[0]).kind in {"directory", "topic"}
+def has_records(paths: Sequence[str]) -> bool:
+    """Is this a single source whose records can be read? Raises :class:`Failure`."""
+    return len(paths) == 1 and sources.kept(paths[0]).kind in {"directory", "topic"}
 
 
 @contextmanager
-def database_of(named: Sequence[str], evidence: str | None) -> Iterator[str]:
-    """The path of the named database, or of a temporary one. Raises :class:`Failure`."""
+def database_of(paths: Sequence[str], evidence: str | None) -> Iterator[str]:
+    """Yield the path of the database to serve. Raises :class:`Failure`.
+
+    If ``paths`` is not a database, a temporary one is built, and deleted when the block ends.
+    """
     with ExitStack() as until_end:
         with ExitStack() as until_built:
-            if list(named) == [evidence]:
-                source = sources.kept(named[0])  # unpack an archive only once
+            if list(paths) == [evidence]:
+                source = sources.kept(paths[0])  # unpack an archive only once
             else:
-                source = until_built.enter_context(sources.opened(named))
-            path = named[0] if source.kind == "database" else _built(source, until_end)
+                source = until_built.enter_context(sources.opened(paths))
+            path = paths[0] if source.kind == "database" else _build_temporary(source, until_end)
         yield path
 
 
-def _built(source: sources.Source, stack: ExitStack) -> str:
+def _build_temporary(source: sources.Source, stack: ExitStack) -> str:
     from inspect_db.load import BuildError, BuildOptions, build
     from inspect_db.sources.extract import private_folder
 
@@ -92,7 +99,7 @@ def require_datasette() -> None:
 def limit_memory() -> None:
     """Limit the memory that SQLite can use in this process."""
     with closing(sqlite3.connect(":memory:")) as connection:
-        connection.execute(f"pragma hard_heap_limit = {MEMORY}")
+        connection.execute(f"pragma hard_heap_limit = {MAX_SQLITE_MEMORY}")
 
 
 def instance(database: str, evidence: str | None, base_url: str = "/") -> Any:
@@ -122,12 +129,12 @@ def instance(database: str, evidence: str | None, base_url: str = "/") -> Any:
     )
 
 
-def home(datasette: Any) -> str:
+def overview_path(datasette: Any) -> str:
     """Path of the first page of the database."""
     from inspect_db.datasette import databases
-    from inspect_db.datasette.urls import addresses_in
+    from inspect_db.datasette.urls import page_urls
 
-    return next(addresses_in(datasette, item).home for _, item in databases.ours(datasette))
+    return next(page_urls(datasette, item).home for _, item in databases.list_ours(datasette))
 
 
 def make_application(datasette: Any) -> Any:
@@ -138,7 +145,7 @@ def make_application(datasette: Any) -> Any:
     from datasette.utils.asgi import Response
 
     application, roots = datasette.app(), {"/", datasette.setting("base_url")}
-    overview = home(datasette)
+    overview = overview_path(datasette)
 
     async def handle(scope: Any, receive: Any, send: Any) -> None:
         is_read = scope["type"] == "http" and scope["method"] in {"GET", "HEAD"}
@@ -156,12 +163,12 @@ def listen(host: str, port: int) -> socket.socket:
         family, kind, protocol, _, address = socket.getaddrinfo(
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )[0]
-        found = socket.socket(family, kind, protocol)
+        listener = socket.socket(family, kind, protocol)
         if UNIX:  # on Windows, this option takes a port away from a running server
-            found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        found.bind(address)
-        found.listen(128)
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind(address)
+        listener.listen(128)
     except OSError as error:
         reason = error.strerror or str(error)
         raise Failure(f"cannot listen on {host} port {port}: {reason}") from None
-    return found
+    return listener

@@ -1,4 +1,8 @@
-"""What our templates change on Datasette's own pages. JSON, CSV and SQL stay as they are."""
+"""Helpers with which our templates change Datasette's own HTML pages for tables and databases.
+
+They reorder and hide columns, format descriptions, and fill the SQL editor.
+:mod:`inspect_db.datasette.hooks` passes them to the templates. JSON, CSV and SQL are not affected.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from datasette.utils import path_with_added_args
 from markupsafe import Markup, escape
 
-from inspect_db.datasette.filters import prose
+from inspect_db.datasette.filters import render_prose
 from inspect_db.pages import JsonObject
 from inspect_db.schema import SchemaObject, schema_objects
 
@@ -28,7 +32,7 @@ _LEADING: Final = {
 _EDITOR: Final = re.compile(r'(<textarea id="sql-editor"[^>]*>)[^<]*')
 
 
-class Shown(NamedTuple):
+class ArrangedTable(NamedTuple):
     """The ``columns`` and ``rows`` of a page, and the names of the ``hidden`` columns.
 
     ``url`` is the same page with all columns.
@@ -40,29 +44,33 @@ class Shown(NamedTuple):
     url: str = ""
 
 
-def arrange_columns(request: Any, table: str, columns: Sequence[Any], rows: Sequence[Any]) -> Shown:
+def arrange_columns(
+    request: Any, table: str, columns: Sequence[Any], rows: Sequence[Any]
+) -> ArrangedTable:
     """Hide the deprecated columns that the request does not use, and put the main ones first."""
     described = _find_table(table)
     if described is None or "_col" in request.args:
-        return Shown(columns, rows)
-    asked = {key.partition("__")[0] for key in request.args}
-    asked |= {request.args.get("_sort"), request.args.get("_sort_desc")}
+        return ArrangedTable(columns, rows)
+    used = {key.partition("__")[0] for key in request.args}
+    used |= {request.args.get("_sort"), request.args.get("_sort_desc")}
     names = [column["name"] for column in columns]
-    hidden = [name for name in names if name in described.deprecated and name not in asked]
-    own = [name for name in names if name in described.columns or name in described.deprecated]
+    hidden = [name for name in names if name in described.deprecated and name not in used]
+    documented = [
+        name for name in names if name in described.columns or name in described.deprecated
+    ]
     links = [name for name in names if name in {"Link", "rowid"}]
     order = dict.fromkeys((*links, *_LEADING.get(table, ()), *names))
-    places = [names.index(name) for name in order if name in names and name not in hidden]
+    indexes = [names.index(name) for name in order if name in names and name not in hidden]
     arranged = [copy.copy(row) for row in rows]
     for row in arranged:
-        row.cells = [row.cells[place] for place in places]
+        row.cells = [row.cells[index] for index in indexes]
     # An attribute cannot have markup.
     headings = [
-        columns[place] | {"description": (columns[place].get("description") or "").replace("`", "")}
-        for place in places
+        columns[index] | {"description": (columns[index].get("description") or "").replace("`", "")}
+        for index in indexes
     ]
-    url = path_with_added_args(request, [("_col", name) for name in own])
-    return Shown(headings, arranged, hidden, url)
+    url = path_with_added_args(request, [("_col", name) for name in documented])
+    return ArrangedTable(headings, arranged, hidden, url)
 
 
 @cache
@@ -72,20 +80,24 @@ def _find_table(name: str) -> SchemaObject | None:
 
 def format_descriptions(metadata: Mapping[str, Any], hidden: Sequence[str]) -> dict[str, Any]:
     """The metadata of a table without its ``hidden`` columns. Backticks become code."""
-    found = dict(metadata)
-    if found.get("description") and not found.get("description_html"):
-        found["description_html"] = prose(found["description"])
-    columns = found.get("columns") or {}
-    found["columns"] = {name: prose(text) for name, text in columns.items() if name not in hidden}
-    return found
+    formatted = dict(metadata)
+    if formatted.get("description") and not formatted.get("description_html"):
+        formatted["description_html"] = render_prose(formatted["description"])
+    columns = formatted.get("columns") or {}
+    formatted["columns"] = {
+        name: render_prose(text) for name, text in columns.items() if name not in hidden
+    }
+    return formatted
 
 
 def list_tables(tables: Sequence[Any], views: Sequence[Any], show_hidden: Any) -> list[JsonObject]:
     """The tables and views to list, as dictionaries. Datasette 1.0 passes dataclasses."""
-    items = [dict(it) if isinstance(it, Mapping) else asdict(it) for it in (*tables, *views)]
+    items = [
+        dict(table) if isinstance(table, Mapping) else asdict(table) for table in (*tables, *views)
+    ]
     return [item for item in items if show_hidden or not item.get("hidden")]
 
 
 def fill_editor(content: str, sql: str) -> Markup:
     """Put ``sql`` into the editor of a page. Datasette has no variable for its first query."""
-    return Markup(_EDITOR.sub(lambda found: found[1] + str(escape(sql)), str(content), count=1))
+    return Markup(_EDITOR.sub(lambda match: match[1] + str(escape(sql)), str(content), count=1))

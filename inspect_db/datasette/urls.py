@@ -23,7 +23,7 @@ from inspect_db.db.record_reader import Rows
 from inspect_db.pages import if_known
 from inspect_db.values import SqlName, from_name, name, name_bytes
 
-_PLAIN: Final = frozenset(b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_")
+_UNRESERVED: Final = frozenset(b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_")
 _DIGEST: Final = "~sha256-"
 _EMPTY: Final = "~empty"
 #: Maximum length of an encoded name, in characters. Longer names are replaced by their digest.
@@ -31,7 +31,7 @@ MAX_NAME: Final = 600
 #: Names with fewer bytes than this are never replaced by their digest.
 _SHORTEST: Final = MAX_NAME // 3
 #: Maximum length of the parameters in a link to a query, in characters.
-MAX_TYPED: Final = 2000
+MAX_PARAMETERS_LENGTH: Final = 2000
 
 #: For each kind of name, the tables and columns that contain such names.
 _SOURCES: Final = {
@@ -65,7 +65,7 @@ def encode(value: SqlName) -> str:
         return _EMPTY
     # An encoded name is never shorter than the name itself.
     if len(data) <= MAX_NAME:
-        text = "".join(chr(byte) if byte in _PLAIN else f"~{byte:02X}" for byte in data)
+        text = "".join(chr(byte) if byte in _UNRESERVED else f"~{byte:02X}" for byte in data)
         if len(text) <= MAX_NAME:
             return text
     return _DIGEST + hashlib.sha256(data).hexdigest()
@@ -74,7 +74,7 @@ def encode(value: SqlName) -> str:
 def decode(rows: Rows, kind: str, text: str) -> SqlName | None:
     """Decode a part of a URL to a stored name. Return ``None`` if it is invalid."""
     if text.startswith(_DIGEST):
-        return _by_digest(rows, kind, text.removeprefix(_DIGEST))
+        return _find_by_digest(rows, kind, text.removeprefix(_DIGEST))
     if text == _EMPTY:
         return ""
     if re.fullmatch(r"(?:[A-Za-z0-9_-]|~[0-9A-Fa-f]{2})+", text) is None:
@@ -83,7 +83,7 @@ def decode(rows: Rows, kind: str, text: str) -> SqlName | None:
     return name(data)
 
 
-def _by_digest(rows: Rows, kind: str, digest: str) -> SqlName | None:
+def _find_by_digest(rows: Rows, kind: str, digest: str) -> SqlName | None:
     for table, column in _SOURCES[kind]:
         sql = f"select distinct {column} from {table} where length(cast({column} as blob)) >= ?"
         for (value,) in if_known(partial(rows.execute, sql, (_SHORTEST,))) or ():
@@ -111,10 +111,10 @@ def as_typed(value: SqlName) -> str:
     )
 
 
-# -- addresses --------------------------------------------------------------------------------
+# -- page URLs --------------------------------------------------------------------------------
 
 
-class Addresses:
+class PageUrls:
     """The URLs of the pages of one database. ``urls`` is ``datasette.urls``."""
 
     def __init__(self, urls: Any, database: str, route: str) -> None:
@@ -138,10 +138,12 @@ class Addresses:
         """The URL of a partition's page."""
         return self.page("topic", encode(topic), partition)
 
-    def records(self, topic: SqlName, partition: int | str, **given: SqlName | int) -> str:
+    def records(self, topic: SqlName, partition: int | str, **parameters: SqlName | int) -> str:
         """The URL of a list of records. Names that are too long for a link are left out."""
-        typed = {key: _typed(value) for key, value in given.items()}
-        query = urlencode({key: text for key, text in typed.items() if len(text) <= MAX_TYPED})
+        typed = {key: _parameter_text(value) for key, value in parameters.items()}
+        query = urlencode(
+            {key: text for key, text in typed.items() if len(text) <= MAX_PARAMETERS_LENGTH}
+        )
         return self.page("topic", encode(topic), partition, "records") + (query and f"?{query}")
 
     def offset(self, topic: SqlName, partition: int | str, offset: int) -> str:
@@ -166,10 +168,10 @@ class Addresses:
 
     def timeline(self, who: SqlName) -> str | None:
         """The URL of the events of a group or transactional ID, unless it would be too long."""
-        text = _typed(who)
+        text = _parameter_text(who)
         return (
             f"{self.page('timeline')}?{urlencode({'who': text})}"
-            if len(text) <= MAX_TYPED
+            if len(text) <= MAX_PARAMETERS_LENGTH
             else None
         )
 
@@ -208,37 +210,42 @@ class Addresses:
         """The URL of Datasette's own page for the database."""
         return str(self._urls.database(self.database))
 
-    def query(self, query: str, **given: SqlName | int) -> str | None:
+    def query(self, query: str, **parameters: SqlName | int) -> str | None:
         """The URL of a named query with parameters, or ``None`` if it would be too long."""
         base = str(self._urls.query(self.database, query_name(query)))
-        typed = {key: _typed(value) for key, value in given.items()}
-        if sum(len(value) for value in typed.values()) > MAX_TYPED:
+        typed = {key: _parameter_text(value) for key, value in parameters.items()}
+        if sum(len(value) for value in typed.values()) > MAX_PARAMETERS_LENGTH:
             return None
         return f"{base}?{urlencode(typed)}" if typed else base
 
     def csv(self, query: str, **given: SqlName | int | None) -> str | None:
-        """The URL of the answer of a named query as CSV, or ``None`` if it would be too long."""
-        url = self.query(query, **{key: it for key, it in given.items() if it is not None})
+        """The URL of the result of a named query as CSV, or ``None`` if it would be too long."""
+        url = self.query(query, **{key: value for key, value in given.items() if value is not None})
         path, _, parameters = (url or "").partition("?")
         return url and f"{path}.csv?{parameters}&_size=max&_dl=1"
 
 
-def addresses_in(datasette: Any, database: Any) -> Addresses:
+def page_urls(datasette: Any, database: Any) -> PageUrls:
     """The URLs of the pages of one database."""
-    return Addresses(datasette.urls, database.name, database.route)
+    return PageUrls(datasette.urls, database.name, database.route)
 
 
-def _typed(value: SqlName | int) -> str:
+def _parameter_text(value: SqlName | int) -> str:
+    """Convert a value to the text of a query parameter, as a user would type it."""
     if isinstance(value, int):
         return str(value)
     # If a name is too long for a link, do not waste time escaping it.
-    return as_typed(value) if len(value) <= MAX_TYPED else "x" * (MAX_TYPED + 1)
+    return (
+        as_typed(value)
+        if len(value) <= MAX_PARAMETERS_LENGTH
+        else "x" * (MAX_PARAMETERS_LENGTH + 1)
+    )
 
 
 #: Prefix of the names of our queries in Datasette.
-QUERY: Final = "query-"
+QUERY_PREFIX: Final = "query-"
 
 
 def query_name(query: str) -> str:
     """The name of a named query in Datasette. It differs from the names of all tables."""
-    return f"{QUERY}{query}"
+    return f"{QUERY_PREFIX}{query}"

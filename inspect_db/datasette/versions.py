@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Any
 
 from inspect_db.datasette import databases, metadata, permissions
-from inspect_db.datasette.connections import current_cost
-from inspect_db.datasette.urls import Addresses, query_name
+from inspect_db.datasette.connections import current_request
+from inspect_db.datasette.urls import PageUrls, query_name
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql.catalogue import NamedQuery, deprecated_queries, named_queries
 
@@ -22,19 +22,21 @@ def stores_metadata(datasette: Any) -> bool:
 
 async def queries(datasette: Any, database: str) -> dict[str, dict[str, Any]]:
     """The named queries in the form that Datasette 0.65 expects."""
-    with permissions.visiting(None):  # Datasette asks on pages that show no query, too
-        found = await datasette.get_database(database).execute(
+    with permissions.checking_as(None):  # Datasette also calls this for pages without a query
+        build = await datasette.get_database(database).execute(
             "select records, payload_bytes, schema_version from build"
         )
         coverage = await datasette.get_database(database).execute_fn(coverage_of)
-    records, payload_bytes, version = found.first()
+    records, payload_bytes, version = build.first()
     if databases.evidence_of(datasette, database):
         payload_bytes = payload_bytes or 1  # a search then reads the files
-    more = _deprecated(datasette)
-    return metadata.queries(records, payload_bytes, version=version, more=more, coverage=coverage)
+    deprecated = _list_deprecated_queries(datasette)
+    return metadata.canned_queries(
+        records, payload_bytes, version=version, more=deprecated, coverage=coverage
+    )
 
 
-def _deprecated(datasette: Any) -> list[NamedQuery]:
+def _list_deprecated_queries(datasette: Any) -> list[NamedQuery]:
     """The deprecated queries to offer.
 
     Datasette lists every query that it is given. So Datasette 0.65 gets a deprecated query only
@@ -42,7 +44,7 @@ def _deprecated(datasette: Any) -> list[NamedQuery]:
     """
     if stores_metadata(datasette):
         return list(deprecated_queries().values())
-    request = current_cost()
+    request = current_request()
     return [
         query
         for name, query in deprecated_queries().items()
@@ -51,17 +53,19 @@ def _deprecated(datasette: Any) -> list[NamedQuery]:
     ]
 
 
-async def describe(datasette: Any, addresses: Addresses, database: str) -> None:
+async def store_metadata(datasette: Any, urls: PageUrls, database: str) -> None:
     """Store the descriptions and queries of a database. Existing metadata is not replaced.
 
     This function uses one transaction for each metadata table. The methods of Datasette would use
     one transaction for every column.
     """
     store = datasette.get_internal_database().execute_write_many
-    tables = {name: entry for name, entry in metadata.tables().items() if "columns" in entry}
+    tables = {
+        name: entry for name, entry in metadata.describe_tables().items() if "columns" in entry
+    }
     await store(
         "insert or ignore into metadata_databases (database_name, key, value) values (?, ?, ?)",
-        [(database, "description_html", metadata.description_in(addresses))],
+        [(database, "description_html", metadata.describe_with_plugin(urls))],
     )
     await store(
         "insert or ignore into metadata_resources (database_name, resource_name, key, value) "

@@ -260,7 +260,7 @@ def test_payloads_are_cut_and_need_the_evidence():
 )
 def test_the_forms_of_a_payload(form, payload, shown):
     item = {"payload": payload, "payload_bytes": len(payload)}
-    assert str(filters.payload(item, form)) == f'<span class="payload">{shown}</span>'
+    assert str(filters.render_payload(item, form)) == f'<span class="payload">{shown}</span>'
 
 
 def test_a_transaction_has_its_frames_and_what_it_blocks():

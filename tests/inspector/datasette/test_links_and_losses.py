@@ -101,7 +101,7 @@ def test_the_csv_link_of_any_page_gives_all_rows(release, tmp_path):
 @pytest.mark.parametrize("settings", [{}, {"allow_csv_stream": False, "max_returned_rows": 200}])
 def test_a_csv_file_that_lacks_rows_says_so(settings, monkeypatch):
     if not settings:
-        monkeypatch.setattr(middleware, "ANSWER", 20_000)
+        monkeypatch.setattr(middleware, "MAX_RESPONSE_BYTES", 20_000)
     answer = Site({"b": help_.built(SMALL)}, settings=settings).get("/b/records.csv?_size=max")
     count = len(list(csv.DictReader(io.StringIO(answer.text))))
     assert count > 50

@@ -376,7 +376,7 @@ def test_hostile_names_have_pages() -> None:
         assert "<script" not in page
         assert "\u202e" not in page
         # A named query is asked for the same group through its form.
-        typed = urls.Addresses(own.datasette.urls, name, name).query("unread", group=group)
+        typed = urls.PageUrls(own.datasette.urls, name, name).query("unread", group=group)
         if typed is not None:
             assert own.json(typed.replace("query-unread?", "query-unread.json?"))["rows"], group
     assert any(len(group) > 5000 for group in names)
@@ -525,7 +525,7 @@ def drawn(
         "damage": [dict(zip(names, item, strict=True)) for item in damage],
         "committed": [{"committed_offset": offset} for offset in committed],
     }
-    return str(partition_chart.partition({**PARTITION, **more}, shape))
+    return str(partition_chart.draw_partition({**PARTITION, **more}, shape))
 
 
 def marks(image: str) -> dict[str, str]:
@@ -608,7 +608,7 @@ def test_offsets_at_the_edge_are_drawn() -> None:
     "value", [[], {}, {"a": [1, {"b": None}]}, 2**70, 1.5, "\udcff", {"x": "\udc80"}, "é\u202e\\"]
 )
 def test_documents_are_written_as_the_commands_write_them(value: Any) -> None:
-    assert responses.json_answer(value).body == json.dumps(value, indent=2) + "\n"
+    assert responses.json_response(value).body == json.dumps(value, indent=2) + "\n"
 
 
 # -- twins and limits -----------------------------------------------------------------------------

@@ -43,11 +43,11 @@ def no_answer_takes_room(own: Site) -> bool:
     """Is there room for an answer that is as large as the limit for all answers together?"""
 
     async def ask() -> Any:
-        with connections.counted(connections.Cost("sql", query=True)):
+        with connections.track_request(connections.RequestState("sql", query=True)):
             return await own.datasette.get_database("broker").execute("select 'x'")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(connections, "ALL_ANSWERS", 1)
+        patch.setattr(connections, "MAX_UNSENT_BYTES", 1)
         return own.run(ask()).single_value() == "x"
 
 
@@ -56,7 +56,7 @@ def test_a_large_answer_is_cut_and_says_so(own: Site) -> None:
     assert document["truncated"] is True
     assert [row[0] for row in document["rows"]] == list(range(1, len(document["rows"]) + 1))
     size = sum(len(row[1]) for row in document["rows"])
-    assert connections.ANSWER - 1_000_000 < size <= connections.ANSWER
+    assert connections.MAX_RESPONSE_BYTES - 1_000_000 < size <= connections.MAX_RESPONSE_BYTES
     assert "returning more than" in own.page(f"/broker?sql={quote(LARGE)}")
 
 
@@ -110,13 +110,13 @@ def test_an_answer_that_is_ready_after_its_client_left_takes_no_room(
 
     async def leave() -> None:
         database = own.datasette.get_database("broker")
-        with connections.counted(connections.Cost("sql", query=True)):
+        with connections.track_request(connections.RequestState("sql", query=True)):
             answer = asyncio.ensure_future(database.execute("select 'text'"))
             await asyncio.to_thread(begun.wait, GUARD)
             answer.cancel()
             await asyncio.wait([answer])
         left.set()
-        with connections.counted(connections.Cost("sql", query=True)):
+        with connections.track_request(connections.RequestState("sql", query=True)):
             await database.execute("select 1")  # in the same thread, so after the other
 
     monkeypatch.setattr(connections, "_fetch", slow)
@@ -128,7 +128,7 @@ def test_a_csv_file_has_all_records(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also those with binary values, and if all pages together exceed the limit."""
     path = database_help.built(SMALL)
     small = Site({"broker": path}, settings={"default_page_size": 500})
-    monkeypatch.setattr(connections, "ALL_ANSWERS", 250_000)
+    monkeypatch.setattr(connections, "MAX_UNSENT_BYTES", 250_000)
     text = small.page("/broker/records.csv?_stream=on")
     connection = sqlite3.connect(path)
     places = connection.execute("select file_id, position from records").fetchall()
@@ -232,7 +232,7 @@ def foreign(tmp_path: Path) -> tuple[Site, str]:
     """A database that the plugin leaves alone, with what `inspect-db metadata` prints."""
     path = tmp_path / "broker a.db"
     path.write_bytes(database_help.built(SMALL).read_bytes())
-    document = json.loads(json.dumps(metadata.document(str(path))))
+    document = json.loads(json.dumps(metadata.build_metadata_file(str(path))))
     connection = sqlite3.connect(path)
     connection.execute("pragma application_id = 0")
     connection.close()

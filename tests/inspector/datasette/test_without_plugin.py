@@ -12,7 +12,7 @@ from inspect_db.datasette import metadata
 
 
 def described(path):
-    (found,) = metadata.document(str(path))["databases"].values()
+    (found,) = metadata.build_metadata_file(str(path))["databases"].values()
     return found
 
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 def build(log_dir: Path | Sequence[Path], database: Path, **options: Any) -> BuildResult:
     """Build a database from a log directory, as ``inspect-db build`` does.
 
-    ``log_dir`` can also be an archive, a topic folder, a JSON report, or a list of reports.
+    ``log_dir`` can also be an archive, a topic directory, a JSON report, or a list of reports.
     ``options`` are fields of :class:`inspect_db.load.BuildOptions`. ``as_of`` defaults to
     the current time. Raises :class:`inspect_db.failure.Failure`.
     """
@@ -41,9 +41,9 @@ def build(log_dir: Path | Sequence[Path], database: Path, **options: Any) -> Bui
     from inspect_db import load
 
     now = timestamps.from_unix_ns(time.time_ns())
-    chosen = load.BuildOptions(**{"as_of": now} | options)
+    build_options = load.BuildOptions(**{"as_of": now} | options)
     paths = [log_dir] if isinstance(log_dir, str | os.PathLike) else log_dir
-    return load.build([os.fspath(path) for path in paths], os.fspath(database), chosen)
+    return load.build([os.fspath(path) for path in paths], os.fspath(database), build_options)
 
 
 def open(

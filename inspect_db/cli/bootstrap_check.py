@@ -1,4 +1,9 @@
-"""``inspect-db bootstrap-check``: do steps 7 and 8 of the runbook on the running broker."""
+"""``inspect-db bootstrap-check``: check a broker that was rebuilt by hand.
+
+These are steps 7 and 8 of the plan that ``bootstrap-plan`` prints. The command compares the topics
+and groups with ``expected.json``, commits an offset, and checks that the offset survives a restart.
+The checks are in :mod:`inspect_db.recovery.checks`.
+"""
 
 from __future__ import annotations
 
@@ -27,23 +32,26 @@ if TYPE_CHECKING:
     from cursus.formats.recovery.expectations import Expectations
 
 
-async def restarted(client: Client, seconds: float) -> str | None:
-    """Ask the operator to restart the broker. Returns ``None`` if that happened in time."""
+async def wait_for_restart(client: Client, seconds: float) -> str | None:
+    """Ask the operator to restart the broker, and wait for it.
+
+    Return ``None`` if the broker restarted in time, and otherwise an error message.
+    """
     import asyncio
 
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
-    link = await client.connect(deadline)
+    connection = await client.connect(deadline)
     say(f"restart the broker within {seconds:g} s, for example: systemctl restart cursus")
-    done, _ = await asyncio.wait([link.closed], timeout=seconds)
+    done, _ = await asyncio.wait([connection.closed], timeout=seconds)
     if not done:
-        link.abort()
+        connection.abort()
         return f"the broker was not restarted within {seconds:g} s"
     await client.topics(timeout=max(deadline - loop.time(), 1.0))
     return None
 
 
-async def _run(
+async def _run_checks(
     target: Target, health: str, metrics: str, expected: Expectations, seconds: float
 ) -> Checks:
     from cursus.host.threads import call_in_thread
@@ -54,7 +62,7 @@ async def _run(
     async with target.client() as client:
         await check_definitions(checks, client, expected)
         if not checks.failed:
-            restart = partial(restarted, client, seconds)
+            restart = partial(wait_for_restart, client, seconds)
             await commit_and_restart(checks, client, restart, [t.topic for t in expected.topics])
             await call_in_thread(check_ready, checks, health)
     return checks
@@ -102,26 +110,26 @@ def command(
         expected = decode(read_limited(expect))
     except (ValueError, OSError) as error:
         raise Failure(str(error)) from error
-    shown = f"[{host}]" if ":" in host else host
+    url_host = f"[{host}]" if ":" in host else host
     try:
         checks = asyncio.run(
-            _run(
+            _run_checks(
                 target,
-                health or f"http://{shown}:9080/ready",
-                metrics or f"http://{shown}:9100/metrics",
+                health or f"http://{url_host}:9080/ready",
+                metrics or f"http://{url_host}:9100/metrics",
                 expected,
                 wait,
             )
         )
     except CursusError as error:
         raise Failure(with_hint(error)) from error
-    found = [
+    results = [
         {"check": name, "result": result, "detail": detail} for name, result, detail in checks.found
     ]
     if report is not None:
-        Path(report).write_text(json.dumps(found, indent=2) + "\n", "utf-8")
+        Path(report).write_text(json.dumps(results, indent=2) + "\n", "utf-8")
     if as_json:
-        write_json(found)
+        write_json(results)
     else:
         write_rows(["check", "result", "detail"], checks.found, "wide")
     return checks.status

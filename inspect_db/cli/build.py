@@ -90,11 +90,12 @@ def command(
     if result.full:
         say(f"{output}: a full build, since {result.full}")
     records_read = counted(result.records, "record")
-    read = f", {result.scanned:,} bytes of logs read" if update else ""
-    say(f"{output}: {result.verdict}, {records_read}, {counted(result.bytes, 'byte')}{read}")
+    bytes_read = f", {result.scanned:,} bytes of logs read" if update else ""
+    say(f"{output}: {result.verdict}, {records_read}, {counted(result.bytes, 'byte')}{bytes_read}")
     if result.changed:
-        shown = ", ".join(result.changed[:3])
+        files = counted(len(result.changed), "file")
+        examples = ", ".join(result.changed[:3])
         say(
-            f"warning: {counted(len(result.changed), 'file')} changed while being read ({shown}…), "
+            f"warning: {files} changed while being read ({examples}…), "
             "so the database mixes two moments; see the findings file_changed_while_reading"
         )

@@ -27,13 +27,13 @@ def command(shell: str) -> None:
     """
     from click.shell_completion import get_completion_class
 
-    found = get_completion_class(shell)
-    assert found is not None
+    completion_class = get_completion_class(shell)
+    assert completion_class is not None
     program = click.get_current_context().find_root().command
-    click.echo(found(program, {}, "inspect-db", VARIABLE).source())
+    click.echo(completion_class(program, {}, "inspect-db", VARIABLE).source())
 
 
-def answer(program: click.Command, instruction: str) -> int:
+def print_completions(program: click.Command, instruction: str) -> int:
     """Print the completions for a shell, and return the exit code."""
     from click.shell_completion import shell_complete
 

@@ -1,4 +1,4 @@
-"""``inspect-db diff``: compare two copies of a log directory."""
+"""``inspect-db diff``: compare two log directories, such as a live one and its backup."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ def command(a: str, b: str, as_json: bool, everything: bool, as_of: int) -> int:
     from inspect_db.diff.result import EXIT_CODES
 
     with stage("comparing"):
-        found = compare(a, b, as_of)
+        comparison = compare(a, b, as_of)
     if as_json:
-        write_json(found.as_json())
+        write_json(comparison.as_json())
     else:
-        show(found.page(everything=everything))
-    return EXIT_CODES[found.result]
+        show(comparison.page(everything=everything))
+    return EXIT_CODES[comparison.result]

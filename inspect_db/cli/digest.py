@@ -29,8 +29,8 @@ def command(database: str, tables: bool) -> None:
 
     with reading(database) as connection:
         with stage("reading"):
-            found = list(digest.table_digests(connection)) if tables else digest.digest(connection)
-        if isinstance(found, str):
-            click.echo(found)
+            result = list(digest.table_digests(connection)) if tables else digest.digest(connection)
+        if isinstance(result, str):
+            click.echo(result)
         else:
-            write_rows(["table", "rows", "digest"], found, "table", whole="a pipe")
+            write_rows(["table", "rows", "digest"], result, "table", whole="a pipe")

@@ -67,12 +67,14 @@ def command(file: str, start: int, kind: str | None, jsonl: bool, strict: bool) 
         else:
             show([item.line()])
 
-    chosen = FileKind(kind) if kind else None
-    with sources.opened_file(file) as found:
+    file_kind = FileKind(kind) if kind else None
+    with sources.opened_file(file) as opened_file:
         try:
-            problems = dump.dump(Path(found.path), emit, kind=chosen, start=start, strict=strict)
+            problems = dump.dump(
+                Path(opened_file.path), emit, kind=file_kind, start=start, strict=strict
+            )
         except dump.DumpError as error:
-            raise dump.DumpError(str(error).replace(found.path, found.name)) from None
-        if not Path(found.path).stat().st_size:
+            raise dump.DumpError(str(error).replace(opened_file.path, opened_file.name)) from None
+        if not Path(opened_file.path).stat().st_size:
             say(f"{file} is empty")
     return 1 if strict and problems else 0

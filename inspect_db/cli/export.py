@@ -35,12 +35,12 @@ force_option = click.option(
 )
 
 
-def given_flags(*names: str) -> tuple[str, ...]:
-    """The flags of those of these parameters that the user has set."""
+def list_set_flags(*names: str) -> tuple[str, ...]:
+    """Return the flags, such as ``--as-of``, of those parameters that the user has set."""
     context = click.get_current_context()
     unset = {None, ParameterSource.DEFAULT}
-    given = (name for name in names if context.get_parameter_source(name) not in unset)
-    return tuple(f"--{name.replace('_', '-')}" for name in given)
+    set_names = (name for name in names if context.get_parameter_source(name) not in unset)
+    return tuple(f"--{name.replace('_', '-')}" for name in set_names)
 
 
 @click.command("export")
@@ -83,20 +83,21 @@ def command(
     if broker == "":
         raise click.UsageError("--broker needs a name")
     fleet.require("pyarrow")
-    given = given_flags("records", "payload_bytes", "config", "as_of")
-    with sources.opened(source) as found, stage("exporting"):
-        if given and found.kind == "database":
-            raise click.UsageError(f"a database is exported as it was built, without {given[0]}")
+    build_flags = list_set_flags("records", "payload_bytes", "config", "as_of")
+    with sources.opened(source) as opened_source, stage("exporting"):
+        if build_flags and opened_source.kind == "database":
+            raise click.UsageError(
+                f"a database is exported as it was built, without {build_flags[0]}"
+            )
         options = BuildOptions(as_of, records, payload_bytes, config=config)
-        done = export(found, folder, options, broker, force=force)
-    rows = f"{counted(sum(done.rows.values()), 'row')} in {counted(len(done.rows), 'table')}"
-    state: str = done.judged.verdict
-    if state == "starts_clean" and done.judged.holds_nothing:
+        result = export(opened_source, folder, options, broker, force=force)
+    rows = f"{counted(sum(result.rows.values()), 'row')} in {counted(len(result.rows), 'table')}"
+    state: str = result.judged.verdict
+    if state == "starts_clean" and result.judged.holds_nothing:
         state = "empty (no manifest and no topics)"
-    say(f"{folder}: {done.broker}, {state}, {rows}")
-    if done.lacks:
-        say(
-            f"note: data is missing from {counted(len(done.lacks), 'table')}; see the table exports"
-        )
-    if done.unread:
-        raise Failure(f"the export is incomplete: {done.unread}")
+    say(f"{folder}: {result.broker}, {state}, {rows}")
+    if result.lacks:
+        tables = counted(len(result.lacks), "table")
+        say(f"note: data is missing from {tables}; see the table exports")
+    if result.unread:
+        raise Failure(f"the export is incomplete: {result.unread}")

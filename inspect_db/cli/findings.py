@@ -1,4 +1,8 @@
-"""``inspect-db findings``: list all findings."""
+"""``inspect-db findings``: list all findings.
+
+A finding is one observation of the startup check, such as a damaged record, with its file and byte
+position. Findings with the severity ``info`` are called notes.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ import click
 
 from cursus.console.display import safe_text
 from cursus.console.terminal import counted
-from inspect_db.cli.options import as_of_option, config_option, evidence_argument, judgement_of
+from inspect_db.cli.options import as_of_option, config_option, evidence_argument, run_startup_check
 from inspect_db.cli.output import Format, format_options, say, show, terminal_width, write_rows
 
 if TYPE_CHECKING:
@@ -37,33 +41,39 @@ def command(log_dir: tuple[str, ...], form: Format, config: StartupConfig, as_of
     """
     from inspect_db.incident import verdict
 
-    found = judgement_of(log_dir, config, as_of, topic=True).findings
+    findings = run_startup_check(log_dir, config, as_of, topic=True).findings
     if form != "table":
-        rows = (tuple(verdict.finding_row(item).values()) for item in found)
+        rows = (tuple(verdict.finding_row(item).values()) for item in findings)
         write_rows(verdict.FINDING_COLUMNS, rows, form)
         return
     if terminal_width(sys.stdout) is None:
-        show(line for item in found for line in _lines(item))
+        show(line for item in findings for line in _format_finding(item))
     else:
-        show(_summary(found))
-    say(counted(len(found), "finding"))
+        show(_format_summary(findings))
+    say(counted(len(findings), "finding"))
 
 
-def _summary(found: Sequence[Finding]) -> Iterator[str]:
+def _format_summary(findings: Sequence[Finding]) -> Iterator[str]:
     """Errors and warnings in full, and then the notes. A repeated note has one line."""
     for severity in ("error", "warning"):
-        yield from (line for item in found if item.severity == severity for line in _lines(item))
+        yield from (
+            line for item in findings if item.severity == severity for line in _format_finding(item)
+        )
     notes: dict[str, list[Finding]] = {}
-    for item in found:
+    for item in findings:
         if item.severity == "info":
             notes.setdefault(item.code, []).append(item)
     for first, *more in sorted(notes.values(), key=lambda items: len(items) > 1):
-        yield from [f"{next(_lines(first))} ({len(more) + 1:,} times)"] if more else _lines(first)
+        yield from (
+            [f"{next(_format_finding(first))} ({len(more) + 1:,} times)"]
+            if more
+            else _format_finding(first)
+        )
     if any(len(items) > 1 for items in notes.values()):
         yield "A pipe, such as `| less`, lists each of the repeated notes."
 
 
-def _lines(item: Finding) -> Iterator[str]:
+def _format_finding(item: Finding) -> Iterator[str]:
     from cursus.replay import verdict_text
 
     step = f"step {item.step}" if item.step else "-"

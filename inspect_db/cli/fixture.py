@@ -1,4 +1,8 @@
-"""``inspect-db fixture``: turn a log directory into a regression case, and run such cases."""
+"""``inspect-db fixture``: turn a log directory into a regression case, and run such cases.
+
+A case is a directory with a copy of the files and a ``case.json``, which says what the inspector
+must report for them. :mod:`inspect_db.fixtures` does the work.
+"""
 
 from __future__ import annotations
 

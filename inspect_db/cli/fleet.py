@@ -1,4 +1,8 @@
-"""``inspect-db fleet``: examine many brokers at once."""
+"""``inspect-db fleet``: check, export and query many brokers or backups at once.
+
+Each source is one task, which runs in a local process or on a Dask cluster
+(:mod:`inspect_db.fleet`). This module starts the tasks, and prints one line for each result.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ import click
 
 from cursus.console.display import safe_text
 from cursus.console.terminal import counted
-from inspect_db.cli.export import folder_option, force_option, given_flags, payload_option
+from inspect_db.cli.export import folder_option, force_option, list_set_flags, payload_option
 from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
 from inspect_db.cli.output import Format, format_options, say, write_json, write_rows
 from inspect_db.fleet import require
@@ -35,8 +39,9 @@ def command() -> None:
 
 
 def _run_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the argument and options that ``fleet verdict`` and ``fleet export`` share."""
     options = (
-        click.argument("named", type=PATH, nargs=-1, required=True, metavar="SOURCE..."),
+        click.argument("paths", type=PATH, nargs=-1, required=True, metavar="SOURCE..."),
         click.option("--json", "as_json", is_flag=True, help="Print a JSON array of objects."),
         click.option(
             "--jobs",
@@ -67,7 +72,7 @@ def _run_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 @command.command("verdict")
 @_run_options
-def verdict(**given: Any) -> int:
+def verdict(**options: Any) -> int:
     """Print the verdict of each SOURCE in one line, worst first.
 
     A SOURCE is a log directory, an archive, a topic folder, a folder of JSON reports, or a
@@ -82,7 +87,7 @@ def verdict(**given: Any) -> int:
     Example:
       inspect-db fleet verdict /backups/*
     """
-    return _run(None, **given)
+    return _run_tasks(None, **options)
 
 
 @command.command("export")
@@ -91,7 +96,7 @@ def verdict(**given: Any) -> int:
 @payload_option
 @force_option
 @_run_options
-def export(folder: str, **given: Any) -> int:
+def export(folder: str, **options: Any) -> int:
     """Export each SOURCE as Parquet files, and print its verdict.
 
     The column broker contains the absolute path of the source. The lines and the exit code are
@@ -105,7 +110,7 @@ def export(folder: str, **given: Any) -> int:
       inspect-db fleet export /backups/* -o exports
     """
     require("pyarrow")
-    return _run(os.path.abspath(folder), **given)
+    return _run_tasks(os.path.abspath(folder), **options)
 
 
 @command.command("query")
@@ -125,36 +130,39 @@ def query(folder: str, sql: str, form: Format) -> None:
     require("duckdb")
     from inspect_db.fleet.query import answered
 
-    with _killable(), answered(folder, sql) as answer:
-        count = write_rows(answer.columns, answer.rows, form)
+    with _default_signal_handlers(), answered(folder, sql) as result:
+        count = write_rows(result.columns, result.rows, form)
     sys.stdout.flush()
-    for note in answer.notes:
+    for note in result.notes:
         say(f"note: {note}")
     if form == "table":
         say(counted(count, "row"))
 
 
 @contextmanager
-def _killable() -> Iterator[None]:
+def _default_signal_handlers() -> Iterator[None]:
     """Let signals end the process, because DuckDB does not always let Python handle them."""
-    before = {it: signal.signal(it, signal.SIG_DFL) for it in (signal.SIGINT, signal.SIGTERM)}
+    previous = {
+        number: signal.signal(number, signal.SIG_DFL) for number in (signal.SIGINT, signal.SIGTERM)
+    }
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous.items():
             signal.signal(number, handler)
 
 
-def _run(
+def _run_tasks(
     folder: str | None,
-    named: Sequence[str],
+    paths: Sequence[str],
     as_json: bool,
     jobs: int | None,
     scheduler: str | None,
     timeout: int,
     force: bool = False,
-    **building: Any,
+    **build_options: Any,
 ) -> int:
+    """Check each source, and export it if ``folder`` is set. Return the worst exit code."""
     from cursus import layout
     from cursus.host.processes import count_cores
     from inspect_db.fleet import board, exports, processes
@@ -162,25 +170,25 @@ def _run(
 
     if scheduler is not None and (jobs is not None or not scheduler.strip()):
         raise click.UsageError("--scheduler needs an address, and cannot be used with --jobs")
-    if not all(name.strip() for name in named):
+    if not all(name.strip() for name in paths):
         raise click.UsageError("a SOURCE is empty")
-    typed = {layout.absolute(name): name for name in named}
+    user_paths = {layout.absolute(name): name for name in paths}
     if folder is not None:
-        for path in typed:
+        for path in user_paths:
             exports.require_outside(folder, path)
         exports.prepare(folder)
-    given = given_flags("records", "payload_bytes", "config")
-    options = BuildOptions(**building, jobs=1)
-    tasks = [board.Task(path, options, folder, force, given) for path in typed]
+    build_flags = list_set_flags("records", "payload_bytes", "config")
+    options = BuildOptions(**build_options, jobs=1)
+    tasks = [board.Task(path, options, folder, force, build_flags) for path in user_paths]
     if scheduler is None:
-        found = processes.locally(tasks, jobs or min(count_cores(), 8), timeout, say)
+        results = processes.locally(tasks, jobs or min(count_cores(), 8), timeout, say)
     else:
         require("distributed")
         from inspect_db.fleet.cluster import on_cluster
 
-        found = on_cluster(tasks, scheduler, timeout)
-    with closing(found):
-        lines = board.worst_first(_with_progress(found, len(tasks)))
+        results = on_cluster(tasks, scheduler, timeout)
+    with closing(results):
+        lines = board.worst_first(_with_progress(results, len(tasks)))
     if as_json:
         write_json([asdict(line) for line in lines])
     else:
@@ -188,7 +196,7 @@ def _run(
         for line in lines:
             reason = f": {safe_text(line.reason, 400)}" if line.reason else ""
             status = _coloured(f"{line.status:{width}}")
-            click.echo(f"{status}  {safe_text(typed[line.source])}{reason}")
+            click.echo(f"{status}  {safe_text(user_paths[line.source])}{reason}")
         counts = Counter(line.status for line in lines)
         totals = ", ".join(f"{count:,} {status}" for status, count in counts.items())
         say(f"{counted(len(lines), 'source')}: {totals}")
@@ -196,7 +204,7 @@ def _run(
 
 
 def _coloured(status: str) -> str:
-    """click removes the colour if stdout is not a terminal."""
+    """Colour a status by its severity. click removes the colour if stdout is not a terminal."""
     if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
         return status
     bad = status.startswith(("unreadable", "refuses", "starts_with_damage"))
@@ -204,6 +212,7 @@ def _coloured(status: str) -> str:
 
 
 def _with_progress(lines: Iterable[Line], total: int) -> Iterable[Line]:
+    """Collect the results. Meanwhile, show a progress bar if stderr is a terminal."""
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
         return lines
     from threading import Event
@@ -214,12 +223,12 @@ def _with_progress(lines: Iterable[Line], total: int) -> Iterable[Line]:
     from cursus.host.threads import start_thread
 
     columns = ("sources", BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
-    # Rich fails if it cannot start its own threads. Without ours, only the clock stands still.
+    # Rich fails if it cannot start its own threads. If ours cannot start, only the clock stops.
     bar = Progress(*columns, console=Console(stderr=True), transient=True, auto_refresh=False)
-    over = Event()
+    finished = Event()
 
     def run_clock() -> None:
-        while not over.wait(0.5):
+        while not finished.wait(0.5):
             bar.refresh()
 
     with bar:
@@ -227,6 +236,6 @@ def _with_progress(lines: Iterable[Line], total: int) -> Iterable[Line]:
         try:
             return list(bar.track(lines, total))
         finally:
-            over.set()
+            finished.set()
             if clock is not None:
                 clock.join()

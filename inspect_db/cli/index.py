@@ -1,10 +1,15 @@
-"""``inspect-db index check``, kept for scripts. ``findings`` reports the same problems."""
+"""``inspect-db index check``: compare the offset indexes with their logs.
+
+The command is not listed in the help, because ``findings`` reports the same problems. It remains
+for existing scripts.
+"""
 
 from __future__ import annotations
 
 import time
 from collections import defaultdict
 from collections.abc import Iterator
+from typing import NamedTuple
 
 import click
 
@@ -17,6 +22,15 @@ from inspect_db.check import judgement
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import show, write_json
 from inspect_db.incident import verdict
+
+
+class _IndexReport(NamedTuple):
+    """The path of an index, its numbers of entries and of valid entries, and its findings."""
+
+    path: str
+    entries: int
+    valid: int
+    findings: list[Finding]
 
 
 @click.group("index")
@@ -36,28 +50,29 @@ def check(log_dir: str, as_json: bool) -> None:
     Example:
       inspect-db index check /var/lib/cursus
     """
-    reports = list(_reports(log_dir))
+    reports = list(_check_indexes(log_dir))
     if as_json:
         write_json(
             [
                 {"path": path, "entries": entries, "valid": valid}
-                | {"findings": [verdict.finding_json(item) for item in found]}
-                for path, entries, valid, found in reports
+                | {"findings": [verdict.finding_json(item) for item in findings]}
+                for path, entries, valid, findings in reports
             ]
         )
         return
-    for path, entries, valid, found in reports:
-        if found:
+    for path, entries, valid, findings in reports:
+        if findings:
             show([f"{valid:,} of {entries:,} entries valid", f"  {safe_text(path)}"])
-        for item in found:
+        for item in findings:
             where = "" if item.position is None else f"byte {item.position}: "
             show([f"    {where}{item.code}: {safe_text(item.message)}"])
-    entries, valid = sum(one[1] for one in reports), sum(one[2] for one in reports)
+    entries = sum(report.entries for report in reports)
+    valid = sum(report.valid for report in reports)
     show([f"{len(reports):,} indexes, {valid:,} of {entries:,} entries valid"])
 
 
-def _reports(log_dir: str) -> Iterator[tuple[str, int, int, list[Finding]]]:
-    """The path of each index, its numbers of entries and of valid entries, and its findings."""
+def _check_indexes(log_dir: str) -> Iterator[_IndexReport]:
+    """Check each offset index in a log directory."""
     now = timestamps.from_unix_ns(time.time_ns())
     with judgement.examined(log_dir, as_of=now) as (evidence, plan):
         by_path = defaultdict(list)
@@ -67,8 +82,8 @@ def _reports(log_dir: str) -> Iterator[tuple[str, int, int, list[Finding]]]:
             if entry.kind is FileKind.SEGMENT_INDEX and entry.type == "file":
                 index = load_index(evidence, entry, active=False, step=2)
                 assert index is not None
-                found = by_path[entry.path] or index.found
+                findings = by_path[entry.path] or index.found
                 ascending = len(index.prefix.offsets) if index.prefix else 0
-                usable = [item.detail.get("usable") for item in found]
-                valid = next((one for one in usable if isinstance(one, int)), ascending)
-                yield entry.path, index.entries, valid, found
+                usable = [item.detail.get("usable") for item in findings]
+                valid = next((count for count in usable if isinstance(count, int)), ascending)
+                yield _IndexReport(entry.path, index.entries, valid, findings)

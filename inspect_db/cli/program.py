@@ -22,7 +22,7 @@ from cursus.cli.lazy_group import Commands
 from cursus.evidence.gc_tuning import collect_rarely
 from cursus.system import require_unix
 from inspect_db.cli import completion
-from inspect_db.cli.options import ONE_COPY
+from inspect_db.cli.options import FILL_FROM_HINT
 from inspect_db.cli.output import say
 from inspect_db.failure import Failure
 
@@ -64,20 +64,20 @@ INTERRUPTED: Final = 130
 CLOSED_PIPE: Final = 141
 TERMINATED: Final = 143
 #: Commands that can run for hours. They need the normal garbage collector.
-_STAY: Final = frozenset({"fleet", "serve", "shell", "watch"})
+_LONG_RUNNING: Final = frozenset({"fleet", "serve", "shell", "watch"})
 #: Commands that can work with a built database alone, and so on Windows.
-_READING: Final = frozenset(
+_PORTABLE: Final = frozenset(
     {"diff", "digest", "findings", "inventory", "metadata", "queries", "query", "serve", "shell"}
     | {"verdict"}
 )
 
 
 def _load(name: str) -> click.Command:
-    if name not in _READING:
+    if name not in _PORTABLE:
         require_unix(f"`inspect-db {name}`", Failure)
     module = import_module(f"inspect_db.cli.{name.replace('-', '_')}")
-    found: click.Command = module.command
-    return found
+    command: click.Command = module.command
+    return command
 
 
 class _Commands(Commands):
@@ -118,15 +118,15 @@ def run(arguments: Sequence[str]) -> int:
             code = cli.invoke(context)
         sys.stdout.flush()
         return code if isinstance(code, int) else 0
-    except click.exceptions.Exit as done:
-        return done.exit_code
+    except click.exceptions.Exit as stop:
+        return stop.exit_code
     except click.exceptions.NoArgsIsHelpError as error:
         click.echo(error.format_message())
         return 2
     except click.UsageError as error:
         _fail(error.format_message())
         if "extra argument" in error.message and "--fill-from" in " ".join(arguments):
-            say(ONE_COPY)
+            say(FILL_FROM_HINT)
         if error.ctx is not None:
             say(f"try: {error.ctx.command_path} --help")
         return 2
@@ -135,20 +135,20 @@ def run(arguments: Sequence[str]) -> int:
     except (KeyboardInterrupt, click.Abort):
         return _fail("interrupted", INTERRUPTED)
     except BrokenPipeError:
-        _silence()  # the program that reads stdout has exited
+        _discard_stdout()  # the program that reads stdout has exited
         return CLOSED_PIPE
     except OSError as error:
         try:
             sys.stdout.flush()
         except OSError:
-            _silence()
+            _discard_stdout()
         name = f"{error.filename}: " if error.filename else ""
         return _fail(f"{name}{error.strerror or error}")
     except MemoryError:
         return _fail("out of memory")
 
 
-def _silence() -> None:
+def _discard_stdout() -> None:
     """Prevent a second error when the interpreter flushes a broken stdout at exit."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
@@ -166,12 +166,12 @@ def _terminate(*_: object) -> NoReturn:
 def main() -> NoReturn:
     """The entry point of the console script ``inspect-db``."""
     signal.signal(signal.SIGTERM, _terminate)
-    if not _STAY.intersection(sys.argv[1:2]):
+    if not _LONG_RUNNING.intersection(sys.argv[1:2]):
         collect_rarely()
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(encoding="utf-8", errors="backslashreplace")
-    asked = os.environ.get(completion.VARIABLE)
-    if asked:
-        sys.exit(completion.answer(cli, asked))
+    instruction = os.environ.get(completion.VARIABLE)
+    if instruction:
+        sys.exit(completion.print_completions(cli, instruction))
     sys.exit(run(sys.argv[1:]))

@@ -1,4 +1,8 @@
-"""``inspect-db queries``: list the named queries, or describe one."""
+"""``inspect-db queries``: list the named queries, or describe one.
+
+A named query is SQL that comes with the program (:mod:`inspect_db.sql.catalogue`). The shell uses
+the same functions for ``.queries``.
+"""
 
 from __future__ import annotations
 
@@ -14,19 +18,19 @@ if TYPE_CHECKING:
     from inspect_db.sql.catalogue import NamedQuery, Parameter
 
 
-def query_names(_: click.Context, __: click.Parameter, typed: str) -> list[CompletionItem]:
+def complete_query_name(_: click.Context, __: click.Parameter, prefix: str) -> list[CompletionItem]:
     """The names of queries, for shell completion."""
     from inspect_db.sql.catalogue import named_queries
 
     return [
         CompletionItem(query.name, help=query.question)
         for query in named_queries().values()
-        if query.name.startswith(typed)
+        if query.name.startswith(prefix)
     ]
 
 
 @click.command("queries")
-@click.argument("name", required=False, shell_complete=query_names)
+@click.argument("name", required=False, shell_complete=complete_query_name)
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON array of objects.")
 def command(name: str | None, as_json: bool) -> None:
     """List the named queries, or describe one with its parameters.
@@ -38,45 +42,45 @@ def command(name: str | None, as_json: bool) -> None:
     """
     from inspect_db.sql.catalogue import get, named_queries
 
-    found = list(named_queries().values()) if name is None else [get(name)]
+    queries = list(named_queries().values()) if name is None else [get(name)]
     if as_json:
         # ``scans`` is what release 8a1d6e4 had in place of ``needs``.
-        write_json([query.json() | {"scans": bool(query.needs)} for query in found])
+        write_json([query.json() | {"scans": bool(query.needs)} for query in queries])
     elif name is None:
         list_queries()
         sys.stdout.flush()
         say("`inspect-db queries NAME` describes a query and its parameters.")
     else:
-        describe(found[0])
+        describe_query(queries[0])
 
 
 def list_queries() -> None:
     """Print a line for each query: its question, or its title if the terminal is too narrow."""
     from inspect_db.sql.catalogue import by_occasion, named_queries
 
-    left = max(map(len, named_queries()))
-    needed = left + 4 + max(len(query.question) for query in named_queries().values())
+    name_width = max(map(len, named_queries()))
+    needed = name_width + 4 + max(len(query.question) for query in named_queries().values())
     wide = (terminal_width(sys.stdout) or needed) >= needed
     for heading, queries in by_occasion().items():
         click.echo(heading)
         for query in queries:
-            click.echo(f"  {query.name:{left}}  {query.question if wide else query.title}")
+            click.echo(f"  {query.name:{name_width}}  {query.question if wide else query.title}")
 
 
-def describe(query: NamedQuery) -> None:
+def describe_query(query: NamedQuery) -> None:
     """Print the question, explanation and parameters of a query."""
     about = query.question or "Deprecated. It remains for programs that use it."
-    wanted = {
+    requirements = {
         "records": "It needs a database that was built with --records all.",
         "payloads": "It needs --evidence, or a database that was built with --payload-bytes.",
     }
-    needs = [wanted[it] for it in query.needs]
-    parts = ([f"{query.name}: {about}"], [query.how_to_read, *needs])
-    for number, lines in enumerate((*parts, [*map(_parameter, query.parameters)])):
+    needs = [requirements[need] for need in query.needs]
+    paragraphs = ([f"{query.name}: {about}"], [query.how_to_read, *needs])
+    for number, lines in enumerate((*paragraphs, [*map(_format_parameter, query.parameters)])):
         if any(lines):
             show([""] * bool(number) + [line for line in lines if line])
 
 
-def _parameter(item: Parameter) -> str:
+def _format_parameter(item: Parameter) -> str:
     default = "" if item.default is None else f" (default {item.default})"
     return f"  -p {item.name}=…  {item.help}{' (required)' if item.required else default}"

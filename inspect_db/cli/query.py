@@ -8,12 +8,12 @@ import click
 from click.shell_completion import CompletionItem
 
 from cursus.console.terminal import counted
-from inspect_db.cli.options import PATH, attach_option, evidence_option, parameters
+from inspect_db.cli.options import PATH, attach_option, evidence_option, parse_parameters
 from inspect_db.cli.output import Format, format_options, say, write_reply
-from inspect_db.cli.queries import query_names
+from inspect_db.cli.queries import complete_query_name
 
 
-def _parameters(_: click.Context, __: click.Parameter, typed: str) -> list[CompletionItem]:
+def _complete_parameter(_: click.Context, __: click.Parameter, prefix: str) -> list[CompletionItem]:
     """The parameters of the given query, for shell completion."""
     from inspect_db.sql.catalogue import named_queries
 
@@ -23,21 +23,21 @@ def _parameters(_: click.Context, __: click.Parameter, typed: str) -> list[Compl
         CompletionItem(f"{item.name}=", help=item.help)
         for name, query in named_queries().items()
         for item in query.parameters
-        if name in words and item.name.startswith(typed)
+        if name in words and item.name.startswith(prefix)
     ]
 
 
 @click.command("query")
 @click.argument("database", type=PATH)
-@click.argument("name", required=False, shell_complete=query_names)
+@click.argument("name", required=False, shell_complete=complete_query_name)
 @click.option("--sql", metavar="SQL", help="Run this statement instead of a named query.")
 @click.option(
     "-p",
     "--parameter",
-    "given",
+    "parameter_words",
     multiple=True,
     metavar="NAME=VALUE",
-    shell_complete=_parameters,
+    shell_complete=_complete_parameter,
     help="Parameter of the query or statement. Can be repeated.",
 )
 @attach_option
@@ -47,7 +47,7 @@ def command(
     database: str,
     name: str | None,
     sql: str | None,
-    given: tuple[str, ...],
+    parameter_words: tuple[str, ...],
     attached: tuple[str, ...],
     evidence: str | None,
     form: Format,
@@ -75,8 +75,8 @@ def command(
     """
     if (name is None) == (sql is None):
         raise click.UsageError("give either the name of a query or --sql")
-    values = parameters(given)
-    from inspect_db.cli.query_source import Asked
+    values = parse_parameters(parameter_words)
+    from inspect_db.cli.query_source import QuerySource
     from inspect_db.sql.catalogue import query_or_table
     from inspect_db.sql.session import Question, ask, ask_each
 
@@ -84,8 +84,8 @@ def command(
     question: Question = sql or ""
     if name is not None:
         question = query_or_table(name, deprecated_columns=for_programs)
-    with Asked(database, evidence, parameters(attached)) as asked:
-        connection = asked.connection(question)
+    with QuerySource(database, evidence, parse_parameters(attached)) as source:
+        connection = source.connection(question)
         if form in {"json", "csv"}:
             write_reply(ask(connection, question, values), form)
             return

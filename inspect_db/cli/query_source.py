@@ -1,4 +1,8 @@
-"""The database that ``query`` and ``shell`` ask: the named one, or a temporary one."""
+"""Open the database for the commands ``query`` and ``shell``.
+
+The user can pass a database, or a log directory or archive. For the latter, a temporary database is
+built.
+"""
 
 from __future__ import annotations
 
@@ -20,34 +24,37 @@ from inspect_db.sql.notes import MOST_PAYLOAD_BYTES, reads_payloads
 from inspect_db.sql.session import Question, questioned
 
 
-class Asked(ExitStack):
-    """Connections to what the user has named. Leaving the block removes temporary files.
+class QuerySource(ExitStack):
+    """Connections to the path that the user has passed. Leaving the block removes temporary files.
 
     Payloads would make a temporary database as large as the log directory, so it gets them only
-    when a question reads them. Every method can raise :class:`Failure`.
+    when a query reads them. Every method can raise :class:`Failure`.
     """
 
-    def __init__(self, named: str, evidence: str | None, attached: Mapping[str, str]) -> None:
+    def __init__(self, input_path: str, evidence: str | None, attached: Mapping[str, str]) -> None:
         super().__init__()
-        self._named, self._evidence, self._attached = named, evidence, attached
+        self._input_path, self._evidence, self._attached = input_path, evidence, attached
         self._source: sources.Source | None = None
         self._connection: apsw.Connection | None = None
-        self._lacks_payloads = False
+        self._without_payloads = False
 
     def connection(self, question: Question = "") -> apsw.Connection:
-        """A connection that can answer ``question``."""
-        if self._connection is None or (self._lacks_payloads and reads_payloads(question)):
-            path = self._path(payloads=reads_payloads(question))
+        """Return a connection that has the data for ``question``, an SQL text or named query."""
+        if self._connection is None or (self._without_payloads and reads_payloads(question)):
+            path = self._find_or_build(payloads=reads_payloads(question))
             readable = self._source and self._source.kind in {"directory", "topic"}
             evidence = self._evidence or (self._source if readable else None)
             self._connection = self.enter_context(questioned(path, evidence, self._attached))
         return self._connection
 
-    def _path(self, *, payloads: bool) -> str:
-        named = self._named
-        if is_database_file(named) or not (os.path.exists(named) or sources.archive_on(named)):
-            return named
-        source = self._source = self._source or self.enter_context(sources.opened(named))
+    def _find_or_build(self, *, payloads: bool) -> str:
+        """Return the path of the database. Build a temporary one if the input is not a database."""
+        input_path = self._input_path
+        if is_database_file(input_path) or not (
+            os.path.exists(input_path) or sources.archive_on(input_path)
+        ):
+            return input_path
+        source = self._source = self._source or self.enter_context(sources.opened(input_path))
         if source.kind == "database":
             return source.location.path
         from inspect_db.load import BuildError, BuildOptions, build
@@ -58,10 +65,10 @@ class Asked(ExitStack):
         path = os.path.join(self.enter_context(private_folder()), "temporary.db")
         now = timestamps.from_unix_ns(time.time_ns())
         try:
-            built = build(source, path, BuildOptions(now, "all", MOST_PAYLOAD_BYTES * payloads))
+            result = build(source, path, BuildOptions(now, "all", MOST_PAYLOAD_BYTES * payloads))
         except BuildError as error:
             raise Failure(str(error).replace(path, "the temporary database in TMPDIR")) from None
-        if built.changed:
+        if result.changed:
             say("warning: files changed while they were read, so the answers mix two moments")
-        self._lacks_payloads = not payloads
+        self._without_payloads = not payloads
         return path

@@ -1,4 +1,11 @@
-"""``inspect-db serve``: show a database in the browser."""
+"""``inspect-db serve``: show a database in the browser.
+
+The command runs Datasette with our plugin (:mod:`inspect_db.datasette.server`) under uvicorn. The
+pages read payloads from the *evidence*, the log directory or archive behind the database.
+
+If the user serves a log directory without ``--evidence``, that directory becomes the *implicit*
+evidence. Its payloads are shown only to direct requests from this machine.
+"""
 
 from __future__ import annotations
 
@@ -79,45 +86,49 @@ def command(
 
     rules = allowed_hosts.HostRules(frozenset(map(allowed_hosts.allowed_name, allowed)), say)
     # Payloads reach other machines only if the user has asked for that.
-    local = host in {"127.0.0.1", "::1", "localhost"} and base_url == "/"
-    own_evidence = evidence is None and local and server.has_records(database)
-    if own_evidence:
+    is_local = host in {"127.0.0.1", "::1", "localhost"} and base_url == "/"
+    implicit_evidence = evidence is None and is_local and server.has_records(database)
+    if implicit_evidence:
         evidence = database[0]
     with server.database_of(database, evidence) as path:
         server.check(path, evidence)
-        if own_evidence:
+        if implicit_evidence:
             say("the pages show payloads too; to hide them, serve a database of `inspect-db build`")
         evidence = os.path.abspath(evidence) if evidence is not None else None
-        _serve(path, ", ".join(database), evidence, (host, port, base_url), rules, own_evidence)
+        _serve(
+            path, ", ".join(database), evidence, (host, port, base_url), rules, implicit_evidence
+        )
 
 
 def _serve(
     database: str,
-    named: str,
+    display_name: str,
     evidence: str | None,
     address: tuple[str, int, str],
     rules: HostRules,
-    own_evidence: bool,
+    implicit_evidence: bool,
 ) -> None:
+    """Run the server until Ctrl-C. ``address`` is the host, the port and the base URL."""
     from inspect_db.datasette import server
 
     host, port, base_url = address
-    folder, name = os.path.split(os.path.abspath(database))
-    os.chdir(folder)  # Datasette then shows only the name of the file, not its path
+    directory, name = os.path.split(os.path.abspath(database))
+    os.chdir(directory)  # Datasette then shows only the name of the file, not its path
     server.limit_memory()
     sys.setswitchinterval(0.0005)  # switch threads often, so that pages do not wait long
     datasette = server.instance(name, evidence, base_url)
-    # This instance does not know the log directory, so none of its pages can reveal a payload.
-    for_others = None
-    if own_evidence:
-        for_others = server.make_application(server.instance(name, None, base_url))
-    application = rules.guard(server.make_application(datasette), for_others)
+    # Remote requests go to a second instance. It does not know the log directory, so none of its
+    # pages can reveal a payload.
+    without_payloads = None
+    if implicit_evidence:
+        without_payloads = server.make_application(server.instance(name, None, base_url))
+    application = rules.guard(server.make_application(datasette), without_payloads)
     import uvicorn
 
-    with server.listen(host, port) as waiting:
-        shown = f"[{host}]" if ":" in host else host
-        page = f"http://{shown}:{waiting.getsockname()[1]}{server.overview_path(datasette)}"
-        say(f"serving {named} at {page} (Ctrl-C ends it)")
+    with server.listen(host, port) as listener:
+        url_host = f"[{host}]" if ":" in host else host
+        url = f"http://{url_host}:{listener.getsockname()[1]}{server.overview_path(datasette)}"
+        say(f"serving {display_name} at {url} (Ctrl-C ends it)")
         if evidence is None and (option := server.evidence_option(name)):
             say("To see payloads, start it again with this option:")
             click.echo(f"  {option}", err=True)  # not wrapped, so that it can be copied
@@ -125,4 +136,4 @@ def _serve(
             application, log_level="warning", lifespan="on", server_header=False
         )
         with suppress(KeyboardInterrupt):  # uvicorn raises the signal again after the shutdown
-            uvicorn.Server(config).run(sockets=[waiting])
+            uvicorn.Server(config).run(sockets=[listener])

@@ -1,4 +1,8 @@
-"""``inspect-db shell``: a read-only SQL shell with completion."""
+"""``inspect-db shell``: a read-only SQL shell with completion.
+
+:class:`Shell` runs SQL statements and dot commands, such as ``.tables``. Its lines come from a
+terminal prompt or from a pipe.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +17,13 @@ import click
 
 from cursus.console.display import safe_text
 from cursus.formats.user_text import typed_lines
-from inspect_db.cli.options import PATH, attach_option, evidence_option, parameters
+from inspect_db.cli.options import PATH, attach_option, evidence_option, parse_parameters
 from inspect_db.cli.output import Format, say, show, show_list, write_reply
-from inspect_db.cli.queries import describe, list_queries
+from inspect_db.cli.queries import describe_query, list_queries
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
-    from inspect_db.cli.query_source import Asked
+    from inspect_db.cli.query_source import QuerySource
     from inspect_db.sql.session import Question
 
 _COMMANDS: Final = {
@@ -65,16 +69,16 @@ def command(database: str, attached: tuple[str, ...], evidence: str | None) -> i
     Example:
       inspect-db shell DATABASE --evidence /var/lib/cursus
     """
-    from inspect_db.cli.query_source import Asked
+    from inspect_db.cli.query_source import QuerySource
 
-    with Asked(database, evidence, parameters(attached)) as asked:
-        asked.connection()
-        shell = Shell(asked)
+    with QuerySource(database, evidence, parse_parameters(attached)) as source:
+        source.connection()
+        shell = Shell(source)
         if not sys.stdin.isatty():
-            shell.run(_piped())
+            shell.run(_read_piped_lines())
             return int(shell.failed)
         show(line.format(safe_text(database)) for line in _GREETING)
-        shell.run(_typed(shell))
+        shell.run(_read_terminal_lines(shell))
     return 0
 
 
@@ -84,10 +88,10 @@ class Shell:
     ``statement`` has the lines of an unfinished statement. ``failed`` is true after an error.
     """
 
-    def __init__(self, asked: Asked) -> None:
+    def __init__(self, source: QuerySource) -> None:
         self.statement = ""
         self.failed = False
-        self._asked = asked
+        self._source = source
         self._form: Format = "table"
 
     def run(self, lines: Iterator[str]) -> None:
@@ -99,13 +103,13 @@ class Shell:
             if not self.statement and line.lstrip().startswith("."):
                 if words[0] in {".exit", ".quit"}:
                     return
-                self._answer(line.strip())
+                self._execute(line.strip())
                 continue
-            self._add(line)
+            self._add_line(line)
         if self.statement:
-            self._answer(self.statement)
+            self._execute(self.statement)
 
-    def _add(self, line: str) -> None:
+    def _add_line(self, line: str) -> None:
         """Add a line of SQL, and run each statement that ends in it."""
         import apsw
 
@@ -116,36 +120,36 @@ class Shell:
             except UnicodeEncodeError:
                 complete = True  # the error is reported when the statement runs
             if complete:
-                self._answer(self.statement)
+                self._execute(self.statement)
                 self.statement = ""
         # Blank lines and comments begin no statement, so a command can follow them.
         if _NO_STATEMENT.fullmatch(self.statement):
             self.statement = ""
 
-    def _answer(self, text: str) -> None:
+    def _execute(self, text: str) -> None:
         """Run a statement or command. Print one line if it fails."""
         from inspect_db.sql.catalogue import QueryError
 
         try:
             if text.startswith("."):
-                self._command(text)
+                self._run_command(text)
             else:
-                self._ask(text, {})
+                self._run_query(text, {})
         except (QueryError, click.UsageError) as error:
-            say(f"error: {error}{_pasted(text)}")
+            say(f"error: {error}{_typography_hint(text)}")
             self.failed = True
         except KeyboardInterrupt:
             if not sys.stdin.isatty():
                 raise
             say("interrupted")
 
-    def _ask(self, question: Question, values: Mapping[str, str]) -> None:
+    def _run_query(self, question: Question, values: Mapping[str, str]) -> None:
         from inspect_db.sql.session import ask
 
-        reply = ask(self._asked.connection(question), question, values, typed=False)
+        reply = ask(self._source.connection(question), question, values, typed=False)
         write_reply(reply, self._form, whole=".wide")
 
-    def _command(self, line: str) -> None:
+    def _run_command(self, line: str) -> None:
         from inspect_db.schema import schema_objects
         from inspect_db.sql import catalogue
 
@@ -159,14 +163,19 @@ class Shell:
             case (".queries",):
                 list_queries()
             case ".queries", query:
-                describe(catalogue.get(query))
-            case ".query", query, *given:
+                describe_query(catalogue.get(query))
+            case ".query", query, *parameter_words:
                 question = catalogue.query_or_table(query)
                 if isinstance(question, catalogue.Table):
                     known = [*schema_objects()[query].columns, "group", "transaction"]
                 else:
                     known = [item.name for item in question.parameters]
-                self._ask(question, _values(line.split(None, 2)[2], known) if given else {})
+                self._run_query(
+                    question,
+                    _parse_query_parameters(line.split(None, 2)[2], known)
+                    if parameter_words
+                    else {},
+                )
             case (".wide",):
                 self._form = "table" if self._form == "wide" else "wide"
                 say("all columns" if self._form == "wide" else "only what fits")
@@ -178,21 +187,21 @@ class Shell:
                 raise click.UsageError(f"no command {name}; .help lists the commands")
 
 
-def _values(text: str, known: Sequence[str]) -> dict[str, str]:
+def _parse_query_parameters(text: str, known: Sequence[str]) -> dict[str, str]:
     """Parse the parameters of ``.query``. A value can have spaces, as it has in a table.
 
-    A value ends before the next word that looks like a parameter. Messages and descriptions show a
-    parameter as the command takes it, so it can have a ``-p``.
+    A value ends before the next word that looks like one of the ``known`` parameters. A ``-p``
+    before a parameter is ignored, because users copy it from the description of a query.
     """
-    given: list[str] = []
+    words: list[str] = []
     start, text = 0, f" {text}"
-    for found in _PARAMETER.finditer(text):
-        if not found.start() or found[1] or get_close_matches(found[2][:80], known):
-            given.append(text[start : found.start()])
-            start = found.start(2)
+    for match in _PARAMETER.finditer(text):
+        if not match.start() or match[1] or get_close_matches(match[2][:80], known):
+            words.append(text[start : match.start()])
+            start = match.start(2)
         else:
-            say(f"note: there is no parameter {found[2][:80]}, so it is part of the previous value")
-    return parameters([it.lstrip() for it in (*given, text[start:]) if it])
+            say(f"note: there is no parameter {match[2][:80]}, so it is part of the previous value")
+    return parse_parameters([word.lstrip() for word in (*words, text[start:]) if word])
 
 
 def completion_words() -> list[str]:
@@ -208,16 +217,16 @@ def completion_words() -> list[str]:
     return sorted(words | set(catalogue.named_queries()))
 
 
-def _pasted(text: str) -> str:
-    """A hint for a failed statement that has a character which only looks like SQL."""
-    found = _TYPOGRAPHIC.search(re.sub(r"'[^']*'|--[^\n]*", "", text))
-    if found is None:
+def _typography_hint(text: str) -> str:
+    """Return a hint if a failed statement has a typographic quote, dash or space, or else ""."""
+    match = _TYPOGRAPHIC.search(re.sub(r"'[^']*'|--[^\n]*", "", text))
+    if match is None:
         return ""
-    what = f"U+{ord(found[0]):04X} ({unicodedata.name(found[0]).lower()})"
-    return f"; replace {what} with the plain ASCII character"
+    character = f"U+{ord(match[0]):04X} ({unicodedata.name(match[0]).lower()})"
+    return f"; replace {character} with the plain ASCII character"
 
 
-def _piped() -> Iterator[str]:
+def _read_piped_lines() -> Iterator[str]:
     """Yield the lines of a pipe or a file. Raises :class:`Failure` if they are not text."""
     if not hasattr(sys.stdin, "buffer"):  # a calling program has replaced stdin with text
         yield from (line.rstrip("\n") for line in sys.stdin)
@@ -228,7 +237,7 @@ def _piped() -> Iterator[str]:
         raise Failure(f"standard input: {error}") from None
 
 
-def _typed(shell: Shell) -> Iterator[str]:
+def _read_terminal_lines(shell: Shell) -> Iterator[str]:
     """Yield the lines that a person types on the terminal."""
     from prompt_toolkit import PromptSession
     from prompt_toolkit.completion import WordCompleter

@@ -1,4 +1,8 @@
-"""``inspect-db verdict``: check whether a broker would start."""
+"""``inspect-db verdict``: check whether a broker would start, and print the recovery steps.
+
+:mod:`inspect_db.incident.verdict` makes the assessment and its text. This module has the options
+and chooses the exit code.
+"""
 
 from __future__ import annotations
 
@@ -64,12 +68,12 @@ def command(
     from inspect_db.incident import verdict
 
     if fill_from and len(log_dir) > 1:
-        raise Failure(f"got {len(log_dir)} paths instead of one LOG_DIR. {options.ONE_COPY}")
+        raise Failure(f"got {len(log_dir)} paths instead of one LOG_DIR. {options.FILL_FROM_HINT}")
     meta = click.get_current_context().meta
     with sources.opened(log_dir) as source:
         if source.kind == "database":
-            options.refuse_other_judgement()
-        judged = verdict.assessed(
+            options.reject_check_options()
+        result = verdict.assessed(
             source,
             config,
             as_of,
@@ -78,14 +82,14 @@ def command(
             config_file=meta.get(options.CONFIG_FILE),
         )
     if as_json:
-        write_json(verdict.verdict_json(judged))
+        write_json(verdict.verdict_json(result))
     else:
-        for line in verdict.page(judged, everything=everything):
+        for line in verdict.page(result, everything=everything):
             if isinstance(line, Command):
                 click.echo(line)
             else:
                 show([line])
-    status = verdict.EXIT_CODES[judged.verdict]
-    if strict and judged.data_may_be_missing:
+    status = verdict.EXIT_CODES[result.verdict]
+    if strict and result.data_may_be_missing:
         return max(status, verdict.EXIT_CODES["starts_with_damage"])
     return status

@@ -50,12 +50,12 @@ def command(
     from inspect_db.load import BuildOptions
     from inspect_db.load.watch import watch
 
-    def line(text: str) -> None:
-        moment = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        click.echo(f"{moment}  {text}")
+    def print_change(text: str) -> None:
+        timestamp = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        click.echo(f"{timestamp}  {text}")
 
     options = BuildOptions(0, records, config=config)
     try:
-        watch(log_dir, output, options, line, lambda: time.sleep(interval))
+        watch(log_dir, output, options, print_change, lambda: time.sleep(interval))
     except (KeyboardInterrupt, SystemExit):
         say(f"{os.path.basename(output)} stays as it is")

@@ -13,7 +13,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from inspect_db.cli.completion import VARIABLE, answer
+from inspect_db.cli.completion import VARIABLE, print_completions
 from inspect_db.cli.program import cli
 
 
@@ -89,7 +89,7 @@ def test_the_tab_key_completes(
 ) -> None:
     monkeypatch.setenv("COMP_WORDS", typed)
     monkeypatch.setenv("COMP_CWORD", str(len(typed.split()) - 1))
-    assert answer(cli, "bash_complete") == 0
+    assert print_completions(cli, "bash_complete") == 0
     assert [line.split(",")[1] for line in capfd.readouterr().out.splitlines()] == [offered]
 
 

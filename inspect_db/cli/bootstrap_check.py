@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from cursus.cli.help_layout import Command
 from cursus.cli.target import Target, target_options, with_hint
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import say, write_json, write_rows
@@ -68,12 +69,16 @@ async def _run_checks(
     return checks
 
 
-@click.command("bootstrap-check")
+@click.command("bootstrap-check", cls=Command)
 @target_options
 @click.option("--health", metavar="URL", help="URL of /ready. Default: port 9080 of the broker.")
 @click.option("--metrics", metavar="URL", help="URL of /metrics. Default: port 9100 of the broker.")
 @click.option(
-    "--expect", required=True, metavar="FILE", type=PATH, help="File that `bootstrap-plan` wrote."
+    "--expect",
+    required=True,
+    metavar="FILE",
+    type=PATH,
+    help="Read the expected topics and groups from this file, which `bootstrap-plan` wrote.",
 )
 @click.option(
     "--report", metavar="FILE", type=PATH, help="Also write the results as JSON to this file."
@@ -89,14 +94,18 @@ def command(
     wait: float,
     as_json: bool,
 ) -> int:
-    """Check a new broker, and check that a committed offset survives a restart.
+    """Check a new broker before and after a restart.
 
-    The exit code is 0 if all checks succeeded, 1 if a check failed, and 3 if a check was not
-    possible.
+    Run this command after the steps of `inspect-db bootstrap-plan`. It compares the topics and
+    groups of the broker with those in the file. Then it makes a test commit, asks you to restart
+    the broker, and checks that the committed offset has survived.
 
     \b
     Example:
       inspect-db bootstrap-check --broker localhost:9000 --expect expected.json
+
+    The exit code is 0 if all checks succeeded, 1 if a check failed, and 3 if a check was not
+    possible.
     """
     import asyncio
 

@@ -18,6 +18,7 @@ from inspect_db.cli.output import say
 
 if TYPE_CHECKING:
     from cursus.replay.startup_config import StartupConfig
+    from inspect_db.db.record_reader import Rows
     from inspect_db.load import RecordsMode
 
 
@@ -64,14 +65,16 @@ def command(
 ) -> None:
     """Load LOG_DIR into a SQLite database.
 
-    LOG_DIR can also be a tar or zip archive, a topic folder, or JSON reports of `cursus-storage`.
+    LOG_DIR can also be a tar or zip archive, a topic directory, or JSON reports of
+    `cursus-storage`.
 
     An existing DATABASE is replaced when the new database is complete. The command does not write
-    to LOG_DIR.
+    to LOG_DIR. It prints the verdict and the number of records, which includes transaction markers
+    and the broker's internal records.
 
     \b
     Example:
-      inspect-db build /var/lib/cursus -o DATABASE
+      inspect-db build /var/lib/cursus -o broker.db
     """
     from inspect_db.check.judgement import stored_headline, stored_release
     from inspect_db.db.database import reading
@@ -87,15 +90,46 @@ def command(
                 say(notice)
             if coverage := coverage_of(rows):
                 say(f"note: {coverage.note}")
+        breakdown = _describe_records(rows, result.records)
     if result.full:
-        say(f"{output}: a full build, since {result.full}")
+        say(f"{output}: rebuilt from scratch, because {result.full}")
     records_read = counted(result.records, "record")
     bytes_read = f", {result.scanned:,} bytes of logs read" if update else ""
     say(f"{output}: {result.verdict}, {records_read}, {counted(result.bytes, 'byte')}{bytes_read}")
+    if breakdown:
+        say(breakdown)
     if result.changed:
         files = counted(len(result.changed), "file")
         examples = ", ".join(result.changed[:3])
         say(
             f"warning: {files} changed while being read ({examples}…), "
-            "so the database mixes two moments; see the findings file_changed_while_reading"
+            "so the database mixes two moments in time; see the findings file_changed_while_reading"
         )
+
+
+def _describe_records(rows: Rows, total: int) -> str | None:
+    """Say which kinds of records make up ``total``, because other commands count only some."""
+    from cursus.layout import INTERNAL_TOPIC
+    from cursus.replay.partial import REPORTS
+
+    if not total:
+        return None
+    if rows.execute("select 1 from findings where code = ?", (REPORTS,)).fetchall():
+        return "These are the internal records in the reports, which have no application records."
+    deleted, internal, markers = map(
+        int,
+        rows.execute(
+            "select total(records) filter (where state = 'deleted'), "
+            "total(records) filter (where state = 'live' and topic = ?1), "
+            "total(control_records) filter (where state = 'live' and topic <> ?1) from segments",
+            (INTERNAL_TOPIC,),
+        ).fetchone(),
+    )
+    kinds = [counted(total - markers - internal - deleted, "application record")]
+    if markers:
+        kinds.append(counted(markers, "transaction marker"))
+    if internal:
+        kinds.append(counted(internal, "internal record"))
+    if deleted:
+        kinds.append(f"{counted(deleted, 'record')} in deleted segments")
+    return f"That is {', '.join(kinds[:-1])} and {kinds[-1]}." if len(kinds) > 1 else None

@@ -16,18 +16,20 @@ from inspect_db.cli.output import show, write_json
 @click.option("--all", "everything", is_flag=True, help="Print all lines, and in full length.")
 @as_of_option
 def command(a: str, b: str, as_json: bool, everything: bool, as_of: int) -> int:
-    """Show what changes if the copy B replaces the copy A.
+    """Compare two log directories or backups.
 
-    This command compares topics, records, groups, committed offsets, transactions, findings and
-    files. A and B can each be a log directory, an archive, a topic folder, JSON reports, or a
-    database. File times, owners, modes, lock files and the checksum list of a backup are ignored.
+    The output shows what would change if B replaced A. It covers topics, records, groups, committed
+    offsets, transactions, findings and files. File times, owners, modes, lock files and the
+    checksum list of a backup are ignored.
 
-    The exit code is 0 if the copies are equal, and 3 if they differ. It is 6 if no difference was
-    found, but not everything could be compared.
+    A and B can each be a log directory, an archive, a topic directory, JSON reports, or a database.
 
     \b
     Example:
       inspect-db diff /var/lib/cursus /backups/monday.tar.gz
+
+    The exit code is 0 if A and B are equal, and 3 if they differ. It is 6 if no difference was
+    found, but not everything could be compared.
     """
     from inspect_db.diff import compare
     from inspect_db.diff.result import EXIT_CODES

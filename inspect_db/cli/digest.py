@@ -22,7 +22,7 @@ def command(database: str, tables: bool) -> None:
 
     \b
     Example:
-      inspect-db digest DATABASE
+      inspect-db digest broker.db
     """
     from inspect_db.db import digest
     from inspect_db.db.database import reading

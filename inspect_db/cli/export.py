@@ -18,7 +18,13 @@ if TYPE_CHECKING:
     from inspect_db.load import RecordsMode
 
 folder_option = click.option(
-    "-o", "--output", "folder", required=True, metavar="DIR", type=PATH, help="Folder of exports."
+    "-o",
+    "--output",
+    "folder",
+    required=True,
+    metavar="DIR",
+    type=PATH,
+    help="Directory for the Parquet files.",
 )
 payload_option = click.option(
     "--payload-bytes",
@@ -66,15 +72,16 @@ def command(
 ) -> None:
     """Write the tables of SOURCE as Parquet files.
 
-    SOURCE is a database, or anything that `inspect-db build` accepts. DIR gets a folder for each
-    table, and can hold the exports of many brokers. A second export of a broker replaces its
-    first, unless SOURCE is empty or has unreadable files. This command needs the extra `fleet`.
-
-    The exit code is 1 if files of SOURCE are unreadable, or if the earlier export remains.
+    SOURCE is a database, or anything that `inspect-db build` accepts. DIR gets a subdirectory for
+    each table, and can hold the exports of many brokers. Exporting a broker again replaces its
+    earlier export, unless SOURCE is empty or has unreadable files. This command needs the package
+    extra `fleet`.
 
     \b
     Example:
       inspect-db export /var/lib/cursus -o exports --broker node1
+
+    The exit code is 1 if files of SOURCE are unreadable, or if the earlier export remains.
     """
     from inspect_db import fleet, sources
     from inspect_db.fleet.exports import export

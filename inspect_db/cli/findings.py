@@ -30,10 +30,12 @@ if TYPE_CHECKING:
 def command(log_dir: tuple[str, ...], form: Format, config: StartupConfig, as_of: int) -> None:
     """List all findings with their files and positions.
 
-    The findings are in the order in which a broker would detect them. A terminal shows errors and
-    warnings first, and counts repeated notes. A pipe lists them all.
+    A finding is one observation about the files, such as a damaged record. The findings are in the
+    order in which a broker would detect them. On a terminal, errors and warnings come first, and
+    notes with the same code are summarised in one line. Use a pipe to list them all.
 
-    LOG_DIR can also be an archive, a topic folder, JSON reports of `cursus-storage`, or a database.
+    LOG_DIR can also be an archive, a topic directory, JSON reports of `cursus-storage`, or a
+    database.
 
     \b
     Example:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
+from cursus.cli.help_layout import Group
 from cursus.console.display import safe_text
 from cursus.console.progress import stage
 from cursus.console.terminal import counted
@@ -23,12 +24,12 @@ if TYPE_CHECKING:
     from cursus.replay.startup_config import StartupConfig
 
 
-@click.group("fixture")
+@click.group("fixture", cls=Group)
 def command() -> None:
     """Turn a log directory into a regression case, and run such cases.
 
     \b
-    Example:
+    Examples:
       inspect-db fixture new /var/lib/cursus lost-commits
       inspect-db fixture check fixtures
     """
@@ -50,8 +51,8 @@ def command() -> None:
 @click.option(
     "--reduce",
     is_flag=True,
-    help="Keep as little as possible that has the same verdict, first cause and a fault of each "
-    "incident, and no new error.",
+    help="Remove as much data as possible. The case keeps its verdict, its first blocking problem "
+    "and one fault of each incident, and gets no new error.",
 )
 @click.option(
     "--time-limit",
@@ -59,7 +60,7 @@ def command() -> None:
     show_default=True,
     metavar="SECONDS",
     type=click.IntRange(1, 10**6),
-    help="Time that --reduce may search.",
+    help="Stop the search of --reduce after this time.",
 )
 @click.option(
     "--redact",
@@ -78,11 +79,13 @@ def new(
     as_of: int,
     config: StartupConfig,
 ) -> None:
-    """Copy LOG_DIR into a new regression case NAME, and write a draft of case.json.
+    """Create a regression case from a log directory.
 
-    LOG_DIR can also be an archive. Without --redact, the case contains the payloads of the
-    records. The draft contains the current output of the inspector. Check every line of the draft
-    and correct it, because the current output may be wrong.
+    This command copies LOG_DIR, which can also be an archive, into the new case NAME. Without
+    --redact, the case contains the payloads of the records.
+
+    It also writes a draft of case.json, with the current output of the inspector as the expected
+    result. Check and correct every line of the draft, because the current output may be wrong.
 
     \b
     Example:
@@ -121,16 +124,18 @@ def new(
 def check(directory: str, as_json: bool, update: bool) -> int:
     """Run every regression case in DIR, at any depth.
 
-    Each case is examined in a fresh copy and compared with its case.json. The exit code is 0 if
-    all cases pass, and 1 otherwise. A draft fails until it has been reviewed.
+    Each case is examined in a fresh copy and compared with its case.json. A draft fails until you
+    have reviewed it.
 
-    With --update, a case that was rewritten counts as passed. A draft, and a case whose files have
-    changed or are missing, stay as they are and fail.
+    With --update, a case that was rewritten counts as passed. Drafts, and cases whose files have
+    changed or are missing, are not rewritten and still fail.
 
     \b
-    Example:
+    Examples:
       inspect-db fixture check fixtures
       inspect-db fixture check fixtures/lost-commits --update
+
+    The exit code is 0 if all cases pass, and 1 otherwise.
     """
     from inspect_db.fixtures import case, runner
     from inspect_db.fixtures import update as updating

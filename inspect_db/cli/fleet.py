@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from cursus.cli.help_layout import Group
 from cursus.console.display import safe_text
 from cursus.console.terminal import counted
 from inspect_db.cli.export import folder_option, force_option, list_set_flags, payload_option
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from inspect_db.fleet.board import Line
 
 
-@click.group("fleet")
+@click.group("fleet", cls=Group)
 def command() -> None:
     """Examine many brokers or backups at once.
 
@@ -75,17 +76,17 @@ def _run_options(function: Callable[..., Any]) -> Callable[..., Any]:
 def verdict(**options: Any) -> int:
     """Print the verdict of each SOURCE in one line, worst first.
 
-    A SOURCE is a log directory, an archive, a topic folder, a folder of JSON reports, or a
-    database. A database keeps the verdict with which it was built.
-
-    The exit code is that of the first line: 1 for unreadable, 5 for refuses, 6 for undetermined, 4
-    for starts_with_damage, 6 for unconfirmed, 3 for starts_with_repairs, and 0 for starts_clean.
-    Unconfirmed means that a broker would start, but the directory is empty, is in use, has signs of
-    a loss, or was judged more than a day ago.
+    A SOURCE is a log directory, an archive, a topic directory, a directory of JSON reports, or a
+    database. For a database, the verdict is the one from the time when it was built.
 
     \b
     Example:
       inspect-db fleet verdict /backups/*
+
+    The exit code is that of the first line: 1 for unreadable, 5 for refuses, 6 for undetermined, 4
+    for starts_with_damage, 6 for unconfirmed, 3 for starts_with_repairs, and 0 for starts_clean.
+    Unconfirmed means that a broker would start, but the directory is empty, is in use, may have
+    lost data, or was checked more than a day ago.
     """
     return _run_tasks(None, **options)
 
@@ -99,15 +100,17 @@ def verdict(**options: Any) -> int:
 def export(folder: str, **options: Any) -> int:
     """Export each SOURCE as Parquet files, and print its verdict.
 
-    The column broker contains the absolute path of the source. The lines and the exit code are
-    those of `inspect-db fleet verdict`. Every source that is not unreadable was exported. A
-    source that is empty or has unreadable files does not replace its earlier export, and then
-    counts as unreadable. A database is exported as it was built. This command needs the extra
-    `fleet`.
+    The column `broker` contains the absolute path of the source. A database is exported as it was
+    built. This command needs the package extra `fleet`.
+
+    Every source is exported unless its line says unreadable. A source that is empty or has
+    unreadable files does not replace its earlier export, and then counts as unreadable.
 
     \b
     Example:
       inspect-db fleet export /backups/* -o exports
+
+    The output and the exit code are the same as for `inspect-db fleet verdict`.
     """
     require("pyarrow")
     return _run_tasks(os.path.abspath(folder), **options)
@@ -120,8 +123,8 @@ def export(folder: str, **options: Any) -> int:
 def query(folder: str, sql: str, form: Format) -> None:
     """Run a query over all exports in DIR.
 
-    The tables are those of a database, with the additional column broker. This command needs the
-    extra `fleet`.
+    The tables are those of a database, with the additional column `broker`. This command needs the
+    package extra `fleet`.
 
     \b
     Example:

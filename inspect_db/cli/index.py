@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import click
 
+from cursus.cli.help_layout import Group
 from cursus.console.display import safe_text
 from cursus.findings import Finding
 from cursus.formats import timestamps
@@ -33,9 +34,14 @@ class _IndexReport(NamedTuple):
     findings: list[Finding]
 
 
-@click.group("index")
+@click.group("index", cls=Group)
 def command() -> None:
-    """Examine the offset indexes of a log directory."""
+    """Examine the offset indexes of a log directory.
+
+    \b
+    Example:
+      inspect-db index check /var/lib/cursus
+    """
 
 
 @command.command("check")
@@ -44,11 +50,11 @@ def command() -> None:
 def check(log_dir: str, as_json: bool) -> None:
     """Compare every index entry with its log.
 
-    A wrong entry only makes reading slower, so the exit code is 0.
-
     \b
     Example:
       inspect-db index check /var/lib/cursus
+
+    The exit code is 0 even if an entry is wrong, because that only makes reading slower.
     """
     reports = list(_check_indexes(log_dir))
     if as_json:

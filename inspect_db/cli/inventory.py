@@ -15,8 +15,8 @@ from inspect_db.cli.output import Format, format_options, say, write_rows
 def command(log_dir: tuple[str, ...], form: Format) -> None:
     """List the files and directories in LOG_DIR and their kinds.
 
-    LOG_DIR can also be an archive, a topic folder, a JSON inventory, or a database.
-    `cursus-storage manifest inspect` prints the inventory in the format of the original broker.
+    LOG_DIR can also be an archive, a topic directory, a JSON inventory, or a database.
+    `cursus-storage manifest inspect` prints the inventory in the format of upstream Cursus.
 
     \b
     Example:

@@ -18,6 +18,7 @@ from typing import Final, NoReturn
 import click
 
 from cursus import __version__
+from cursus.cli.help_layout import RECOVERY_COMMANDS
 from cursus.cli.lazy_group import Commands
 from cursus.evidence.gc_tuning import collect_rarely
 from cursus.system import require_unix
@@ -26,37 +27,39 @@ from inspect_db.cli.options import FILL_FROM_HINT
 from inspect_db.cli.output import say
 from inspect_db.failure import Failure
 
-#: The description of each command in the help, by task.
+#: The summary of each command in the help, by heading. The most common tasks come first.
 TASKS: Final = {
-    "Check a log directory": {
-        "verdict": "Check whether a broker would start on a log directory.",
+    "Start here": {
+        "verdict": "Check whether a broker would start, and print what to do.",
+        "build": "Load a log directory into a SQLite database.",
+        "query": "Run a named query, or any SQL, on a database.",
+        "serve": "Show a database in a browser.",
+    },
+    "Investigate": {
+        "queries": "List the named queries.",
+        "shell": "Open a read-only SQL shell on a database.",
         "findings": "List all findings with their files and positions.",
         "inventory": "List the files of a log directory and their kinds.",
         "dump": "Decode one file, record by record.",
+        "diff": "Compare two log directories or backups.",
     },
-    "Recover": {
+    "Regression tests": {
+        "fixture": "Turn a log directory into a regression case, and run it.",
+    },
+    "Repair (run `verdict` first, `cursus replace` last)": {
         "recover": "Build a new log directory from a damaged or older one.",
+    },
+    "Manual recovery": {
         "salvage": "Save every record that can still be read.",
         "bootstrap-plan": "Print the steps to delete all data and restart the broker.",
         "bootstrap-check": "Check a new broker before and after a restart.",
     },
-    "Ask in SQL, or browse": {
-        "build": "Load a log directory into a SQLite database.",
+    "Automation and export": {
         "watch": "Keep a database up to date while a broker runs.",
-        "queries": "List the named queries.",
-        "query": "Run a named query, or any SQL, on a database.",
-        "shell": "Open a read-only SQL shell on a database.",
-        "serve": "Show a database in a browser.",
-        "metadata": "Print a metadata.json file for Datasette.",
-    },
-    "Compare copies and brokers": {
-        "diff": "Show what changes if one copy replaces another.",
-        "digest": "Print a digest of the content of a database.",
-        "export": "Write the tables of a database as Parquet files.",
         "fleet": "Examine many brokers or backups at once.",
-    },
-    "Test and set up": {
-        "fixture": "Turn a log directory into a regression case, and run it.",
+        "export": "Write the tables of a database as Parquet files.",
+        "digest": "Print a digest of the content of a database.",
+        "metadata": "Print a metadata.json file for Datasette.",
         "completion": "Print the completion script for a shell.",
     },
 }
@@ -91,21 +94,21 @@ class _Commands(Commands):
     cls=_Commands,
     tasks=TASKS,
     load=_load,
+    epilog=RECOVERY_COMMANDS,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 80},
 )
 def cli() -> None:
     """Examine the storage of a Cursus broker without changing it.
 
-    LOG_DIR is the log directory of a broker. The broker may be running. The commands
-    never write, create or lock files in LOG_DIR, and do not follow symbolic links.
+    LOG_DIR is a log directory, in which a broker keeps all its data. The broker may be running,
+    because the commands never write, create or lock files in LOG_DIR. They do not follow symbolic
+    links. To run a broker or to make a backup, use the program `cursus`.
 
     \b
-    `cursus` runs a broker, and backs up or replaces a log directory.
-    `cursus-storage` validates backups and archives orphaned topics.
-
-    \b
-    Example:
+    Examples:
       inspect-db verdict /var/lib/cursus
+      inspect-db build /var/lib/cursus -o broker.db
+      inspect-db serve broker.db
     """
 
 

@@ -54,27 +54,26 @@ def command(
 ) -> None:
     """Run a named query, or any SQL, on a database.
 
-    `inspect-db queries` lists the named queries. NAME can also be a table or view,
-    and -p then selects rows by the value of a column. Instead of DATABASE, you can
-    name a log directory or archive. The command then builds a temporary database.
-
-    This command never changes the database. On a terminal, some columns of a wide
-    table are omitted. Use `--wide` or a pipe to get all columns.
-
-    With `--sql`, a parameter such as 42 or 007 is compared with numbers as a number,
-    and with names and keys as text. A time is written as for `--as-of`: 2026-09-15
-    or 2026-09-15T12:00:00Z. Several statements print one table each. With `--json`
-    and `--csv`, their results must have the same columns.
+    `inspect-db queries` lists the named queries. NAME can also be a table or view, and -p then
+    selects rows by the value of a column. Instead of DATABASE, you can pass a log directory or
+    archive, from which the command builds a temporary database.
 
     \b
     Examples:
-      inspect-db query DATABASE unread -p group=billing
+      inspect-db query broker.db unread -p group=billing
       inspect-db query /var/lib/cursus files -p topic=orders
-      inspect-db query DATABASE backup_offsets -p backup=OLDER_DATABASE
-      inspect-db query DATABASE --sql "select path, size from files"
+      inspect-db query broker.db backup_offsets -p backup=monday.db
+      inspect-db query broker.db --sql "select path, size from files"
+
+    This command never changes the database. On a terminal, some columns of a wide table are
+    omitted. Use `--wide` or a pipe to get all columns.
+
+    With `--sql`, a parameter such as 42 or 007 is compared with numbers as a number, and with names
+    and keys as text. Write a time as 2026-09-15 or 2026-09-15T12:00:00Z. Several statements print
+    one table each. With `--json` and `--csv`, their results must have the same columns.
     """
     if (name is None) == (sql is None):
-        raise click.UsageError("give either the name of a query or --sql")
+        raise click.UsageError("pass either the name of a query or --sql")
     values = parse_parameters(parameter_words)
     from inspect_db.cli.query_source import QuerySource
     from inspect_db.sql.catalogue import query_or_table

@@ -61,7 +61,7 @@ class QuerySource(ExitStack):
 
         if sys.stderr is not None and sys.stderr.isatty():
             what = "a temporary database" + " with payloads" * payloads
-            say(f"building {what}; `inspect-db build` makes one to keep")
+            say(f"building {what}; `inspect-db build` creates a permanent one")
         path = os.path.join(self.enter_context(private_folder()), "temporary.db")
         now = timestamps.from_unix_ns(time.time_ns())
         try:
@@ -69,6 +69,6 @@ class QuerySource(ExitStack):
         except BuildError as error:
             raise Failure(str(error).replace(path, "the temporary database in TMPDIR")) from None
         if result.changed:
-            say("warning: files changed while they were read, so the answers mix two moments")
+            say("warning: files changed while they were read, so results mix two moments in time")
         self._without_payloads = not payloads
         return path

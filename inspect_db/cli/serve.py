@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     "--evidence",
     metavar="LOG_DIR",
     type=PATH,
-    help="Read records from this directory or archive.",
+    help="Read payloads from this log directory or archive.",
 )
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on.")
 @click.option(
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     "allowed",
     multiple=True,
     metavar="NAME",
-    help="Refuse requests for any name but this one and loopback names. Can be repeated.",
+    help="Accept only this host name and loopback names. Can be repeated.",
 )
 def command(
     database: tuple[str, ...],
@@ -63,19 +63,22 @@ def command(
 ) -> None:
     """Show a database in a browser, with Datasette.
 
-    Instead of DATABASE, you can name anything that `inspect-db build` accepts. The command then
-    builds a temporary database. A log directory or archive is then also the evidence, but only for
-    direct requests to a loopback name such as localhost. With a proxy, `--base-url` or another
-    `--host`, pass `--evidence`. Without evidence, no records are read.
-
-    This command prints the address on stderr and runs until Ctrl-C. The pages have no login, so
-    anyone who can connect to the port can read the database and the records. Listen only on this
-    machine, or use a proxy that asks for a password. Use `--allow-host`, so that a foreign web page
-    cannot read the pages through your browser.
+    This command prints the URL on stderr and runs until Ctrl-C. To see the payloads of records,
+    pass the log directory with `--evidence`.
 
     \b
-    Example:
-      inspect-db serve DATABASE --evidence /var/lib/cursus
+    Examples:
+      inspect-db serve broker.db --evidence /var/lib/cursus
+      inspect-db serve /var/lib/cursus
+
+    Instead of DATABASE, you can pass anything that `inspect-db build` accepts, from which the
+    command builds a temporary database. The pages then show payloads without `--evidence`, but only
+    for direct requests to a loopback name such as localhost. With a proxy, `--base-url` or another
+    `--host`, you still need `--evidence`.
+
+    The pages have no login, so anyone who can connect to the port can read the database and the
+    records. Listen only on this machine, or use a proxy that requires a password. Use
+    `--allow-host`, so that a foreign web page cannot read the pages through your browser.
     """
     if not (base_url.startswith("/") and base_url.endswith("/")):
         raise click.UsageError("--base-url must begin and end with /")

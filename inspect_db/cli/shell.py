@@ -31,14 +31,14 @@ _COMMANDS: Final = {
     ".schema NAME": "Describe a table or view and its columns.",
     ".queries [NAME]": "List the named queries, or describe one.",
     ".query NAME name=value": "Run a named query, or show a table.",
-    ".wide": "Show all columns of wide tables, or again only what fits.",
+    ".wide": "Switch between all columns and only those that fit.",
     ".help": "Show this list.",
     "exit": "Leave the shell. Ctrl-D does the same.",
 }
 _GREETING: Final = (
     "{} is open. It cannot be changed from here.",
     "  .tables lists the tables and views, and .queries lists the named queries.",
-    "  A statement ends with a semicolon. Ctrl-C drops it.",
+    "  A statement ends with a semicolon. Ctrl-C cancels it.",
     "  .help lists all commands, and exit leaves the shell.",
 )
 _SQL_WORDS: Final = (
@@ -60,14 +60,14 @@ def command(database: str, attached: tuple[str, ...], evidence: str | None) -> i
     """Open a read-only SQL shell on a database.
 
     The Tab key completes tables, columns and queries. `.help` lists the commands
-    of the shell. Instead of DATABASE, you can name a log directory or archive. The
+    of the shell. Instead of DATABASE, you can pass a log directory or archive. The
     shell then builds a temporary database.
-
-    The exit code is 1 if a statement from a pipe or a file fails, otherwise 0.
 
     \b
     Example:
-      inspect-db shell DATABASE --evidence /var/lib/cursus
+      inspect-db shell broker.db --evidence /var/lib/cursus
+
+    The exit code is 1 if a statement from a pipe or a file fails, otherwise 0.
     """
     from inspect_db.cli.query_source import QuerySource
 

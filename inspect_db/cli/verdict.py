@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 )
 @click.option(
     "--fill-from",
-    metavar="COPY",
+    metavar="BACKUP",
     type=options.PATH,
     multiple=True,
-    help="Take lost records from this backup or archive into account. Can be repeated.",
+    help="Use this backup or archive in the recovery steps. Can be repeated.",
 )
 @click.option(
     "--strict", is_flag=True, help="Exit with 4 instead of 0 or 3 if data may be missing."
@@ -47,21 +47,28 @@ def command(
 ) -> int:
     """Check whether a broker would start on LOG_DIR.
 
-    This command checks the five startup steps of a broker. It says what happened, counts the
-    records that are lost or read again, and prints the commands that lose least. It changes
+    Run this command first if something is wrong. It says what happened, counts the records that
+    would be lost or redelivered, and prints the recovery steps that lose the fewest. It changes
     nothing. LOG_DIR can also be a tar or zip archive, JSON reports of `cursus-storage`, or a
     database.
 
-    The exit code is 0 if the broker starts and has nothing to repair, 3 if it repairs files and
-    then starts, 4 if it starts but data is missing, and 5 if it refuses to start. The exit code is
-    6 if the result is undetermined: you have no permission to read a file, a file kept changing,
-    or you have named only reports. It is 1 if LOG_DIR is neither a log directory nor empty. A
-    monitor should use --strict, because STARTS, BUT DATA MAY BE MISSING also exits with 0.
-
     \b
-    Example:
+    Examples:
       inspect-db verdict /var/lib/cursus
       inspect-db verdict /var/lib/cursus --fill-from /backups/monday.tar.gz
+
+    \b
+    Exit codes:
+      0  The broker starts and has nothing to repair.
+      3  The broker repairs files and then starts.
+      4  The broker starts, but data is missing.
+      5  The broker will not start.
+      6  Undetermined: you have no permission to read a file, a file kept
+         changing, or you have passed only reports.
+      1  LOG_DIR is neither a log directory nor empty.
+
+    A monitor should use --strict, because the verdict STARTS, BUT DATA MAY BE MISSING also exits
+    with 0.
     """
     from cursus.console.terminal import Command
     from inspect_db import sources

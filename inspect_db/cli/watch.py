@@ -39,13 +39,14 @@ def command(
 ) -> None:
     """Keep a database up to date while a broker runs.
 
-    This command runs until Ctrl-C or SIGTERM, and then exits with 0. When the log directory
-    changes, the command updates the database, like `build --update`. Each time the verdict, the
-    findings, the records or the files change, it prints a line with the time.
+    When the log directory changes, this command updates the database, like `build --update`. Each
+    time the verdict, the findings, the records or the files change, it prints a line with the time.
 
     \b
     Example:
-      inspect-db watch /var/lib/cursus -o DATABASE --interval 10
+      inspect-db watch /var/lib/cursus -o broker.db --interval 10
+
+    The command runs until Ctrl-C or SIGTERM, and then exits with 0.
     """
     from inspect_db.load import BuildOptions
     from inspect_db.load.watch import watch

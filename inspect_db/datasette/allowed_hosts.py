@@ -23,7 +23,7 @@ _FORWARDED_HOST: Final = re.compile(r'(?:^|[;,])\s*host="?([^";,]*)', re.IGNOREC
 _PROXY_HEADER: Final = re.compile(r"via|.*(forwarded|real-ip|client-ip|connecting-ip).*")
 #: A client chooses the names, so only this many are remembered and reported.
 _MAX_WARNINGS: Final = 20
-_REFUSAL: Final = b"This server does not answer for this host name. See its option --allow-host.\n"
+_REFUSAL: Final = b"This server does not accept this host name. See its option --allow-host.\n"
 
 
 def allowed_name(text: str) -> str:
@@ -109,17 +109,17 @@ class HostRules:
         foreign = [name for name in _requested_hosts(scope) if not _is_loopback(name)]
         unlisted = [name for name in foreign if name not in self.allowed]
         if unlisted and self.allowed:
-            self._warn(unlisted[0], "was refused, because --allow-host does not list this name")
+            self._warn(unlisted[0], "was rejected, because --allow-host does not list this name")
             return _refuse
         if for_others and (foreign or _is_proxied(scope)):
             self._warn(
                 foreign[0] if foreign else None,
-                "got no payloads. To show them, pass --evidence. To refuse unknown names, pass "
+                "got no payloads. To show them, pass --evidence. To reject unknown names, pass "
                 "--allow-host",
             )
             return for_others
         if unlisted:
-            self._warn(unlisted[0], "was answered. To refuse unknown names, pass --allow-host")
+            self._warn(unlisted[0], "was accepted. To reject unknown names, pass --allow-host")
         return None
 
     def _warn(self, name: str | None, outcome: str) -> None:

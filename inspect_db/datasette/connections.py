@@ -177,8 +177,8 @@ def _fetch(
         too_large = total_bytes + size > MAX_RESPONSE_BYTES
         if too_large and (request is None or request.csv or not request.query):
             raise BadRequest(
-                f"The answer has more than {MAX_RESPONSE_BYTES >> 20} MiB. "
-                "Ask for fewer rows or columns."
+                f"The result has more than {MAX_RESPONSE_BYTES >> 20} MiB. "
+                "Select fewer rows or columns."
             )
         truncated = too_large or len(rows) == max_rows
         if truncated:
@@ -201,7 +201,9 @@ def _fetch(
             if error.args != ("interrupted",):
                 raise
     if request is not None and not _memory.reserve(request, total_bytes):
-        raise BadRequest("The server is sending other large answers. Ask again, or for fewer rows.")
+        raise BadRequest(
+            "The server is sending other large responses. Retry, or select fewer rows."
+        )
     return rows, truncated
 
 

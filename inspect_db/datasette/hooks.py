@@ -58,7 +58,7 @@ def startup(datasette: Any) -> Any:
     try:
         databases.reopen_ours(datasette)
     except (AttributeError, TypeError) as error:
-        _warn_unsupported("answers have no limit of bytes", error)
+        _warn_unsupported("responses have no size limit", error)
 
     async def describe() -> None:
         try:

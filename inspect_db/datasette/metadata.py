@@ -59,11 +59,11 @@ _KEYS: Final = {
 #: type of its column, and adds notes to a result.
 _NO_NUMBERS: Final = (
     "<b>A filter on a number, such as partition = 3, can miss every row here,</b> because "
-    "Datasette compares it as text. Use SQL, add <code>?_where=partition=3</code> to the address, "
+    "Datasette compares it as text. Use SQL, add <code>?_where=partition=3</code> to the URL, "
     "or use <code>inspect-db serve</code>."
 )
 _NO_NOTES: Final = (
-    "This page does not say if a limit or lost data has cut the answer. "
+    "This page does not say if a limit or lost data has truncated the result. "
     "<code>inspect-db query</code> and <code>inspect-db serve</code> do."
 )
 
@@ -185,7 +185,7 @@ def _fit_to_older_schema(entry: dict[str, Any], stored: apsw.Connection) -> None
     entry["sql"] = sql or message_sql(NEEDS_PACKAGE)
     if empty:
         entry["description_html"] += (
-            f"<p><b>An earlier release built this database.</b> It lacks {', '.join(empty)}, so "
+            f"<p><b>An earlier release built this database.</b> It has no {', '.join(empty)}, so "
             "these values are empty, and a parameter that needs them misses rows.</p>"
         )
 

@@ -95,7 +95,7 @@ def prepare_named(
         item.name for item in query.parameters if item.required and item.name not in parameters
     ]
     if blank and not export:  # the user has only opened the form
-        remarks.notes.append(f"enter {' and '.join(blank)} to get an answer.")
+        remarks.notes.append(f"enter {' and '.join(blank)} to run the query.")
         return Adapted(f"select * from ({query.sql}\n) limit 0", {}), _nulls(query)
     remarks.executed = query, parameters
     if search.is_search(query, parameters):
@@ -148,7 +148,7 @@ def _run_limit_check(
     except sqlite3.OperationalError as error:
         if error.args != ("interrupted",):
             raise
-        return (notes.Cut("there was no time to check whether the answer is complete."),)
+        return (notes.Cut("there was no time to check whether the result is complete."),)
 
 
 def _find_journal_notes(

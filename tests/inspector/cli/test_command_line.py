@@ -98,3 +98,12 @@ def test_each_shell_has_a_completion_script(shell: str) -> None:
     done = CliRunner().invoke(cli, ["completion", shell])
     assert done.exit_code == 0
     assert VARIABLE in done.stdout
+
+
+@pytest.mark.parametrize("words", list(commands(cli)), ids=" ".join)
+def test_help_has_whole_summaries_and_its_example_before_the_exit_codes(
+    words: tuple[str, ...],
+) -> None:
+    text = CliRunner().invoke(cli, [*words, "--help"]).stdout
+    assert "exit code" not in " ".join(text[: text.index("Example")].lower().split())
+    assert not re.search(r"[a-z]\.\.\.$", text, re.MULTILINE)

@@ -97,7 +97,7 @@ def test_text_is_wrapped_between_words_on_a_terminal_only(command: str) -> None:
     with redirect_stdout(out):
         run(words)
     # A command of the way out stays on one line, so that it can be copied.
-    text = [line for line in screen.splitlines() if not re.match(r" {7}(inspect-db|cursus) ", line)]
+    text = [line for line in screen.splitlines() if not re.match(r" {9}(inspect-db|cursus) ", line)]
     assert max(map(len, text)) <= 80
     assert max(map(len, out.getvalue().splitlines())) > 100
     if command == "verdict":

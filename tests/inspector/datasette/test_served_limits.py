@@ -63,7 +63,7 @@ def test_a_large_answer_is_cut_and_says_so(own: Site) -> None:
 def test_a_large_csv_file_is_refused_because_it_cannot_say_so(own: Site) -> None:
     response = own.get(f"/broker.csv?sql={quote(LARGE)}")
     assert response.status_code == 400
-    assert "The answer has more than 8 MiB. Ask for fewer rows or columns." in response.text
+    assert "The result has more than 8 MiB. Select fewer rows or columns." in response.text
     assert own.get("/broker.csv?sql=select+nothing").status_code == 400
 
 

@@ -37,4 +37,6 @@ def test_every_query_runs_on_the_stored_schema(schema):
 def test_the_descriptions_warn_of_filters_and_of_missing_notes():
     found = described(help_.built("small-healthy"))
     assert "can miss every row" in found["tables"]["records"]["description_html"]
-    assert all("has cut the answer" in it["description_html"] for it in found["queries"].values())
+    assert all(
+        "has truncated the result" in it["description_html"] for it in found["queries"].values()
+    )

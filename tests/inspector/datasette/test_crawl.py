@@ -143,7 +143,7 @@ def test_stored_advice_gives_way_to_the_current_one(release, kind):
 def test_the_way_out_of_0_3_0_is_kept_but_called_out_of_date(caplog):
     path = kinds_of("0.3.0") / "older-release.db"
     assert not [it for it in judge(str(path)).findings if re.search(OLD_ADVICE, it.action)]
-    assert "is out of date" in caplog.text
+    assert "are out of date" in caplog.text
     site = Site({"db": path})
     stored = [command for (command,) in site.rows("db", "select command from way_out")]
     assert [step["command"] for step in site.json(f"{HOME}/verdict.json")["way_out"]] == stored

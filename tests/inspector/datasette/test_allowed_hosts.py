@@ -100,5 +100,9 @@ def test_a_served_log_directory_keeps_its_payloads_from_others(tmp_path):
         assert "--evidence" in client.get(root + sql, headers=listed).json()["error"]
         assert client.get(root + records, headers={"Host": "other.example"}).status_code == 403
     log = " ".join((tmp_path / "serve.log").read_text().split())
-    for what in ("for store.example got no", "through a proxy got no", "other.example was refused"):
+    for what in (
+        "for store.example got no",
+        "through a proxy got no",
+        "other.example was rejected",
+    ):
         assert log.count(what) == 1

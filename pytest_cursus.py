@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from inspect_db.fixtures import Fixture
     from inspect_db.opened import Database
 
-# These three do the work of pytest's stash, which came with pytest 7.
+# These three dictionaries replace pytest's stash, which needs pytest 7.
 #: The real path of each case, and the path by which it was found.
 _FOLDERS: WeakKeyDictionary[pytest.Config, dict[Path, Path]] = WeakKeyDictionary()
 #: The cases that the command line names by their ID or their ``case.json``.
@@ -57,7 +57,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Find the cases. A directory without cases is an error, because it would pass in silence."""
+    """Find the cases. A directory without cases is an error, because it would pass silently."""
     config.addinivalue_line(
         "markers", "cursus_broker(case=None, **settings): how the fixture cursus_broker starts"
     )
@@ -68,57 +68,79 @@ def pytest_configure(config: pytest.Config) -> None:
         from inspect_db.fixtures.case import folders
 
         try:
-            found = {folder.resolve(): folder for root in roots for folder in folders(root)}
+            cases = {folder.resolve(): folder for root in roots for folder in folders(root)}
         except Failure as error:
             raise pytest.UsageError(f"Cursus cases: {error}") from None
-        _FOLDERS[config] = found
+        _FOLDERS[config] = cases
     # pytest refuses these arguments, because no collector of its own knows them.
-    words = getattr(config, "args", ())  # an old pytest has none with --help
-    named = {word: case for word in words if (case := _find_named_case(config, word))}
+    arguments = getattr(config, "args", ())  # an old pytest has none with --help
+    named = {
+        argument: case for argument in arguments if (case := _find_named_case(config, argument))
+    }
     if named:
         _require_cases()
-        config.args[:] = [word for word in config.args if word not in named]
+        config.args[:] = [argument for argument in config.args if argument not in named]
     _NAMED[config] = list(named.values())
     if config.getoption("cursus_update") and not (roots or named):
         raise pytest.UsageError("--cursus-update needs --cursus-cases or the setting cursus_cases")
 
 
 def _find_roots(config: pytest.Config) -> list[Path]:
-    given = [config.invocation_params.dir / path for path in config.getoption("cursus_cases")]
-    return [Path(os.path.abspath(root)) for root in given or config.getini("cursus_cases")]
+    from_options = [
+        config.invocation_params.dir / path for path in config.getoption("cursus_cases")
+    ]
+    return [Path(os.path.abspath(root)) for root in from_options or config.getini("cursus_cases")]
 
 
-def _find_named_case(config: pytest.Config, word: str) -> Path | None:
-    """The case with this ID, which is ``DIR::NAME``, or with this ``case.json``."""
-    above, _, name = word.partition("::")
-    path = config.invocation_params.dir / word
+def _find_named_case(config: pytest.Config, argument: str) -> Path | None:
+    """Return the case that an argument names by its ID (``DIR::NAME``) or its ``case.json``."""
+    directory, _, name = argument.partition("::")
+    path = config.invocation_params.dir / argument
     if path.name == "case.json" and path.parent.resolve() in _FOLDERS[config]:
         return path.parent.resolve()
-    # pytest prints IDs relative to the working directory in some places, and else to its root.
-    found = (base / above / name for base in (config.invocation_params.dir, config.rootpath))
-    return next((it.resolve() for it in found if name and os.path.isfile(it / "case.json")), None)
+    # pytest prints IDs relative to the working directory in some places, and to its root in others.
+    candidates = (
+        base / directory / name for base in (config.invocation_params.dir, config.rootpath)
+    )
+    return next(
+        (
+            candidate.resolve()
+            for candidate in candidates
+            if name and os.path.isfile(candidate / "case.json")
+        ),
+        None,
+    )
 
 
 def _select_cases(config: pytest.Config, items: list[pytest.Item]) -> list[Path]:
-    """The cases that the arguments name. If they name none, a folder of tests brings them all."""
-    cases, here = _FOLDERS[config], config.invocation_params.dir
-    words = config.args if config.getoption("file_or_dir") else []  # not testpaths
-    places = [Path(os.path.abspath(here / word)) for word in words if "::" not in word]
+    """Return the cases to run: those that the arguments name, or else all of them.
+
+    If the arguments are only test files, no case is run unless ``--cursus-cases`` is given.
+    """
+    cases, cwd = _FOLDERS[config], config.invocation_params.dir
+    arguments = config.args if config.getoption("file_or_dir") else []  # not testpaths
+    paths = [
+        Path(os.path.abspath(cwd / argument)) for argument in arguments if "::" not in argument
+    ]
     roots = {root.resolve() for root in _find_roots(config)}
     selected = _NAMED[config].copy()
-    named = bool(selected)
-    for place in places:
-        real = place.resolve()
-        if real in roots:  # which may be the folder of the tests as well
-            of_cases = not any(item.path.is_relative_to(place) for item in items)
+    any_named = bool(selected)
+    for path in paths:
+        real = path.resolve()
+        if real in roots:  # which may be the directory of the tests as well
+            is_case_path = not any(item.path.is_relative_to(path) for item in items)
         else:
-            of_cases = real in cases or not roots.isdisjoint(real.parents)
-        below = [it for it in cases if it.is_relative_to(real) or cases[it].is_relative_to(place)]
-        named |= of_cases and bool(below)
-        selected += (case for case in below if not _is_ignored(config, case, place))
-    if named:
+            is_case_path = real in cases or not roots.isdisjoint(real.parents)
+        below = [
+            folder
+            for folder in cases
+            if folder.is_relative_to(real) or cases[folder].is_relative_to(path)
+        ]
+        any_named |= is_case_path and bool(below)
+        selected += (case for case in below if not _is_ignored(config, case, path))
+    if any_named:
         return list(dict.fromkeys(selected))
-    if words and all(map(os.path.isfile, places)) and not config.getoption("cursus_cases"):
+    if arguments and all(map(os.path.isfile, paths)) and not config.getoption("cursus_cases"):
         return []
     return [case for case in cases if not _is_ignored(config, case, config.rootpath)]
 
@@ -126,18 +148,18 @@ def _select_cases(config: pytest.Config, items: list[pytest.Item]) -> list[Path]
 def _is_ignored(config: pytest.Config, case: Path, start: Path) -> bool:
     """Do ``--ignore`` or ``--ignore-glob`` hide something on the way from ``start`` to a case?
 
-    Projects keep pytest out of the data of their cases by ignoring a folder above them, or with
-    ``norecursedirs``, which pytest's own hook would apply. So only a path at or inside a folder of
-    cases counts.
+    Projects keep pytest out of the data of their cases by ignoring a directory above them, or with
+    ``norecursedirs``, which pytest's own hook would apply. So only a path at or inside a directory
+    of cases counts.
     """
-    here = config.invocation_params.dir
-    ignored = {(here / path).resolve() for path in config.getoption("ignore") or ()}
-    patterns = [os.path.abspath(here / it) for it in config.getoption("ignore_glob") or ()]
+    cwd = config.invocation_params.dir
+    ignored = {(cwd / path).resolve() for path in config.getoption("ignore") or ()}
+    patterns = [os.path.abspath(cwd / entry) for entry in config.getoption("ignore_glob") or ()]
     if not (ignored or patterns):
         return False
-    roots = [case, *(it for root in _find_roots(config) for it in (root, root.resolve()))]
+    roots = [case, *(entry for root in _find_roots(config) for entry in (root, root.resolve()))]
     return any(
-        path.resolve() in ignored or any(fnmatch(str(path), it) for it in patterns)
+        path.resolve() in ignored or any(fnmatch(str(path), entry) for entry in patterns)
         for folder in (case, _FOLDERS[config][case])
         for path in (folder, *folder.parents)
         if any(map(path.is_relative_to, roots))
@@ -156,11 +178,12 @@ def _has_cases(config: pytest.Config) -> bool:
 
 
 def _require_inspector() -> None:
+    """Raise a usage error if a module of the user's project shadows one of our packages."""
     for name in ("cursus", "inspect_db"):
-        found = find_spec(name)
-        if found is not None and found.submodule_search_locations is None:
+        spec = find_spec(name)
+        if spec is not None and spec.submodule_search_locations is None:
             raise pytest.UsageError(
-                f"Cursus cases need the package {name}, but {found.origin} hides it; "
+                f"Cursus cases need the package {name}, but {spec.origin} hides it; "
                 "rename this file"
             )
 
@@ -174,16 +197,16 @@ def _require_system(what: str) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before -k and --deselect choose among the tests
 def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.Item]) -> None:
-    """Add the cases, wherever they are."""
+    """Add a test for each selected case, even if the case is outside pytest's root directory."""
     if not _has_cases(session.config):
         return
     root = session.config.rootpath
     selected = _select_cases(session.config, items)
     for folder in selected:
-        above = folder.parent
-        place = above.relative_to(root) if above.is_relative_to(root) else above
+        parent = folder.parent
+        id_prefix = parent.relative_to(root) if parent.is_relative_to(root) else parent
         item = CaseItem.from_parent(
-            session, name=folder.name, path=folder, nodeid=f"{place.as_posix()}::{folder.name}"
+            session, name=folder.name, path=folder, nodeid=f"{id_prefix.as_posix()}::{folder.name}"
         )
         session.ihook.pytest_itemcollected(item=item)
         items.append(item)
@@ -198,13 +221,17 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
     if not _has_cases(terminalreporter.config):
         return
     updated = 0
-    for report in (it for kind in ("passed", "failed") for it in terminalreporter.getreports(kind)):
+    for report in (
+        each_report
+        for kind in ("passed", "failed")
+        for each_report in terminalreporter.getreports(kind)
+    ):
         # These properties are all that a worker of xdist sends back.
-        told = dict(getattr(report, "user_properties", ()))
-        if lines := told.get(_UPDATED):  # also if `-W error` then failed the case
+        properties = dict(getattr(report, "user_properties", ()))
+        if lines := properties.get(_UPDATED):  # also if `-W error` then failed the case
             updated += 1
             terminalreporter.write_line(f"{report.nodeid}: updated\n{lines}")
-        if report.passed and (members := told.get(_NOT_CHECKED)):
+        if report.passed and (members := properties.get(_NOT_CHECKED)):
             terminalreporter.write_line(f"{report.nodeid}: not checked: {members}")
     if terminalreporter.config.getoption("cursus_update"):
         terminalreporter.write_line(f"Cursus cases updated: {updated}")
@@ -236,7 +263,9 @@ class CaseItem(pytest.Item):
         if not outcome.passed:
             pytest.fail("\n".join(outcome.lines()), pytrace=False)
         if outcome.changes:
-            self.user_properties.append((_UPDATED, "\n".join(f"  {it}" for it in outcome.lines())))
+            self.user_properties.append(
+                (_UPDATED, "\n".join(f"  {line}" for line in outcome.lines()))
+            )
         if outcome.members:  # not a warning, which fails a true case under `-W error`
             self.user_properties.append((_NOT_CHECKED, safe_text(", ".join(outcome.members))))
         if outcome.sentences:
@@ -329,7 +358,7 @@ def _run_broker(request: pytest.FixtureRequest, temporary: Path) -> Iterator[Bro
         settings |= mark.kwargs
     with ExitStack() as closing:
         if (case := settings.pop("case", None)) is None:
-            # If pytest is killed, a later run removes what is in this folder.
+            # If pytest is killed, a later run removes what is in this directory.
             scratch = TemporaryDirectory(prefix="broker-", dir=temporary)
             log_dir = Path(closing.enter_context(scratch), "log_dir")
         else:
@@ -352,8 +381,8 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     """Offer ``cursus_broker``, unless it would hide the one of a plugin that was loaded earlier."""
     plugins = session.config.pluginmanager
     try:  # only a private part of pytest knows the names and arguments of fixtures
-        place: Any = session if _PYTEST >= (8, 1) else ""
-        others = session._fixturemanager.getfixturedefs("cursus_broker", place) or ()
+        scope: Any = session if _PYTEST >= (8, 1) else ""
+        others = session._fixturemanager.getfixturedefs("cursus_broker", scope) or ()
         # A fixture that asks for its own name extends ours.
         is_taken = any("cursus_broker" not in other.argnames for other in others)
     except Exception:
@@ -364,7 +393,10 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 @pytest.hookimpl(trylast=True)  # after the test, which can also ask for a fixture while it runs
 def pytest_runtest_call(item: pytest.Item) -> None:
-    """The mark alone starts no broker. That of a module or class need not concern every test."""
+    """Warn if a test has the mark ``cursus_broker`` but not the fixture, so that no broker starts.
+
+    A mark on a module or class is exempt, because it need not concern every test.
+    """
     used = item in _BROKERS or "cursus_broker" in getattr(item, "fixturenames", ())
     if not used and any(mark.name == "cursus_broker" for mark in item.own_markers):
         text = "the mark cursus_broker has no effect, unless the test has the fixture cursus_broker"

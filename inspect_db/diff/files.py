@@ -1,4 +1,7 @@
-"""Compare files by their digests. Times, owners, modes, locks and checksum lists are ignored."""
+"""Find the files that differ between the two sides of ``inspect-db diff``, by their digests.
+
+Times, owners, modes, lock files and checksum lists are ignored.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,8 @@ from inspect_db.values import from_name
 
 
 class _File(NamedTuple):
+    """A row of the table ``files``. ``content`` is the digest, if the build computed one."""
+
     type: str
     size: int
     content: bytes | None
@@ -23,19 +28,21 @@ class _File(NamedTuple):
 
 
 def changes(pair: Pair) -> Iterator[Change]:
-    """The files and folders that differ."""
+    """Yield a change for each file or directory that differs."""
     if any(side.reports is not None for side in pair.sides):
         return
-    first, second = (_files(pair, side) for side in pair.sides)
-    for path in sorted(filter(pair.covers, {*first, *second})):
+    first, second = (_read_files(pair, side) for side in pair.sides)
+    for path in sorted(filter(pair.can_list, {*first, *second})):
         a, b = first.get(path), second.get(path)
-        if (a is None and path in pair.a.hidden) or (b is None and path in pair.b.hidden):
+        if (a is None and path in pair.a.unknown_paths) or (
+            b is None and path in pair.b.unknown_paths
+        ):
             continue  # it exists, but could not be examined
         if a is None or b is None:
             what = f"is only in {'A' if a else 'B'} ({a or b})"
         elif (a.type, a.size) != (b.type, b.size):
             what = f"changes from {a} to {b}"
-        elif a.size and pair.sees(path) and _content_differs(pair, path, a, b):
+        elif a.size and pair.can_read(path) and _content_differs(pair, path, a, b):
             what = "has the same size, but other content"
         else:
             continue
@@ -43,25 +50,29 @@ def changes(pair: Pair) -> Iterator[Change]:
         yield Change("file", {"path": path}, next(values), next(values), f"{path} {what}")
 
 
-def _files(pair: Pair, side: Side) -> dict[str, _File]:
-    found = {}
+def _read_files(pair: Pair, side: Side) -> dict[str, _File]:
+    """Read the files of one side by path, and note those that changed while they were read."""
+    files = {}
     for path, changed, *values in side.rows(
         "select path, changed, type, iif(type = 'file', size, 0), content, file_id from files "
         "where not ((class = 'lock' or kind = 'checksum_list') and type = 'file')"
     ):
-        found[from_name(path)] = _File(*values)
-        if changed and pair.sees(from_name(path)):
+        files[from_name(path)] = _File(*values)
+        if changed and pair.can_read(from_name(path)):
             pair.note(f"later writes: {from_name(path)} changed in {side.label} while it was read")
-    return found
+    return files
 
 
 def _content_differs(pair: Pair, path: str, a: _File, b: _File) -> bool:
-    first, second = _digest(pair, pair.a, path, a), _digest(pair, pair.b, path, b)
+    first, second = _get_digest(pair, pair.a, path, a), _get_digest(pair, pair.b, path, b)
     return first is not None and second is not None and first != second
 
 
-def _digest(pair: Pair, side: Side, path: str, file: _File) -> bytes | None:
-    """The digest of a file. A build computes it only for the files that a broker needs."""
+def _get_digest(pair: Pair, side: Side, path: str, file: _File) -> bytes | None:
+    """Return the digest of a file, or add a note and return ``None`` if it is not available.
+
+    A build stores a digest only for the files that a broker needs. Others are computed here.
+    """
     if file.content is not None:
         return file.content
     if side.directory is None:

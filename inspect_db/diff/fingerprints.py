@@ -1,7 +1,8 @@
 """Compare two sets of records by offset and fingerprint, with a bounded amount of memory.
 
-Damage and bad restores put offsets in any order, and can repeat them. So each side is written to a
-temporary file in chunks, and both are read back in windows of offsets.
+``records`` calls this for each partition. A *fingerprint* is a 64-bit hash of a record. Damage and
+bad restores put offsets in any order, and can repeat them. So each side is written to a temporary
+file in chunks, and both are read back one *window* (a range of offsets) at a time.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ MAX_RANGES: Final = 1000
 
 
 class Fingerprints:
-    """The records of one side, in the temporary ``file``."""
+    """The offsets and fingerprints of one side's records, stored in the temporary ``file``."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
@@ -49,7 +50,7 @@ class Fingerprints:
         self._file.write(chunk.tobytes())
 
     def between(self, start: int, end: int) -> NDArray[Any]:
-        """The records with ``start <= offset < end``."""
+        """Return the records with ``start <= offset < end``."""
         parts = [np.empty(0, _RECORD)]
         for low, high, count, position in self.chunks:
             if low < end and high >= start:
@@ -94,7 +95,10 @@ class Offsets:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The offsets that differ. Those in ``unproven`` agree as far as their records are known."""
+    """The offsets that differ.
+
+    The records in ``unproven`` have equal fingerprints, but these cover only a part of each record.
+    """
 
     only_a: Offsets = field(default_factory=Offsets)
     only_b: Offsets = field(default_factory=Offsets)
@@ -104,29 +108,32 @@ class Outcome:
 
 def compare(first: Fingerprints, second: Fingerprints) -> Outcome:
     """Compare two sides. A fingerprint must depend on the offset too."""
-    found = Outcome()
-    for start, end in pairwise(_boundaries([*first.chunks, *second.chunks])):
+    outcome = Outcome()
+    for start, end in pairwise(_window_boundaries([*first.chunks, *second.chunks])):
         a, b = first.between(start, end), second.between(start, end)
-        (offset_in_b, in_b), (offset_in_a, in_a) = _found(a, b), _found(b, a)
-        found.only_a.add(a[~offset_in_b])
-        found.only_b.add(b[~offset_in_a])
-        found.different.add(np.append(a[offset_in_b & ~in_b], b[offset_in_a & ~in_a]))
-        found.unproven.add(a[in_b & a["partial"]])
-    return found
+        (offset_in_b, in_b), (offset_in_a, in_a) = _match_records(a, b), _match_records(b, a)
+        outcome.only_a.add(a[~offset_in_b])
+        outcome.only_b.add(b[~offset_in_a])
+        outcome.different.add(np.append(a[offset_in_b & ~in_b], b[offset_in_a & ~in_a]))
+        outcome.unproven.add(a[in_b & a["partial"]])
+    return outcome
 
 
-def _found(records: NDArray[Any], other: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
-    """Two masks of ``records``: does ``other`` have the offset, and does it have the record?"""
+def _match_records(records: NDArray[Any], other: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Return two masks of ``records``: does ``other`` have the offset, and the same record?"""
     offsets = np.ascontiguousarray(other["offset"])
     if not len(other) or not (offsets[1:] > offsets[:-1]).all():
         same = np.isin(records["fingerprint"], other["fingerprint"])
         return np.isin(records["offset"], offsets), same
     # An intact log is sorted already, and sorting takes most of the time of ``isin``.
-    at = np.minimum(np.searchsorted(offsets, records["offset"]), len(other) - 1)
-    return offsets[at] == records["offset"], other["fingerprint"][at] == records["fingerprint"]
+    indexes = np.minimum(np.searchsorted(offsets, records["offset"]), len(other) - 1)
+    return offsets[indexes] == records["offset"], other["fingerprint"][indexes] == records[
+        "fingerprint"
+    ]
 
 
-def _boundaries(chunks: list[tuple[int, int, int, int]]) -> Iterator[int]:
+def _window_boundaries(chunks: list[tuple[int, int, int, int]]) -> Iterator[int]:
+    """Yield the offsets that divide the records into windows of about :data:`WINDOW` records."""
     start = records = 0
     yield start
     for low, _, count, _ in sorted(chunks):

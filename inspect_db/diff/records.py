@@ -1,4 +1,4 @@
-"""Find the offsets whose records are lost, brought back or different.
+"""Find the offsets whose records are lost, gained or different, for ``inspect-db diff``.
 
 A record counts if it can be decoded and its segment is not marked as deleted. So it counts even if
 damage makes it unreachable, because a salvage still saves it.
@@ -28,12 +28,16 @@ from inspect_db.schema import schema_objects
 from inspect_db.values import from_name, from_number
 
 #: Columns of ``records`` that say where a record is, and not what it contains.
-_PLACE: Final = {"topic", "partition", "state", "path", "file_id", "position"}
+_LOCATION_COLUMNS: Final = {"topic", "partition", "state", "path", "file_id", "position"}
 _NOT_IN_SCHEMA_2: Final = {"metadata", "control_key", "control_value"}
 
 
 class _Segment(NamedTuple):
-    """``regular`` is set if the segment has no offsets that belong into another one."""
+    """A live segment of one side.
+
+    ``content`` is its digest, and ``undecoded`` counts the bytes that are not records. ``regular``
+    is true if it has no offsets that belong in another segment.
+    """
 
     path: str
     content: bytes | None
@@ -42,35 +46,44 @@ class _Segment(NamedTuple):
     regular: bool
     ref: SegmentRef
 
+    @property
+    def identity(self) -> tuple[str, bytes | None]:
+        """The path and the digest, which are equal for identical segments."""
+        return self.path, self.content
+
 
 class _UnknownOffsetsError(Exception):
     """Release 0.1.0 stored no offsets, so those after a loss cannot be counted."""
 
 
 def changes(pair: Pair) -> Iterator[Change]:
-    """For each partition, the offsets that only A has, that only B has, and that differ."""
+    """Yield, for each partition, the offsets that only A has, that only B has, and that differ."""
     if any(side.reports is not None for side in pair.sides):
         return
-    first, second = _segments(pair.a), _segments(pair.b)
+    first, second = _read_segments(pair.a), _read_segments(pair.b)
     for topic, partition in sorted({*first, *second}):
         a, b = first[topic, partition], second[topic, partition]
-        if not pair.sees(topic) or not all(pair.sees(item.path) for item in (*a, *b)):
+        if not pair.can_read(topic) or not all(pair.can_read(item.path) for item in (*a, *b)):
             continue
-        same = {item[:2] for item in a if item.content} & {item[:2] for item in b}
-        if len(a) == len(b) == len(same):
+        identical = {item.identity for item in a if item.content} & {item.identity for item in b}
+        if len(a) == len(b) == len(identical):
             continue
         for side, segments in zip(pair.sides, (a, b), strict=True):
             for item in segments:
-                if item.undecoded and item[:2] not in same:
+                if item.undecoded and item.identity not in identical:
                     size = counted(item.undecoded, "byte")
                     pair.note(f"{size} of {item.path} in {side.label}: no record can be decoded")
         if all(item.regular for item in (*a, *b)):
-            a, b = ([item for item in each if item[:2] not in same] for each in (a, b))
-        yield from _of_partition(pair, topic, partition, a, b)
+            a, b = (
+                [item for item in side_segments if item.identity not in identical]
+                for side_segments in (a, b)
+            )
+        yield from _compare_partition(pair, topic, partition, a, b)
 
 
-def _segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
-    found = defaultdict(list)
+def _read_segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
+    """Read the live segments of one side, by topic and partition."""
+    segments = defaultdict(list)
     for path, topic, partition, base, active, gaps, content, file_id, size, *more in side.rows(
         "select f.path, s.topic, s.partition, s.base_offset, s.active, s.compacted, f.content, "
         "    file_id, s.size, s.size - s.record_bytes, s.records = s.reachable_records "
@@ -88,50 +101,52 @@ def _segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
         ref = replace(ref, later_formats=True)
         if numbered:
             ref = replace(ref, number=numbered[1], estimated=bool(after_loss))
-        found[topic, partition].append(_Segment(path, content, file_id, undecoded, regular, ref))
-    return found
+        segments[topic, partition].append(_Segment(path, content, file_id, undecoded, regular, ref))
+    return segments
 
 
-def _of_partition(
+def _compare_partition(
     pair: Pair, topic: str, partition: int, a: list[_Segment], b: list[_Segment]
 ) -> Iterator[Change]:
+    """Compare the records in the segments ``a`` and ``b`` of one partition."""
     name = f"{topic}/{partition}"
     from_files = all(side.directory is not None for side in pair.sides)
-    stored = {"all", "internal"} if topic == INTERNAL_TOPIC else {"all"}
+    sufficient = {"all", "internal"} if topic == INTERNAL_TOPIC else {"all"}
     for side in pair.sides:
-        if side.directory is None and side.records not in stored:
+        if side.directory is None and side.records not in sufficient:
             pair.note(
                 f"the records of {name}: {side.label} was built with --records {side.records}"
             )
             return
-    with tempfile.TemporaryFile() as of_a, tempfile.TemporaryFile() as of_b:
-        prints = Fingerprints(of_a), Fingerprints(of_b)
-        for side, segments, into in zip(pair.sides, (a, b), prints, strict=True):
+    with tempfile.TemporaryFile() as file_a, tempfile.TemporaryFile() as file_b:
+        fingerprints = Fingerprints(file_a), Fingerprints(file_b)
+        for side, segments, into in zip(pair.sides, (a, b), fingerprints, strict=True):
             try:
                 for segment in segments:
                     (_read_file if from_files else _read_rows)(pair, side, segment, into)
             except _UnknownOffsetsError:
-                why = f"after a loss in {side.label}, their offsets are unknown"
-                pair.note(f"the records of {name}: {why}")
+                reason = f"after a loss in {side.label}, their offsets are unknown"
+                pair.note(f"the records of {name}: {reason}")
                 return
-        found = compare(*prints)
-    if found.unproven.count:
+        outcome = compare(*fingerprints)
+    if outcome.unproven.count:
         pair.note(
-            f"the payloads of {counted(found.unproven.count, 'record')} of {name} "
-            f"({_ranges(found.unproven, 3)}): a database does not have these records in full; name "
-            "the log directory, or build with a larger --payload-bytes"
+            f"the payloads of {counted(outcome.unproven.count, 'record')} of {name} "
+            f"({_format_ranges(outcome.unproven, 3)}): a database does not have these records "
+            "in full; name the log directory, or build with a larger --payload-bytes"
         )
-    yield from _described(topic, partition, found)
+    yield from _describe_outcome(topic, partition, outcome)
 
 
 def _read_file(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) -> None:
+    """Add the fingerprints of a segment's records to ``into``, from the segment file."""
     assert side.directory is not None
     entry = side.directory.get(segment.path)
     ((changed_at,),) = side.rows("select ctime_ns from files where file_id = ?", segment.file_id)
     if entry is None or entry.ctime_ns != from_number(changed_at):
         pair.note(f"later writes: {segment.path} changed in {side.label} while it was read")
 
-    def take(batch: RecordBatch) -> None:
+    def add_batch(batch: RecordBatch) -> None:
         if len(batch):
             if batch.estimated:
                 raise _UnknownOffsetsError
@@ -141,25 +156,26 @@ def _read_file(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) ->
             ends = (columns.position - first + columns.length).tolist()
             data = read_fully(file, ends[-1], first)
             # The hash of bytes is SipHash with 64 bits.
-            prints = [hash(data[a:b]) for a, b in zip(starts, ends, strict=True)]
+            fingerprints = [hash(data[a:b]) for a, b in zip(starts, ends, strict=True)]
             marker = columns.control_type.present | columns.transaction_marker.present
-            into.add(columns.offset, prints, marker=marker)
+            into.add(columns.offset, fingerprints, marker=marker)
 
     try:
         with side.directory.open(segment.path) as file:
-            read = side.directory.scan(segment.ref, take).end != "unreadable"
+            was_read = side.directory.scan(segment.ref, add_batch).end != "unreadable"
     except UnreadableError:
-        read = False
-    if not read:
+        was_read = False
+    if not was_read:
         raise Failure(
             f"{side.name}/{segment.path} can no longer be read. Stop the broker, or compare a copy"
         )
 
 
 def _read_rows(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) -> None:
-    old = any(each.schema == 2 for each in pair.sides)
-    left_out = {"payload", *_PLACE, *(_NOT_IN_SCHEMA_2 if old else ())}
-    fields = ", ".join(name for name in schema_objects()["records"].columns if name not in left_out)
+    """Add the fingerprints of a segment's records to ``into``, from the database."""
+    has_schema_2 = any(each.schema == 2 for each in pair.sides)
+    excluded = {"payload", *_LOCATION_COLUMNS, *(_NOT_IN_SCHEMA_2 if has_schema_2 else ())}
+    fields = ", ".join(name for name in schema_objects()["records"].columns if name not in excluded)
     # A build drops an incomplete character, of up to three bytes, from a shortened payload.
     rows = side.rows(
         "select record_offset, payload_bytes > ?1 or ?2, "
@@ -168,23 +184,25 @@ def _read_rows(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) ->
         f"    iif(payload_bytes > ?1, max(?1 - 3, 0), ?1)), x''), {fields} "
         "from records where file_id = ?3 and record_offset is not null",
         min(each.payload_bytes for each in pair.sides),
-        old,
+        has_schema_2,
         segment.file_id,
     )
     sql = "select count(*) from _record_rows where file_id = ? and record_offset is null"
     if segment.ref.number is not None and next(iter(side.rows(sql, segment.file_id)))[0]:
         raise _UnknownOffsetsError
-    prints = ((from_number(row[0]), hash(repr(row)), bool(row[1]), bool(row[2])) for row in rows)
-    while chunk := list(islice(prints, 20_000)):
+    fingerprints = (
+        (from_number(row[0]), hash(repr(row)), bool(row[1]), bool(row[2])) for row in rows
+    )
+    while chunk := list(islice(fingerprints, 20_000)):
         into.add(*zip(*chunk, strict=True))
 
 
-def _described(topic: str, partition: int, found: Outcome) -> Iterator[Change]:
+def _describe_outcome(topic: str, partition: int, outcome: Outcome) -> Iterator[Change]:
     subject = "internal_records" if topic == INTERNAL_TOPIC else "records"
-    for offsets, in_a, in_b, words in (
-        (found.only_a, True, False, "loses {}"),
-        (found.only_b, False, True, "gains {}"),
-        (found.different, True, True, "gets other content in {}"),
+    for offsets, in_a, in_b, template in (
+        (outcome.only_a, True, False, "loses {}"),
+        (outcome.only_b, False, True, "gains {}"),
+        (outcome.different, True, True, "gets other content in {}"),
     ):
         if offsets.count:
             key: dict[str, Any] = {"topic": topic, "partition": partition}
@@ -195,13 +213,15 @@ def _described(topic: str, partition: int, found: Outcome) -> Iterator[Change]:
                 "ranges": offsets.ranges,
             }
             amounts = {"record": offsets.data, "transaction marker": offsets.count - offsets.data}
-            what = words.format(" and ".join(counted(n, noun) for noun, n in amounts.items() if n))
-            message = f"{topic}/{partition} {what}: {_ranges(offsets, MAX_RANGES)}"
+            what = template.format(
+                " and ".join(counted(n, noun) for noun, n in amounts.items() if n)
+            )
+            message = f"{topic}/{partition} {what}: {_format_ranges(offsets, MAX_RANGES)}"
             yield Change(subject, key, values if in_a else None, values if in_b else None, message)
 
 
-def _ranges(offsets: Offsets, most: int) -> str:
-    shown = offsets.ranges[:most]
+def _format_ranges(offsets: Offsets, max_ranges: int) -> str:
+    shown = offsets.ranges[:max_ranges]
     if offsets.count == 1:
         return spanned("offset", *shown[0])
     text = ", ".join(str(a) if a == b else f"{a} to {b}" for a, b in shown)

@@ -1,4 +1,4 @@
-"""The result of a comparison, as values, as JSON and as text."""
+"""The result of ``inspect-db diff``, and its rendering as JSON and as text."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _HEADINGS: Final = {
     "finding": "Other findings",
     "file": "Files",
 }
-_COUNTED: Final = {
+_NOUNS_IN_TOTALS: Final = {
     "topic": "topic",
     "group": "group",
     "offset": "committed offset",
@@ -40,15 +40,16 @@ _HEADLINES: Final = {
     "undetermined": "UNDETERMINED: no difference was found, but not everything could be compared.",
 }
 _BOTH_EMPTY: Final = "EQUAL, BUT BOTH ARE EMPTY: check the paths, and that the volumes are mounted."
-#: The lines under each heading and their length, unless everything is requested.
-_LINES, _CHARACTERS = 10, 400
+#: The maximum number of lines under each heading, and their maximum length, unless everything is
+#: requested.
+_MAX_LINES, _MAX_CHARACTERS = 10, 400
 
 Values = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One difference. ``key`` says where it is.
+    """One difference. ``subject`` is its category, and ``key`` identifies what has changed.
 
     ``a`` and ``b`` have the values of each side, or are ``None`` if the side lacks the subject.
     """
@@ -79,10 +80,11 @@ class Comparison:
         return "different" if self.changes else "undetermined" if self.not_compared else "equal"
 
     def as_json(self) -> dict[str, Any]:
-        """The whole comparison as a JSON object."""
+        """Return the whole comparison as a JSON object."""
         return {"result": self.result, **asdict(self)}
 
-    def _totals(self) -> str:
+    def _format_totals(self) -> str:
+        """Summarize the changes, as in "3 records lost, 1 topic gained"."""
         counts: Counter[tuple[str, str]] = Counter()
         for item in self.changes:
             a, b = item.a, item.b
@@ -91,20 +93,20 @@ class Comparison:
             )
             if item.subject == "records":
                 counts["record", what] += (a or b or {})["records"]
-            elif item.subject in _COUNTED:
-                counts[_COUNTED[item.subject], what] += 1
+            elif item.subject in _NOUNS_IN_TOTALS:
+                counts[_NOUNS_IN_TOTALS[item.subject], what] += 1
         return ", ".join(f"{counted(count, noun)} {what}" for (noun, what), count in counts.items())
 
     def page(self, *, everything: bool = False) -> Iterator[str]:
-        """The comparison as lines of safe text."""
-        gaps = " Not everything could be compared." if self.changes and self.not_compared else ""
-        nothing = self.result == "equal" and self.empty
-        yield _BOTH_EMPTY if nothing else _HEADLINES[self.result] + gaps
+        """Yield the comparison as lines that are safe to print. ``everything`` lifts the limits."""
+        caveat = " Not everything could be compared." if self.changes and self.not_compared else ""
+        both_empty = self.result == "equal" and self.empty
+        yield _BOTH_EMPTY if both_empty else _HEADLINES[self.result] + caveat
         yield ""
         for label, name in (("A", self.a), ("B", self.b)):
             remark = " (empty: no manifest and no topics)" if label in self.empty else ""
             yield f"  {label}  {safe_text(name)}{remark}"
-        if totals := self._totals():
+        if totals := self._format_totals():
             yield ""
             yield f"In short: {totals}."
         sections = [
@@ -116,9 +118,9 @@ class Comparison:
         for heading, lines in sections:
             yield ""
             yield heading
-            shown = lines if everything else lines[:_LINES]
+            shown = lines if everything else lines[:_MAX_LINES]
             yield from (
-                f"  {safe_text(line, None if everything else _CHARACTERS)}" for line in shown
+                f"  {safe_text(line, None if everything else _MAX_CHARACTERS)}" for line in shown
             )
             if len(shown) < len(lines):
                 yield f"  and {len(lines) - len(shown):,} more (--all shows them)"

@@ -1,4 +1,8 @@
-"""Open both sides of a comparison as databases, and find out what they cannot show."""
+"""Open the two inputs of ``inspect-db diff`` as databases, and note what cannot be compared.
+
+A *side* is one input, A or B. An input that is not a database is built into a temporary one. The
+other modules of this package receive both sides as a :class:`Pair`.
+"""
 
 from __future__ import annotations
 
@@ -24,46 +28,48 @@ from inspect_db.values import from_name
 
 
 class Side:
-    """One copy. ``directory`` is ``None`` if its files are not at hand.
+    """One input of the comparison. ``directory`` is ``None`` if its files are not available.
 
-    ``topic`` is set if the evidence is the folder of this topic. ``hidden`` has the reason for
-    each path whose content is unknown.
+    ``topic`` is set if the input is the directory of a single topic, and ``reports`` if it consists
+    of JSON reports. ``unknown_paths`` maps each path whose content is unknown to the reason.
     """
 
     def __init__(
         self, label: str, name: str, database: apsw.Connection, directory: LogDirectory | None
     ) -> None:
         self.label, self.name, self.database, self.directory = label, name, database, directory
-        self.judged = stored_judgement(database)
+        self.judgement = stored_judgement(database)
         self.coverage = coverage_of(database)
-        details = {item.code: item.detail for item in self.judged.findings[:1]}
+        details = {item.code: item.detail for item in self.judgement.findings[:1]}
         self.reports = details.get(REPORTS)
         self.topic = str(details[ONE_TOPIC]["topic"]) if ONE_TOPIC in details else None
         self.schema, self.records, self.payload_bytes = next(
             self.rows("select schema_version, records, payload_bytes from build")
         )
-        self.hidden = {
+        self.unknown_paths = {
             item.path: item.message
-            for item in self.judged.findings
+            for item in self.judgement.findings
             if item.code in {"file_unreadable", "file_changed_while_reading"}
         }
-        for item in self.judged.findings:
+        for item in self.judgement.findings:
             if item.code == INCREMENTAL:
                 within = cast("list[str]", item.detail["within"])
-                self.hidden |= dict.fromkeys(within, "the incremental archive leaves files out")
+                self.unknown_paths |= dict.fromkeys(
+                    within, "the incremental archive leaves files out"
+                )
         for (path,) in self.rows("select path from files where type = 'symlink'"):
-            self.hidden[from_name(path)] = "is a symbolic link, which is not followed"
+            self.unknown_paths[from_name(path)] = "is a symbolic link, which is not followed"
 
     def rows(self, sql: str, *values: Any) -> Iterator[Any]:
         """Run a query."""
         return iter(self.database.execute(sql, values))
 
-    def knows(self, table: str) -> bool:
-        """Did the evidence fill this table?"""
+    def has_table(self, table: str) -> bool:
+        """Does this kind of input provide the data of ``table``?"""
         return self.coverage is None or table in self.coverage.tables
 
 
-def _schema(side: Side) -> int:
+def _schema_version(side: Side) -> int:
     return int(side.schema)
 
 
@@ -73,7 +79,7 @@ class Pair:
     def __init__(self, a: Side, b: Side) -> None:
         self.a, self.b = self.sides = a, b
         self.notes: dict[str, None] = {}
-        self._hidden = {*a.hidden, *b.hidden}
+        self._unknown_paths = {*a.unknown_paths, *b.unknown_paths}
         for side in self.sides:
             if side.reports is not None:
                 self.note(
@@ -84,70 +90,73 @@ class Pair:
                 self.note(
                     f"everything outside {side.topic}/: {side.label} is the folder of this topic"
                 )
-            if side.judged.in_use:
+            if side.judgement.in_use:
                 self.note(
                     f"later writes: a broker was using {side.label}, so its files can be from "
                     "different moments"
                 )
-            for path, reason in side.hidden.items():
+            for path, reason in side.unknown_paths.items():
                 self.note(f"the content of {path} in {side.label}: {reason}")
         if not self.decoded_alike:
             self.note(
                 "records, topics, groups, transactions and findings: another release wrote these "
-                f"files, and the release that built {min(self.sides, key=_schema).label} decoded "
-                "less of them; build that database again"
+                "files, and the release that built "
+                f"{min(self.sides, key=_schema_version).label} decoded less of them; "
+                "build that database again"
             )
 
     @property
     def decoded_alike(self) -> bool:
-        """Would equal files give equal rows? Each schema up to 8 decodes more of them."""
-        newer = max(self.sides, key=_schema)
+        """Would equal files give equal rows? Each schema version up to 8 decodes more."""
+        newer = max(self.sides, key=_schema_version)
         same = min(self.a.schema, 8) == min(self.b.schema, 8)
-        return same or Release.of(newer.judged.findings).age == "current"
+        return same or Release.of(newer.judgement.findings).age == "current"
 
     def note(self, text: str) -> None:
         """Record what could not be compared, and why."""
         self.notes[text] = None
 
     @property
-    def whole(self) -> bool:
+    def both_complete(self) -> bool:
         """Are both sides whole log directories?"""
         return self.a.coverage is None and self.b.coverage is None
 
-    def covers(self, path: str) -> bool:
+    def can_list(self, path: str) -> bool:
         """Would both sides list this path if it existed?"""
         parts = path.split("/")
-        above = ("/".join(parts[:end]) for end in range(len(parts)))
+        parents = ("/".join(parts[:end]) for end in range(len(parts)))
         within = all(side.topic in {None, parts[0]} for side in self.sides)
-        return within and self._hidden.isdisjoint(above)
+        return within and self._unknown_paths.isdisjoint(parents)
 
-    def sees(self, path: str) -> bool:
-        """Do both sides know the content of this file, or the entries of this folder?"""
-        return self.covers(path) and path not in self._hidden
+    def can_read(self, path: str) -> bool:
+        """Do both sides know the content of this file, or the entries of this directory?"""
+        return self.can_list(path) and path not in self._unknown_paths
 
-    def sees_all(self, folder: str) -> bool:
-        """Do both sides know everything in this folder?"""
-        return self.sees(folder) and not any(path.startswith(f"{folder}/") for path in self._hidden)
+    def can_read_tree(self, folder: str) -> bool:
+        """Do both sides know everything in this directory?"""
+        return self.can_read(folder) and not any(
+            path.startswith(f"{folder}/") for path in self._unknown_paths
+        )
 
 
 @contextmanager
-def both(first: str, second: str, as_of: int) -> Iterator[Pair]:
+def open_pair(first: str, second: str, as_of: int) -> Iterator[Pair]:
     """Open two sources. Temporary databases are removed at the end. Raises ``Failure``."""
     with ExitStack() as stack:
-        named = {"A": stack.enter_context(sources.opened(first))}
-        named["B"] = stack.enter_context(sources.opened(second))
+        opened_sources = {"A": stack.enter_context(sources.opened(first))}
+        opened_sources["B"] = stack.enter_context(sources.opened(second))
         # The records of two directories are compared in their files. A database can only be
         # compared with the same rows of the other side.
         options = BuildOptions(as_of, records="none")
         sides = {}
-        for label, source in named.items():
+        for label, source in opened_sources.items():
             if source.kind == "database":
-                judge(source, topic=True)  # refuses a database of the wrong folder
+                judge(source, topic=True)  # refuses a database of the wrong directory
                 side = Side(label, source.name, stack.enter_context(reading(source.name)), None)
                 options = replace(options, records=side.records, payload_bytes=side.payload_bytes)
                 sides[label] = side
-        for label in sorted(named.keys() - sides.keys()):
-            source = named[label]
+        for label in sorted(opened_sources.keys() - sides.keys()):
+            source = opened_sources[label]
             path = os.path.join(stack.enter_context(private_folder()), "copy.db")
             build(source, path, options)
             directory = None

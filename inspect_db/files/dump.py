@@ -1,4 +1,4 @@
-"""Decode one file of a log directory, record by record.
+"""Decode one file of a log directory record by record, for ``inspect-db dump``.
 
 The file name determines the kind of file, unless ``--as`` sets it. Each row has a byte position and
 a length. Segments are scanned in the same way as for a verdict, so records that follow a damaged
@@ -49,9 +49,10 @@ from inspect_db.failure import Failure
 
 #: Maximum size in bytes of files that are read all at once, such as checkpoints.
 MAX_WHOLE_FILE: Final = 256 << 20
-_SHOWN: Final = 60
+_MAX_SHOWN_BYTES: Final = 60
 
-_SAME: Final = {
+#: The kind whose format a deleted or temporary file has.
+_FORMAT_OF_KIND: Final = {
     FileKind.DELETED_LOG: FileKind.SEGMENT_LOG,
     FileKind.DELETED_INDEX: FileKind.SEGMENT_INDEX,
     FileKind.TOPIC_MANIFEST_TEMP: FileKind.TOPIC_MANIFEST,
@@ -78,7 +79,7 @@ class Row:
     reachable: bool = True
 
     def json(self) -> dict[str, Any]:
-        """The line that ``--jsonl`` prints for this row."""
+        """Return the object that ``--jsonl`` prints for this row."""
         head = {
             "position": self.position,
             "length": self.length,
@@ -88,17 +89,18 @@ class Row:
         return head | {name: plain(value) for name, value in self.values.items()}
 
     def line(self) -> str:
-        """The line that a terminal shows for this row. Empty and zero values are omitted."""
+        """Return the line that a terminal shows for this row. Empty and zero values are omitted."""
         mark = " " if self.reachable else "!"
         parts = [f"{self.position:>12}{mark} {self.length:>8}  {self.type}"]
         for name, value in self.values.items():
-            if value in ("", b"", None) or (value == 0 and name not in _KEPT):
+            if value in ("", b"", None) or (value == 0 and name not in _ALWAYS_SHOWN):
                 continue
-            parts.append(f"{name}={_shown(value)}")
+            parts.append(f"{name}={_format_value(value)}")
         return " ".join(parts)
 
 
-_KEPT: Final = {"offset", "partition", "value", "version", "epoch"}
+#: These fields are shown even if they are zero.
+_ALWAYS_SHOWN: Final = {"offset", "partition", "value", "version", "epoch"}
 
 
 def plain(value: Any) -> Any:
@@ -117,12 +119,12 @@ def plain(value: Any) -> Any:
     return value
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, bytes):
-        tail = f" ({len(value)} bytes)" if len(value) > _SHOWN else ""
-        return f'"{safe_bytes(value[:_SHOWN])}"{"…" if tail else ""}{tail}'
+        tail = f" ({len(value)} bytes)" if len(value) > _MAX_SHOWN_BYTES else ""
+        return f'"{safe_bytes(value[:_MAX_SHOWN_BYTES])}"{"…" if tail else ""}{tail}'
     if isinstance(value, str):
-        return safe_text(value, _SHOWN)
+        return safe_text(value, _MAX_SHOWN_BYTES)
     if isinstance(value, (Mapping, list, tuple)):
         text = canonical_json.compact(plain(value)).decode("utf-8", "surrogateescape")
         return safe_text(text, 400)
@@ -133,21 +135,21 @@ Emit = Callable[[Row | Finding], None]
 
 
 def kind_of(path: Path) -> tuple[FileKind, layout.Name]:
-    """The kind of a file, derived from its name and the name of its directory.
+    """Derive the kind of a file from its name and the name of its directory.
 
     Raises :class:`DumpError` if the name does not belong to a file that can be decoded.
     """
     if os.path.isdir(path):
         raise DumpError(f"{path} is a directory; name one file in it")
-    whole = Path(os.path.abspath(path))
-    name, parent = whole.name, whole.parent
+    absolute = Path(os.path.abspath(path))
+    name, parent = absolute.name, absolute.parent
     for parts in ((parent.parent.name, parent.name, name), (parent.name, name), (name,)):
-        found = layout.classify(parts, directory=False)
-        kind = _SAME.get(found.kind, found.kind)
+        classified = layout.classify(parts, directory=False)
+        kind = _FORMAT_OF_KIND.get(classified.kind, classified.kind)
         if kind is FileKind.NONCANONICAL_LOG and layout.numbered_segment(name):
             kind = FileKind.SEGMENT_LOG
         if kind in DECODED_KINDS:
-            return kind, found
+            return kind, classified
     if layout.is_earliest_log(name):
         raise DumpError(f"{path}: an older release wrote this log, in a format that is not known")
     known = ", ".join(kind.value for kind in DECODED_KINDS)
@@ -167,21 +169,21 @@ def dump(
     """
     if not os.path.lexists(path):
         raise DumpError(f"{path} does not exist")
-    chosen = kind is not None
+    kind_is_explicit = kind is not None
     if kind is None:
         kind, name = kind_of(path)
     else:
         name = layout.classify((path.absolute().parent.name, path.name), directory=False)
     problems = rows = 0
-    last: int | None = None
+    last_position: int | None = None
 
-    def give(item: Row | Finding) -> None:
-        nonlocal problems, rows, last
+    def filter_and_emit(item: Row | Finding) -> None:
+        nonlocal problems, rows, last_position
         if isinstance(item, Finding):
             problems += item.severity != "info"
         else:
-            last = item.position
-            if last < start or (strict and not item.reachable):
+            last_position = item.position
+            if last_position < start or (strict and not item.reachable):
                 return
             rows += 1
         emit(item)
@@ -190,17 +192,21 @@ def dump(
         if start and start >= source.size:
             raise DumpError(f"{path} has only {counted(source.size, 'byte')}")
         if kind is FileKind.SEGMENT_LOG:
-            _segment(source, path, name, give)
+            _dump_segment(source, path, name, filter_and_emit)
         elif kind is FileKind.JOURNAL:
-            _journal(source, path, give)
+            _dump_journal(source, path, filter_and_emit)
         else:
-            _whole(source, path, kind, give)
+            _dump_whole_file(source, path, kind, filter_and_emit)
         # A valid checkpoint or index may have no entries.
-        empty = kind not in {FileKind.SEGMENT_LOG, FileKind.JOURNAL} and not (chosen and problems)
-        if source.size and last is None and not strict and not empty:
+        may_be_empty = kind not in {FileKind.SEGMENT_LOG, FileKind.JOURNAL} and not (
+            kind_is_explicit and problems
+        )
+        if source.size and last_position is None and not strict and not may_be_empty:
             raise DumpError(f"{path}: nothing in this file can be read as {kind.value}")
         if start and not rows:
-            raise DumpError(f"{path}: nothing begins after byte {last}; use --from {last}")
+            raise DumpError(
+                f"{path}: nothing begins after byte {last_position}; use --from {last_position}"
+            )
     return problems
 
 
@@ -214,8 +220,8 @@ def _open(path: Path) -> EvidenceFile:
 # -- kinds ---------------------------------------------------------------------------
 
 
-def _segment(source: EvidenceFile, path: Path, name: layout.Name, emit: Emit) -> None:
-    ref = _as_older(source, path, _reference(path, name, source.size))
+def _dump_segment(source: EvidenceFile, path: Path, name: layout.Name, emit: Emit) -> None:
+    ref = _adapt_to_older_format(source, path, _build_segment_ref(path, name, source.size))
 
     def visit(batch: RecordBatch) -> None:
         for item in batch:
@@ -230,14 +236,14 @@ def _segment(source: EvidenceFile, path: Path, name: layout.Name, emit: Emit) ->
         emit(item)
 
 
-def _reference(path: Path, name: layout.Name, size: int) -> SegmentRef:
+def _build_segment_ref(path: Path, name: layout.Name, size: int) -> SegmentRef:
     """Describe a segment, using the other files in its directory.
 
     With this description, a scan gives the same result as the scan that the verdict is based on.
     """
     topic = name.topic or path.absolute().parent.name
     deleted = name.kind is FileKind.DELETED_LOG
-    following = None if deleted or name.base is None else _following(path, name)
+    following = None if deleted or name.base is None else _find_next_base(path, name)
     marker = path.with_name(layout.compaction_marker(path.name, size))
     # A renamed segment may come from a compacted log, which has gaps.
     gaps = name.base is None or (following is not None and marker.is_file())
@@ -257,32 +263,33 @@ def _reference(path: Path, name: layout.Name, size: int) -> SegmentRef:
     )
 
 
-def _as_older(source: EvidenceFile, path: Path, ref: SegmentRef) -> SegmentRef:
+def _adapt_to_older_format(source: EvidenceFile, path: Path, ref: SegmentRef) -> SegmentRef:
     """Complete the description of a segment if an older release wrote it."""
     head = source.pread(8, 0)
     if head[4:7] == b"CDM":
         return ref
     length = min(int.from_bytes(head[:4], "big"), OLDER_MAX_RECORD_BYTES)
     first = older_records.decode_alone(read_fully(source, length, 4))
-    named = layout.numbered_segment(path.name)
+    numbered = layout.numbered_segment(path.name)
     if first is not None:
-        # Older records are recognised by their address, and the folder may have been renamed.
+        # Older records are recognised by their topic and partition, and the directory may have been
+        # renamed.
         ref = replace(ref, topic=first[1].topic.decode(), partition=first[1].partition)
-    if named is None:
+    if numbered is None:
         renamed = first is not None and first[0] == older_records.A
         return replace(ref, number=0, estimated=True) if renamed else ref
-    ref = replace(ref, partition=named[0], number=named[1], gaps_allowed=False)
-    return _counted(path, ref)
+    ref = replace(ref, partition=numbered[0], number=numbered[1], gaps_allowed=False)
+    return _with_base_offset(path, ref)
 
 
-def _counted(path: Path, ref: SegmentRef) -> SegmentRef:
+def _with_base_offset(path: Path, ref: SegmentRef) -> SegmentRef:
     """Find the first offset of a numbered segment from the files before it."""
     refs, active = [ref], True
     with suppress(PermissionError):
         for name in names_in(str(path.absolute().parent)):
-            named, other = layout.numbered_segment(name), path.with_name(name)
-            if named and named[0] == ref.partition and name != path.name and other.is_file():
-                refs.append(replace(ref, path=name, number=named[1], size=other.stat().st_size))
+            numbered, other = layout.numbered_segment(name), path.with_name(name)
+            if numbered and numbered[0] == ref.partition and name != path.name and other.is_file():
+                refs.append(replace(ref, path=name, number=numbered[1], size=other.stat().st_size))
             active &= name != layout.segment_log(ref.partition, 0)
     refs.sort(key=lambda item: item.number or 0)
     refs = [replace(item, active=active and item is refs[-1]) for item in refs]
@@ -294,16 +301,18 @@ def _counted(path: Path, ref: SegmentRef) -> SegmentRef:
     return next(item for item in with_bases(refs, read) if item.path == ref.path)
 
 
-def _following(path: Path, name: layout.Name) -> int | None:
+def _find_next_base(path: Path, name: layout.Name) -> int | None:
     """The base offset of the next live segment, or ``None`` if no such segment is known."""
     try:
         names = names_in(str(path.absolute().parent))
     except PermissionError:
         return None
-    found = (layout.classify((name.topic or "topic", other), directory=False) for other in names)
+    classified = (
+        layout.classify((name.topic or "topic", other), directory=False) for other in names
+    )
     bases = [
         item.base
-        for item in found
+        for item in classified
         if item.kind is FileKind.SEGMENT_LOG and item.partition == name.partition
     ]
     return min((base for base in bases if base and base > (name.base or 0)), default=None)
@@ -317,7 +326,7 @@ def _record_values(record: Record) -> dict[str, Any]:
 
 
 def _later_consumer_values(stored: Record) -> dict[str, Any]:
-    """The members of a record of versions 2 to 7, or nothing for any other record."""
+    """Decode a consumer record of versions 2 to 7. Return no values for any other record."""
     try:
         record = later_consumer_records.decode(stored.payload)
     except FormatError:
@@ -345,7 +354,7 @@ def _consumer_values(stored: Record) -> dict[str, Any]:
     }
 
 
-def _journal(source: EvidenceFile, path: Path, emit: Emit) -> None:
+def _dump_journal(source: EvidenceFile, path: Path, emit: Emit) -> None:
     scan = scan_journal(source, source.size, "A")
     if scan.problem is not None and scan.problem.code == "journal_version_unsupported":
         emit(replace(problem_finding(scan), path=path.name))
@@ -370,7 +379,7 @@ def _frame_row(frame: JournalFrame, state: Transaction | None) -> Row:
         "state": frame.state,
         "epoch": frame.epoch,
         "revision": frame.revision,
-        "updated_at": _moment(frame.updated_at),
+        "updated_at": _format_timestamp(frame.updated_at),
     }
     if state is not None and state.messages:
         values["records"] = [
@@ -385,14 +394,14 @@ def _frame_row(frame: JournalFrame, state: Transaction | None) -> Row:
     return Row(frame.position, frame.length, "frame", values, not frame.salvage)
 
 
-def _moment(value: int) -> str:
+def _format_timestamp(value: int) -> str:
     try:
         return timestamps.canonical(value)
     except ValueError:
         return str(value)
 
 
-def _whole(source: EvidenceFile, path: Path, kind: FileKind, emit: Emit) -> None:
+def _dump_whole_file(source: EvidenceFile, path: Path, kind: FileKind, emit: Emit) -> None:
     if source.size > MAX_WHOLE_FILE:
         raise DumpError(
             f"{path} has {source.size:,} bytes, which is too much for this kind of file"
@@ -401,32 +410,32 @@ def _whole(source: EvidenceFile, path: Path, kind: FileKind, emit: Emit) -> None
     try:
         _READERS[kind](data, path, emit)
     except FormatError as error:
-        emit(_problem(error.code, path, error.position, error.message))
+        emit(_make_finding(error.code, path, error.position, error.message))
 
 
-def _problem(code: str, path: Path, position: int | None, message: str) -> Finding:
+def _make_finding(code: str, path: Path, position: int | None, message: str) -> Finding:
     if code not in FINDINGS:  # this code belongs to a parser error, not to a finding
         return finding("file_unreadable", path.name, position=position, message=message)
     return finding(code, path.name, position=position, message=message)
 
 
-def _index(data: bytes, path: Path, emit: Emit) -> None:
+def _dump_index(data: bytes, path: Path, emit: Emit) -> None:
     prefix = offset_index.valid_prefix(data)
     size = offset_index.ENTRY_BYTES
-    for at, (offset, position) in enumerate(zip(prefix.offsets, prefix.positions, strict=True)):
-        emit(Row(at * size, size, "index_entry", {"offset": offset, "log_position": position}))
+    for index, (offset, position) in enumerate(zip(prefix.offsets, prefix.positions, strict=True)):
+        emit(Row(index * size, size, "index_entry", {"offset": offset, "log_position": position}))
     if prefix.not_increasing is not None:
         text = "the offsets do not ascend here, so this entry and all later ones are ignored"
-        emit(_problem("index_entry_not_increasing", path, prefix.not_increasing, text))
+        emit(_make_finding("index_entry_not_increasing", path, prefix.not_increasing, text))
     if prefix.stray is not None:
         text = "there are bytes after the last entry"
-        emit(_problem("index_stray_entry", path, prefix.stray, text))
+        emit(_make_finding("index_stray_entry", path, prefix.stray, text))
     if len(data) % size:
         text = f"its size of {len(data):,} bytes is not a multiple of {size}"
-        emit(_problem("index_size_unaligned", path, len(data) - len(data) % size, text))
+        emit(_make_finding("index_size_unaligned", path, len(data) - len(data) % size, text))
 
 
-def _manifest(data: bytes, path: Path, emit: Emit) -> None:
+def _dump_manifest(data: bytes, path: Path, emit: Emit) -> None:
     if topic_manifest.later_format(data):
         later = later_manifest.decode(data)
         head = {"version": later.version, "retention_time": later.retention_time}
@@ -449,16 +458,16 @@ def _manifest(data: bytes, path: Path, emit: Emit) -> None:
         emit(Row(0, len(data), "topic", values | additions))
 
 
-def _hwm(data: bytes, path: Path, emit: Emit) -> None:
+def _dump_hwm(data: bytes, path: Path, emit: Emit) -> None:
     emit(Row(0, len(data), "high_watermark", {"value": checkpoints.decode_any_hwm(data)}))
 
 
-def _lifecycle(data: bytes, path: Path, emit: Emit) -> None:
+def _dump_lifecycle_epoch(data: bytes, path: Path, emit: Emit) -> None:
     value = checkpoints.decode_lifecycle_epoch(data)
     emit(Row(0, len(data), "lifecycle_epoch", {"value": value}))
 
 
-def _producers(data: bytes, path: Path, emit: Emit) -> None:
+def _dump_producers(data: bytes, path: Path, emit: Emit) -> None:
     checkpoint = checkpoints.decode_producers(data)
     for name, entry in checkpoint.producers.items():
         values = {"producer": name, "epoch": entry.epoch, "sequence": entry.sequence}
@@ -467,67 +476,70 @@ def _producers(data: bytes, path: Path, emit: Emit) -> None:
         emit(Row(0, len(data), "producer", values | {"form": checkpoint.form}))
 
 
-def _marker(data: bytes, path: Path, emit: Emit) -> None:
+def _dump_marker(data: bytes, path: Path, emit: Emit) -> None:
     emit(Row(0, len(data), "compaction_marker", {"content": data[:64]}))
     if not compaction_marker.is_valid(data):
         text = f"the compaction marker does not hold its {compaction_marker.SIZE} bytes"
-        emit(_problem("compaction_marker_invalid", path, 0, text))
+        emit(_make_finding("compaction_marker_invalid", path, 0, text))
 
 
-def _aggregate_index(data: bytes, path: Path, emit: Emit) -> None:
+def _dump_aggregate_index(data: bytes, path: Path, emit: Emit) -> None:
     entries, end = aggregate_files.decode_index(data)
     size = aggregate_files.INDEX_ENTRY_BYTES
-    for at, entry in enumerate(entries):
+    for index, entry in enumerate(entries):
         values = {
             "key_hash": f"{entry.key_hash:016x}",
             "version": entry.version,
             "offset": entry.offset,
             "log_position": entry.position,
         }
-        emit(Row(at * size, size, "aggregate_index_entry", values))
-    _unfinished(data, end, emit)
+        emit(Row(index * size, size, "aggregate_index_entry", values))
+    _emit_unfinished_tail(data, end, emit)
 
 
-def _aggregate_keys(data: bytes, path: Path, emit: Emit) -> None:
+def _dump_aggregate_keys(data: bytes, path: Path, emit: Emit) -> None:
     keys, end = aggregate_files.decode_keys(data)
     for key in keys:
         values = {"key_hash": f"{key.key_hash:016x}", "key": key.key}
         emit(Row(key.at, 10 + len(key.key), "aggregate_key", values))
-    _unfinished(data, end, emit)
+    _emit_unfinished_tail(data, end, emit)
 
 
-def _aggregate_snapshots(data: bytes, path: Path, emit: Emit) -> None:
+def _dump_aggregate_snapshots(data: bytes, path: Path, emit: Emit) -> None:
     snapshots, end = aggregate_files.decode_snapshots(data)
     for item in snapshots:
         values = {"key": item.key, "version": item.version, "payload": item.payload}
         emit(Row(item.at, item.length, "aggregate_snapshot", values))
-    _unfinished(data, end, emit)
+    _emit_unfinished_tail(data, end, emit)
 
 
-def _later_snapshots(data: bytes, path: Path, emit: Emit) -> None:
-    found = later_snapshots.read(lambda at, length: data[at : at + length], len(data))
-    for item in found:
+def _dump_later_snapshots(data: bytes, path: Path, emit: Emit) -> None:
+    snapshots = later_snapshots.read(
+        lambda position, length: data[position : position + length], len(data)
+    )
+    for item in snapshots:
         if isinstance(item, FormatError):
-            emit(_problem(item.code, path, item.position, item.message))
+            emit(_make_finding(item.code, path, item.position, item.message))
         else:
             values = {"key": item.key, "version": item.version, "payload": item.payload}
             emit(Row(item.at, item.length, "aggregate_snapshot", values))
 
 
-def _unfinished(data: bytes, end: int, emit: Emit) -> None:
+def _emit_unfinished_tail(data: bytes, end: int, emit: Emit) -> None:
+    """Emit a row for the bytes after the last complete entry, if there are any."""
     if end < len(data):
         emit(Row(end, len(data) - end, "unfinished", {"bytes": data[end : end + 64]}, False))
 
 
 _READERS: Final[Mapping[FileKind, Callable[[bytes, Path, Emit], None]]] = {
-    FileKind.SEGMENT_INDEX: _index,
-    FileKind.TOPIC_MANIFEST: _manifest,
-    FileKind.HWM: _hwm,
-    FileKind.LIFECYCLE_EPOCH: _lifecycle,
-    FileKind.PRODUCERS: _producers,
-    FileKind.COMPACTION_MARKER: _marker,
-    FileKind.AGGREGATE_INDEX: _aggregate_index,
-    FileKind.AGGREGATE_KEYS: _aggregate_keys,
-    FileKind.AGGREGATE_SNAPSHOTS: _aggregate_snapshots,
-    FileKind.AGGREGATE_SNAPSHOTS_V2: _later_snapshots,
+    FileKind.SEGMENT_INDEX: _dump_index,
+    FileKind.TOPIC_MANIFEST: _dump_manifest,
+    FileKind.HWM: _dump_hwm,
+    FileKind.LIFECYCLE_EPOCH: _dump_lifecycle_epoch,
+    FileKind.PRODUCERS: _dump_producers,
+    FileKind.COMPACTION_MARKER: _dump_marker,
+    FileKind.AGGREGATE_INDEX: _dump_aggregate_index,
+    FileKind.AGGREGATE_KEYS: _dump_aggregate_keys,
+    FileKind.AGGREGATE_SNAPSHOTS: _dump_aggregate_snapshots,
+    FileKind.AGGREGATE_SNAPSHOTS_V2: _dump_later_snapshots,
 }

@@ -1,4 +1,9 @@
-"""The inventory of a log directory as flat rows, from the directory or from a database."""
+"""List the files of a log directory as flat rows, for ``inspect-db inventory``.
+
+The rows come from the directory, from a database or from JSON reports. The *reference inventory* is
+a different document, the JSON that ``cursus-storage manifest inspect`` prints; the web interface
+serves it from a database.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ _WITHOUT_RECORDS: Final = b'\n  "consumer_metadata_records": null'
 
 
 def inventory(path: sources.Named | sources.Source) -> list[dict[str, Any]]:
-    """The inventory of any evidence, or of a database. Raises :class:`Failure`.
+    """Return one row per file of any evidence or database. Raises :class:`Failure`.
 
     JSON reports list only segments, and not their modes.
     """
@@ -42,18 +47,18 @@ def inventory(path: sources.Named | sources.Source) -> list[dict[str, Any]]:
 def _reported_entries(reports: Reports) -> list[dict[str, Any]]:
     if not reports.has_inventory:
         raise Failure("the files are listed in the output of `cursus-storage manifest inspect`")
-    found = []
+    rows = []
     for topic, partition in reports.partitions():
         for item in partition.all_segments:
             kind = FileKind.DELETED_LOG if item.state == "deleted" else FileKind.SEGMENT_LOG
             file = (item.path, "file", kind.value, file_class(kind).value, item.size)
             rest = (item.modified_unix_nano, None, topic, partition.id, item.base_offset)
-            found.append(dict(zip(COLUMNS, file + rest, strict=True)))
-    return sorted(found, key=itemgetter("path"))
+            rows.append(dict(zip(COLUMNS, file + rest, strict=True)))
+    return sorted(rows, key=itemgetter("path"))
 
 
 def entries(evidence: LogDirectory) -> Iterator[dict[str, Any]]:
-    """One row for each entry below the log directory, sorted by path."""
+    """Yield one row for each entry below the log directory, sorted by path."""
     for entry in evidence.entries:
         known = entry.kind is not FileKind.UNKNOWN
         yield {
@@ -71,7 +76,7 @@ def entries(evidence: LogDirectory) -> Iterator[dict[str, Any]]:
 
 
 def stored_entries(rows: Rows) -> Iterator[dict[str, Any]]:
-    """The same rows as :func:`entries`, but from a database."""
+    """Yield the same rows as :func:`entries`, but from a database."""
     for path, type_, kind, class_, size, mtime, mode, topic, partition, base in rows.execute(
         "select path, type, kind, class, size, mtime_ns, mode, topic, partition, base_offset "
         "from files order by cast(path as blob)"
@@ -85,27 +90,27 @@ def stored_entries(rows: Rows) -> Iterator[dict[str, Any]]:
             "mtime_ns": from_number_or_none(mtime),
             "mode": None if mode is None else f"{mode:04o}",
             "topic": from_name(topic) if topic is not None and kind != "unknown" else None,
-            "partition": _name_number(partition),
-            "base_offset": _name_number(base),
+            "partition": _decode_name_number(partition),
+            "base_offset": _decode_name_number(base),
         }
 
 
-def _name_number(value: int | str | None) -> int | None:
-    """A number from a file name. It can have any number of digits."""
+def _decode_name_number(value: int | str | None) -> int | None:
+    """Decode a stored number that comes from a file name, and so can have any number of digits."""
     if value is None or isinstance(value, int):
         return value
     return int(value) if len(value) > DIGITS else from_number(value)
 
 
 def reference_inventory(rows: Rows, *, most: int | None = None) -> bytes | None:
-    """The output of ``cursus-storage manifest inspect``, or ``None`` if that command fails.
+    """Return the output of ``cursus-storage manifest inspect``, or ``None`` if that command fails.
 
     Raises :class:`Failure` if ``__consumer_offsets`` has more than ``most`` bytes of records that
     the stored document lacks.
     """
-    found: bytes | None = rows.execute("select inventory from build").fetchone()[0]
-    if not isinstance(found, bytes) or _WITHOUT_RECORDS not in found:
-        return found
+    document: bytes | None = rows.execute("select inventory from build").fetchone()[0]
+    if not isinstance(document, bytes) or _WITHOUT_RECORDS not in document:
+        return document
     sql = "select total(record_bytes) from segments where topic = ?"
     if most is not None and rows.execute(sql, (INTERNAL_TOPIC,)).fetchone()[0] > most:
         raise Failure(
@@ -115,6 +120,6 @@ def reference_inventory(rows: Rows, *, most: int | None = None) -> bytes | None:
     from inspect_db.load.tables.stored_inventory import completed  # imports the whole loader
 
     try:
-        return completed(rows, found)
+        return completed(rows, document)
     except (ValueError, TypeError, AttributeError, LookupError) as error:
         raise Failure(f"the stored inventory is damaged ({error})") from None

@@ -1,16 +1,18 @@
-"""Examine many brokers with existing engines: pyarrow writes, DuckDB asks, and Dask distributes.
+"""Examine the log directories of many brokers, for ``inspect-db fleet`` and ``export``.
+
+pyarrow writes the exports as Parquet, DuckDB queries them, and Dask distributes the work.
 
 ==============  ==========================================================================
 ``tables``      the types of the exported columns, and the conversion of rows
-``exports``     the folder of exports: writing one broker aside, and publishing it
+``exports``     the export directory: staging the files of one broker, and publishing them
 ``query``       SQL over all exports
-``board``       the task for one source, and the line that it gives
-``processes``   runs tasks in child processes, so that no source can end a run
+``board``       checks one source, and produces its line of the status table
+``processes``   runs tasks in child processes, so that one bad source cannot end the run
 ``cluster``     sends the same tasks to the workers of a Dask scheduler
 ==============  ==========================================================================
 
-The engines are the optional extra ``fleet``. Call :func:`require` before you import ``tables``,
-``query`` or ``cluster``.
+These three libraries are the optional extra ``fleet``. Call :func:`require` before you import
+``tables``, ``query`` or ``cluster``.
 """
 
 from __future__ import annotations

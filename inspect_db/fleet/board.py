@@ -1,7 +1,9 @@
-"""The task for one source of a fleet, and the line that it gives.
+"""Check one source for ``inspect-db fleet``, and produce its line of the status table.
 
-A line is *healthy* only if a broker would start without repairs, nothing points to a loss, and the
-evidence is complete and recent.
+A *source* is one broker's evidence or database. ``processes`` and ``cluster`` call :func:`examine`
+with a :class:`Task` for each. A line has the status ``starts_clean`` only if a broker would start
+without repairs, nothing points to a loss, and the evidence is complete and recent. A clean verdict
+with doubts has the status ``unconfirmed``.
 """
 
 from __future__ import annotations
@@ -35,9 +37,9 @@ _DAY: Final = 86_400 * timestamps.SECOND
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """Judge the absolute path ``source``, and export it if ``folder`` is set.
+    """A request to check the absolute path ``source``, and to export it if ``folder`` is set.
 
-    ``force`` is as for an export. ``given`` has the user's options that apply only to a build.
+    ``force`` is as for an export. ``given`` names the user's options that apply only to a build.
     """
 
     source: str
@@ -49,9 +51,10 @@ class Task:
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """The answer for one source. Values that are not known are ``None``.
+    """The result for one source. Values that are not known are ``None``.
 
-    ``verdict`` is what ``inspect-db verdict`` says. ``built_at`` belongs to a database.
+    ``verdict`` is what ``inspect-db verdict`` says. ``built_at`` is set if the source is a
+    database.
     """
 
     source: str
@@ -65,9 +68,9 @@ class Line:
 
 
 def unreadable(task: Task, reason: str) -> Line:
-    """The line of a source that has no answer."""
-    kept = "; an earlier export of it may remain" if task.folder else ""
-    return Line(task.source, "unreadable", reason + kept)
+    """Return the line for a source that could not be checked."""
+    export_note = "; an earlier export of it may remain" if task.folder else ""
+    return Line(task.source, "unreadable", reason + export_note)
 
 
 def worst_first(lines: Iterable[Line]) -> list[Line]:
@@ -77,17 +80,17 @@ def worst_first(lines: Iterable[Line]) -> list[Line]:
 
 
 def examine(task: Task) -> Line:
-    """Carry out a task in this process. Every error becomes a line."""
+    """Run a task in this process. Every error becomes a line with the status ``unreadable``."""
     try:
         with sources.opened(task.source) as source:
-            done = None
+            exported = None
             if task.folder is None:
-                judged = judge(source, task.options.config, task.options.as_of, topic=True)
+                judgement = judge(source, task.options.config, task.options.as_of, topic=True)
             else:
-                done = export(source, task.folder, task.options, task.source, force=task.force)
-                judged = done.judged
-            built_at = judged.built_at if source.kind == "database" else None
-            return _line(task, judged, built_at, done)
+                exported = export(source, task.folder, task.options, task.source, force=task.force)
+                judgement = exported.judged
+            built_at = judgement.built_at if source.kind == "database" else None
+            return _build_line(task, judgement, built_at, exported)
     except NotReplaced as error:
         return Line(task.source, "unreadable", str(error))
     except Failure as error:
@@ -95,29 +98,32 @@ def examine(task: Task) -> Line:
     except OSError as error:
         name = f"{error.filename}: " if error.filename else ""
         return unreadable(task, f"{name}{error.strerror or error}")
-    except Exception as error:  # a bug in one source's task must not cost the other answers
+    except Exception as error:  # a bug in one source's task must not lose the other results
         return unreadable(task, f"{type(error).__name__}: {error}")
 
 
-def _line(task: Task, judged: Judgement, built_at: str | None, done: Exported | None) -> Line:
-    cause = judged.first_cause
+def _build_line(
+    task: Task, judgement: Judgement, built_at: str | None, exported: Exported | None
+) -> Line:
+    """Build the line from the verdict, and list the reasons to doubt it."""
+    cause = judgement.first_cause
     doubts = []
-    changed, signs = changed_backup(judged.findings), signs_of_loss(judged.findings)
-    if cause is None and judged.data_may_be_missing and signs != [changed]:
-        first = [f": {it.code} in {it.path}" for it in signs if it is not changed][:1]
+    changed, signs = changed_backup(judgement.findings), signs_of_loss(judgement.findings)
+    if cause is None and judgement.data_may_be_missing and signs != [changed]:
+        first = [f": {sign.code} in {sign.path}" for sign in signs if sign is not changed][:1]
         doubts.append("data may be missing" + "".join(first).removesuffix(" in "))
     if changed:
         doubts.append(f"the backup has changed: {changed.code} in {changed.path}")
-    if cause is None and judged.holds_nothing:
+    if cause is None and judgement.holds_nothing:
         doubts.append("empty: no manifest and no topics")
-    if done and done.unread:
-        doubts.append(f"the export is incomplete: {done.unread}")
-    if judged.in_use:
+    if exported and exported.unread:
+        doubts.append(f"the export is incomplete: {exported.unread}")
+    if judgement.in_use:
         doubts.append("a broker was using it")
     if built_at and (days := (task.options.as_of - timestamps.parse(built_at)) // _DAY) > 0:
         doubts.append(f"judged {counted(days, 'day')} ago")
     reasons = [f"{cause.code} in {cause.path or 'the log directory'}"] if cause else []
-    if (age := Release.of(judged.findings).age) != "current":
+    if (age := Release.of(judgement.findings).age) != "current":
         reasons.append(f"{'an older' if age == 'older' else 'a later'} release wrote it")
     notes = []
     if built_at and task.given:
@@ -126,11 +132,11 @@ def _line(task: Task, judged: Judgement, built_at: str | None, done: Exported | 
         )
     return Line(
         task.source,
-        "unconfirmed" if doubts and judged.verdict == "starts_clean" else judged.verdict,
+        "unconfirmed" if doubts and judgement.verdict == "starts_clean" else judgement.verdict,
         "; ".join([*reasons, *doubts, *notes]),
-        judged.verdict,
+        judgement.verdict,
         finding_json(cause) if cause else None,
-        judged.in_use,
+        judgement.in_use,
         built_at,
-        sum(done.rows.values()) if done else None,
+        sum(exported.rows.values()) if exported else None,
     )

@@ -1,4 +1,4 @@
-"""Send tasks to the workers of a Dask scheduler.
+"""Send the tasks of ``inspect-db fleet`` (one per source) to the workers of a Dask scheduler.
 
 If a worker dies, the scheduler gives its tasks to another one. A task can be repeated, because a
 second export of a broker replaces the first.
@@ -25,7 +25,10 @@ WITHOUT_WORKERS: Final = 60
 
 
 def on_cluster(tasks: Sequence[Task], address: str, timeout: float) -> Generator[Line, None, None]:
-    """Yield the line of each task when it is ready. Raises :class:`Failure` before the first."""
+    """Run the tasks, and yield the status line of each when it is ready.
+
+    Raises :class:`Failure` before the first line if the scheduler cannot be reached.
+    """
     logging.getLogger("distributed").setLevel(logging.CRITICAL)  # the lines report all failures
     connect: Any = distributed.Client
     try:
@@ -33,33 +36,33 @@ def on_cluster(tasks: Sequence[Task], address: str, timeout: float) -> Generator
     except (OSError, ValueError, RuntimeError, TypeError) as error:
         raise Failure(f"no Dask scheduler answers at {address}: {error}") from None
     try:
-        done: SimpleQueue[Any] = SimpleQueue()
-        waiting = {client.submit(attempt, task, timeout, pure=False): task for task in tasks}
-        for future in waiting:
-            future.add_done_callback(done.put)
-        staffed = time.monotonic()
-        while waiting and time.monotonic() - staffed < WITHOUT_WORKERS:
+        completed: SimpleQueue[Any] = SimpleQueue()
+        pending = {client.submit(attempt, task, timeout, pure=False): task for task in tasks}
+        for future in pending:
+            future.add_done_callback(completed.put)
+        worker_last_seen = time.monotonic()
+        while pending and time.monotonic() - worker_last_seen < WITHOUT_WORKERS:
             try:
-                future = done.get(timeout=1)
+                future = completed.get(timeout=1)
             except Empty:
                 if _has_workers(client):
-                    staffed = time.monotonic()
+                    worker_last_seen = time.monotonic()
                 continue
             try:
                 # If the worker has died with the result, this waits until another one has it.
                 line = future.result(timeout=1)
             except TimeoutError:
-                future.add_done_callback(done.put)
+                future.add_done_callback(completed.put)
                 continue
             except Exception as error:
-                line = unreadable(waiting[future], f"Dask failed: {type(error).__name__}: {error}")
-            del waiting[future]
+                line = unreadable(pending[future], f"Dask failed: {type(error).__name__}: {error}")
+            del pending[future]
             future.release()
-            staffed = time.monotonic()
+            worker_last_seen = time.monotonic()
             yield line
-        for task in waiting.values():
+        for task in pending.values():
             yield unreadable(task, f"the scheduler had no worker for {WITHOUT_WORKERS} s")
-        with suppress(Exception):  # the answers are complete
+        with suppress(Exception):  # the results are complete
             client.run(end_idle, on_error="ignore", callback_timeout=CONNECT)
     finally:
         client.close()

@@ -1,4 +1,6 @@
-"""The folder of exports, which has a folder for each table and in it a file for each broker.
+"""Write and publish Parquet exports, for ``inspect-db export`` and ``inspect-db fleet``.
+
+The export directory has a subdirectory for each table, and in it a file for each broker.
 
 ::
 
@@ -6,9 +8,9 @@
     DIR/.writing-DIGEST-RANDOM/records  being written, or left by a killed export
     DIR/.ready-DIGEST/records           complete, and about to be published
 
-One rename cannot replace files in many folders. So an export is decided by renaming ``.writing`` to
-``.ready``, and its files are then moved under a lock. If it is killed in between, the next export
-or query moves the rest.
+One rename cannot replace files in many directories. So an export is committed by renaming
+``.writing`` to ``.ready``, and its files are then moved under a lock. If it is killed in between,
+the next export or query moves the rest.
 """
 
 from __future__ import annotations
@@ -36,11 +38,11 @@ from inspect_db.load import BuildOptions, build
 from inspect_db.sources.extract import private_folder
 from inspect_db.sql.gaps import gaps_of, summary
 
-#: This folder marks a folder of exports.
-_MARK: Final = "exports"
+#: This subdirectory identifies an export directory.
+_MARKER_DIRECTORY: Final = "exports"
 _READY: Final = ".ready-"
 #: The export of an empty directory has no rows in these tables.
-_DATA: Final = ("topics", "partitions", "records", "consumer_groups", "transactions")
+_DATA_TABLES: Final = ("topics", "partitions", "records", "consumer_groups", "transactions")
 
 
 class NotReplaced(Failure):
@@ -86,23 +88,25 @@ def export(
         if source.kind != "database":
             database = os.path.join(stack.enter_context(private_folder()), "export.db")
             build(source, database, options)
-        judged = judge(database)
-        exact = os.fsencode(broker or source.name)
-        name = exact.decode(errors="backslashreplace")
-        words = re.sub(r"[^A-Za-z0-9]+", "-", name)[-40:].strip("-")
-        key = f"{words or 'broker'}-{hashlib.sha256(exact).hexdigest()[:16]}"
-        aside = os.path.join(folder, f".writing-{key}-{secrets.token_hex(4)}")
-        os.mkdir(aside)
-        stack.callback(shutil.rmtree, aside, ignore_errors=True)
+        judgement = judge(database)
+        raw_name = os.fsencode(broker or source.name)
+        name = raw_name.decode(errors="backslashreplace")
+        slug = re.sub(r"[^A-Za-z0-9]+", "-", name)[-40:].strip("-")
+        key = f"{slug or 'broker'}-{hashlib.sha256(raw_name).hexdigest()[:16]}"
+        staging = os.path.join(folder, f".writing-{key}-{secrets.token_hex(4)}")
+        os.mkdir(staging)
+        stack.callback(shutil.rmtree, staging, ignore_errors=True)
         with reading(database) as connection:
             gaps = gaps_of(connection)
-            listed = tables.write(connection, name, gaps, lambda table: os.path.join(aside, table))
+            table_summaries = tables.write(
+                connection, name, gaps, lambda table: os.path.join(staging, table)
+            )
         unread = summary([gap for gap in gaps if gap.unread])
-        empty = "the source is empty (no manifest and no topics)" if judged.holds_nothing else ""
-        _publish(folder, aside, key, "" if force else unread or empty)
-    rows = {table: count for table, _, count in listed}
-    lacking = {table: lacks for table, lacks, _ in listed if lacks}
-    return Exported(name, judged, rows, lacking, unread)
+        empty = "the source is empty (no manifest and no topics)" if judgement.holds_nothing else ""
+        _publish(folder, staging, key, "" if force else unread or empty)
+    rows = {table: count for table, _, count in table_summaries}
+    lacking = {table: lacks for table, lacks, _ in table_summaries if lacks}
+    return Exported(name, judgement, rows, lacking, unread)
 
 
 def require_outside(folder: str, log_dir: str) -> None:
@@ -114,54 +118,67 @@ def require_outside(folder: str, log_dir: str) -> None:
 
 
 def prepare(folder: str) -> None:
-    """Create a folder of exports, or accept one. Raises :class:`Failure` and ``OSError``."""
+    """Create an export directory, or accept an existing one.
+
+    Raises :class:`Failure` and ``OSError``.
+    """
     with suppress(FileExistsError):
         os.mkdir(folder, 0o700)  # exports contain the data of brokers
-    if _names(folder) and not _is_marked(folder):
+    if _list_names(folder) and not _is_export_directory(folder):
         raise Failure(f"{folder} is not a folder of exports; name a new or empty folder")
-    os.makedirs(os.path.join(folder, _MARK), exist_ok=True)
+    os.makedirs(os.path.join(folder, _MARKER_DIRECTORY), exist_ok=True)
 
 
-def _is_marked(folder: str) -> bool:
-    """A topic can also be called ``exports``."""
-    mark = os.path.join(folder, _MARK)
+def _is_export_directory(folder: str) -> bool:
+    """Is this an export directory? It may be a log directory with a topic called ``exports``."""
+    mark = os.path.join(folder, _MARKER_DIRECTORY)
     if not os.path.isdir(mark):
         return False
-    names = _names(mark)
+    names = _list_names(mark)
     return not names or any(name.endswith(".parquet") for name in names)
 
 
 @contextmanager
 def published(folder: str) -> Iterator[list[str]]:
-    """The names of the tables. No export is published before the block ends."""
-    if not (_is_marked(folder) and (_names(os.path.join(folder, _MARK)) or _ready(folder))):
+    """Yield the names of the exported tables, and block publishing until the caller is done.
+
+    An interrupted publication is completed first.
+    """
+    if not (
+        _is_export_directory(folder)
+        and (_list_names(os.path.join(folder, _MARKER_DIRECTORY)) or _list_ready(folder))
+    ):
         raise Failure(f"{folder} has no exports; `inspect-db export SOURCE -o DIR` writes one")
     while True:
-        with _locked(folder, fcntl.LOCK_SH):
-            if not _ready(folder):
+        with _lock_exports(folder, fcntl.LOCK_SH):
+            if not _list_ready(folder):
                 names = (name for name in os.listdir(folder) if re.fullmatch("[a-z_]+", name))
                 yield sorted(name for name in names if os.path.isdir(os.path.join(folder, name)))
                 return
-        with _locked(folder, fcntl.LOCK_EX):
+        with _lock_exports(folder, fcntl.LOCK_EX):
             _move_ready(folder)
 
 
-def _publish(folder: str, aside: str, key: str, objection: str) -> None:
-    """With an ``objection``, publish only if no data is replaced."""
+def _publish(folder: str, staging: str, key: str, objection: str) -> None:
+    """Sync the files in ``staging``, and move them into place as the export ``key``.
+
+    If ``objection`` is not empty, raise :class:`NotReplaced` instead of replacing an export with
+    data.
+    """
     from inspect_db.fleet.tables import has_rows
 
-    for name in _names(aside):
-        with open(os.path.join(aside, name), "rb") as file:
+    for name in _list_names(staging):
+        with open(os.path.join(staging, name), "rb") as file:
             sync_to_disk(file.fileno())
-    sync_folder(aside)
-    with _locked(folder, fcntl.LOCK_EX):
+    sync_folder(staging)
+    with _lock_exports(folder, fcntl.LOCK_EX):
         _move_ready(folder)
-        earlier = (os.path.join(folder, table, f"{key}.parquet") for table in _DATA)
+        earlier = (os.path.join(folder, table, f"{key}.parquet") for table in _DATA_TABLES)
         if objection and any(map(has_rows, earlier)):
             raise NotReplaced(
                 f"the earlier export remains, because {objection}; --force replaces it"
             )
-        os.rename(aside, os.path.join(folder, _READY + key))
+        os.rename(staging, os.path.join(folder, _READY + key))
         sync_folder(folder)
         _move_ready(folder)
         for name in os.listdir(folder):
@@ -169,14 +186,15 @@ def _publish(folder: str, aside: str, key: str, objection: str) -> None:
                 shutil.rmtree(os.path.join(folder, name), ignore_errors=True)
 
 
-def _ready(folder: str) -> list[str]:
+def _list_ready(folder: str) -> list[str]:
     return [name for name in os.listdir(folder) if name.startswith(_READY)]
 
 
 def _move_ready(folder: str) -> None:
-    for name in _ready(folder):
+    """Publish the files of all committed exports. The caller holds the exclusive lock."""
+    for name in _list_ready(folder):
         ready = os.path.join(folder, name)
-        tables = _names(ready)
+        tables = _list_names(ready)
         for table in tables:
             os.makedirs(os.path.join(folder, table), exist_ok=True)
             target = os.path.join(folder, table, f"{name.removeprefix(_READY)}.parquet")
@@ -186,15 +204,23 @@ def _move_ready(folder: str) -> None:
         shutil.rmtree(ready)
 
 
-def _names(folder: str) -> list[str]:
-    """The entries without those that desktops and file systems add, such as ``.DS_Store``."""
+def _list_names(folder: str) -> list[str]:
+    """List a directory, without the entries that desktops and file systems add (``.DS_Store``)."""
     with os.scandir(folder) as entries:
-        return [it.name for it in entries if not layout.is_litter(it.name, directory=it.is_dir())]
+        return [
+            entry.name
+            for entry in entries
+            if not layout.is_litter(entry.name, directory=entry.is_dir())
+        ]
 
 
 @contextmanager
-def _locked(folder: str, kind: int) -> Iterator[None]:
-    """Lock a file, because NFS cannot lock a folder. A reader may not be able to create it."""
+def _lock_exports(folder: str, kind: int) -> Iterator[None]:
+    """Lock the export directory through a lock file, because NFS cannot lock a directory.
+
+    A reader may have no permission to create the file, so it needs no lock while the file is
+    missing.
+    """
     path = os.path.join(folder, ".lock")
     if kind == fcntl.LOCK_SH and not os.path.exists(path):
         yield

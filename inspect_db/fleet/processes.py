@@ -1,4 +1,6 @@
-"""Run tasks in child processes, so that a crash or a hung disk costs only one line.
+"""Run the tasks of ``inspect-db fleet`` (one per source) in child processes.
+
+A crash or a hung disk then affects only the status line of that one source.
 
 A child is used again for the next task, because starting Python takes longer than most verdicts.
 The parent needs no thread. On a cluster, each thread of a Dask worker calls :func:`attempt`.
@@ -34,10 +36,10 @@ _idle: Final[list[Child]] = []
 def locally(
     tasks: Sequence[Task], jobs: int, timeout: float, warn: Callable[[str], None] = lambda _: None
 ) -> Generator[Line, None, None]:
-    """Yield the line of each task when it is ready. ``timeout`` is in seconds for each task.
+    """Run the tasks, and yield each line when it is ready. ``timeout`` is in seconds per task.
 
     If the system starts fewer than ``jobs`` children, those do all the work. If it starts none,
-    this process does, and tells ``warn``.
+    this process does the work, and calls ``warn`` once.
     """
     warned = False
 
@@ -46,23 +48,27 @@ def locally(
         if not warned:
             warned = True
             warn(f"note: {problem}; the command reads the sources itself, without --timeout")
-        return _examine_and_tidy(task)
+        return _examine_and_clean_up(task)
 
     try:
-        yield from _share_tasks(tasks, jobs, timeout, examine_here)
+        yield from _distribute_tasks(tasks, jobs, timeout, examine_here)
     finally:
         end_idle()
 
 
 def attempt(task: Task, timeout: float) -> Line:
-    """Carry out a task in a child process. Every failure becomes a line."""
-    (line,) = _share_tasks([task], 1, timeout, unreadable)
+    """Run one task in a child process. Every failure becomes a line."""
+    (line,) = _distribute_tasks([task], 1, timeout, unreadable)
     return line
 
 
-def _share_tasks(
+def _distribute_tasks(
     tasks: Sequence[Task], jobs: int, timeout: float, without_child: Callable[[Task, str], Line]
 ) -> Generator[Line, None, None]:
+    """Distribute the tasks over up to ``jobs`` children, and yield their lines.
+
+    ``without_child`` produces the line of a task for which no child can be started.
+    """
     waiting = deque(tasks)
     busy: dict[Child, tuple[Task, float]] = {}
     try:
@@ -83,15 +89,15 @@ def _share_tasks(
 
 
 def _collect_lines(busy: dict[Child, tuple[Task, float]], timeout: float) -> list[Line]:
-    """Wait for an answer or the next deadline. Remove the children that are done from ``busy``."""
-    left = min(deadline for _, deadline in busy.values()) - time.monotonic()
+    """Wait for a result or the next deadline. Remove the finished children from ``busy``."""
+    seconds_left = min(deadline for _, deadline in busy.values()) - time.monotonic()
     lines = []
-    for child in wait_for_messages(busy, min(left, 3600)):  # poll() cannot wait for a month
+    for child in wait_for_messages(busy, min(seconds_left, 3600)):  # poll() cannot wait for a month
         try:
             lines.append(child.receive())
             _idle.append(child)
-        except EOFError as how:
-            lines.append(unreadable(busy[child][0], f"the process that read it {how}"))
+        except EOFError as exit_reason:
+            lines.append(unreadable(busy[child][0], f"the process that read it {exit_reason}"))
         del busy[child]
     now = time.monotonic()
     if late := [child for child, (_, deadline) in busy.items() if deadline <= now]:
@@ -102,7 +108,7 @@ def _collect_lines(busy: dict[Child, tuple[Task, float]], timeout: float) -> lis
 
 
 def end_idle() -> None:
-    """End the children that wait for a task."""
+    """Terminate the children that are waiting for a task."""
     children = []
     with suppress(IndexError):  # another thread can take the last one
         while True:
@@ -111,6 +117,7 @@ def end_idle() -> None:
 
 
 def _take_child() -> Child:
+    """Return an idle child that is still alive, or start a new one."""
     with suppress(IndexError):
         while wait_for_messages([child := _idle.pop()], 0):  # it has ended meanwhile
             child.end()
@@ -118,23 +125,23 @@ def _take_child() -> Child:
     return start_child(__name__, "serve")
 
 
-def _examine_and_tidy(task: Task) -> Line:
+def _examine_and_clean_up(task: Task) -> Line:
     line = examine(task)
     copies.remove_all()
     return line
 
 
 def serve() -> None:
-    """The main function of a child: answer the tasks that the parent sends."""
+    """The main function of a child: run the parent's tasks, and send the lines back."""
 
-    def leave(*_: object) -> None:
+    def terminate(*_: object) -> None:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a second one would interrupt the cleanup
         sys.exit(128 + signal.SIGTERM)
 
     collect_rarely()
-    signal.signal(signal.SIGTERM, leave)
+    signal.signal(signal.SIGTERM, terminate)
     parent = connect_to_parent(_GRACE)
     with suppress(EOFError, BrokenPipeError):
         while True:
-            parent.send(_examine_and_tidy(parent.receive()))
-    leave()
+            parent.send(_examine_and_clean_up(parent.receive()))
+    terminate()

@@ -1,4 +1,4 @@
-"""Write the documented tables and views of a database as Parquet.
+"""Write the documented tables and views of a database as Parquet files, for ``exports``.
 
 The types come from the schema and never from the rows, so the files of all brokers fit together.
 
@@ -36,11 +36,11 @@ _WIDE: Final = pa.decimal128(38, 0)
 
 
 def exported() -> dict[str, SchemaObject]:
-    """The tables and views of an export. A second copy of the records would double its size."""
-    return {name: it for name, it in schema_objects().items() if name != "committed_records"}
+    """Return the tables and views to export. ``committed_records`` would double the size."""
+    return {name: value for name, value in schema_objects().items() if name != "committed_records"}
 
 
-def _type(name: str, declared: str) -> Any:
+def _arrow_type(name: str, declared: str) -> Any:
     if declared == "TEXT" or kind(name) in TEXTS:
         return pa.string()
     if declared == "INTEGER" or kind(name) == "signed":
@@ -52,21 +52,21 @@ def _type(name: str, declared: str) -> Any:
 
 @cache
 def schemas() -> dict[str, Any]:
-    """The Arrow schema of each exported table. The first column is ``broker``."""
-    found = {}
+    """Return the Arrow schema of each exported table. The first column is ``broker``."""
+    by_table = {}
     with empty_database() as connection:
-        for table, described in exported().items():
+        for table, schema_object in exported().items():
             sql = "select name, type from pragma_table_xinfo(?)"
             declared = {name: str(type_) for name, type_ in connection.execute(sql, (table,))}
-            fields = [(name, _type(name, declared[name])) for name in described.columns]
+            fields = [(name, _arrow_type(name, declared[name])) for name in schema_object.columns]
             raw = [
                 (name + _RAW, pa.binary())
-                for name in described.columns
+                for name in schema_object.columns
                 if kind(name) == "name" and declared[name] != "TEXT"
             ]
-            found[table] = pa.schema([("broker", pa.string()), *fields, *raw])
+            by_table[table] = pa.schema([("broker", pa.string()), *fields, *raw])
     texts = [(name, pa.string()) for name in ("broker", "table_name", "lacks")]
-    return found | {EXPORTS: pa.schema([*texts, ("row_count", pa.int64())])}
+    return by_table | {EXPORTS: pa.schema([*texts, ("row_count", pa.int64())])}
 
 
 def write(
@@ -74,36 +74,39 @@ def write(
 ) -> list[Any]:
     """Write a file for every table. Return the rows of ``exports``, without the broker."""
     coverage = coverage_of(connection)
-    built: Any = connection.execute("select records, payload_bytes from build").fetchone()
-    slice_rows = max(1, min(_SLICE_ROWS, GROUP_BYTES // (built[1] + 1)))
-    listed = []
-    for table, described in exported().items():
-        columns = list(described.columns)
+    build_options: Any = connection.execute("select records, payload_bytes from build").fetchone()
+    records_option, payload_bytes = build_options
+    slice_rows = max(1, min(_SLICE_ROWS, GROUP_BYTES // (payload_bytes + 1)))
+    listing = []
+    for table, schema_object in exported().items():
+        columns = list(schema_object.columns)
         lacks = []
-        if table in {"records", "staged_records"} and built[0] != "all":
-            lacks.append(f"rows, because of --records {built[0]}")
+        if table in {"records", "staged_records"} and records_option != "all":
+            lacks.append(f"rows, because of --records {records_option}")
         if coverage and (unknown := coverage.unknown.get(table, frozenset()) & {*columns}):
             lacks.append(f"{', '.join(sorted(unknown))}: built from {coverage.evidence}")
         elif coverage:
             lacks.append(f"all that is not in {coverage.evidence}")
-        misfits: Counter[str] = Counter()
+        overflows: Counter[str] = Counter()
         names = ", ".join(f'"{name}"' for name in columns)
         try:
             rows = connection.execute(f"select {names} from {table}")
-            batches = _batches(table, broker, columns, rows, slice_rows, misfits)
+            batches = _convert_rows(table, broker, columns, rows, slice_rows, overflows)
             count = _write_file(path_of(table), schemas()[table], batches)
         except apsw.SQLError as error:  # a view can fail after its first rows
             if lacking(error) is None:
                 raise
             count = _write_file(path_of(table), schemas()[table], ())
             lacks = [f"all rows: built {f'from {coverage.evidence}' if coverage else _EARLIER}"]
-        if harm := summary([gap for gap in gaps if table in gap.tables]):
-            lacks.append(harm)
-        lacks += [f"{counted(n, 'number')} too large for {name}" for name, n in misfits.items()]
-        listed.append((table, "; ".join(lacks) or None, count))
-    own = _batches(EXPORTS, broker, schemas()[EXPORTS].names[1:], iter(listed), 100, Counter())
-    _write_file(path_of(EXPORTS), schemas()[EXPORTS], own)
-    return listed
+        if gap_summary := summary([gap for gap in gaps if table in gap.tables]):
+            lacks.append(gap_summary)
+        lacks += [f"{counted(n, 'number')} too large for {name}" for name, n in overflows.items()]
+        listing.append((table, "; ".join(lacks) or None, count))
+    listing_batches = _convert_rows(
+        EXPORTS, broker, schemas()[EXPORTS].names[1:], iter(listing), 100, Counter()
+    )
+    _write_file(path_of(EXPORTS), schemas()[EXPORTS], listing_batches)
+    return listing
 
 
 def has_rows(path: str) -> bool:
@@ -118,28 +121,30 @@ def has_rows(path: str) -> bool:
 
 
 def _write_file(path: str, schema: Any, batches: Iterable[Any]) -> int:
+    """Write a Parquet file in row groups of about :data:`GROUP_BYTES`. Return the row count."""
     count = size = 0
-    held = []
+    buffered = []
     with open(path, "wb") as file, pq.ParquetWriter(file, schema, compression="zstd") as writer:
         for batch in batches:
-            held.append(batch)
+            buffered.append(batch)
             count, size = count + batch.num_rows, size + batch.nbytes
             if size >= GROUP_BYTES:
-                writer.write_table(pa.Table.from_batches(held))
-                held, size = [], 0
-        if held:
-            writer.write_table(pa.Table.from_batches(held))
+                writer.write_table(pa.Table.from_batches(buffered))
+                buffered, size = [], 0
+        if buffered:
+            writer.write_table(pa.Table.from_batches(buffered))
     return count
 
 
-def _batches(
+def _convert_rows(
     table: str,
     broker: str,
     columns: Sequence[str],
     rows: Iterator[Any],
     slice_rows: int,
-    misfits: Counter[str],
+    overflows: Counter[str],
 ) -> Iterator[Any]:
+    """Convert rows to Arrow batches. ``overflows`` counts the numbers too large for each column."""
     schema = schemas()[table]
     while part := list(islice(rows, slice_rows)):
         tick()
@@ -147,28 +152,32 @@ def _batches(
         for name, values in zip(columns, zip(*part, strict=True), strict=True):
             type_ = schema.field(name).type
             try:
-                arrays[name] = _plain(values, type_)
+                arrays[name] = _convert_column(values, type_)
             except (pa.ArrowException, TypeError, OverflowError):
                 if type_ == pa.string():
-                    arrays[name], arrays[name + _RAW] = _names(values)
+                    arrays[name], arrays[name + _RAW] = _convert_names(values)
                 else:
-                    arrays[name] = _numbers(values, type_)
+                    arrays[name] = _convert_numbers(values, type_)
                     if lost := arrays[name].null_count - values.count(None):
-                        misfits[name] += lost
+                        overflows[name] += lost
         yield pa.record_batch(
             [arrays.get(item.name) or pa.nulls(len(part), item.type) for item in schema], schema
         )
 
 
-def _plain(values: tuple[Any, ...], type_: Any) -> Any:
-    """Most columns of records have one value for thousands of rows."""
+def _convert_column(values: tuple[Any, ...], type_: Any) -> Any:
+    """Convert a column directly. A constant column, which is common in records, has a fast path."""
     if values[0] == values[-1] and values.count(values[0]) == len(values):
         return pa.repeat(pa.array(values[:1], type_)[0], len(values))
     return pa.array(values, type_)
 
 
-def _names(values: Sequence[str | bytes | None]) -> tuple[Any, Any]:
-    texts = [it.decode(errors="backslashreplace") if isinstance(it, bytes) else it for it in values]
+def _convert_names(values: Sequence[str | bytes | None]) -> tuple[Any, Any]:
+    """Convert names that may not be UTF-8. Return the text column and the ``_raw`` column."""
+    texts = [
+        value.decode(errors="backslashreplace") if isinstance(value, bytes) else value
+        for value in values
+    ]
     raw = [
         value if isinstance(value, bytes) and value != str(text).encode() else None
         for value, text in zip(values, texts, strict=True)
@@ -176,11 +185,15 @@ def _names(values: Sequence[str | bytes | None]) -> tuple[Any, Any]:
     return pa.array(texts, pa.string()), pa.array(raw, pa.binary())
 
 
-def _numbers(values: Sequence[int | str | None], type_: Any) -> Any:
-    """Numbers that are stored as text. The name of a stray file can have a number of any size."""
+def _convert_numbers(values: Sequence[int | str | None], type_: Any) -> Any:
+    """Convert numbers that may be stored as text. A number outside the type's range becomes null.
+
+    The name of a stray file can contain a number of any size.
+    """
     low, end = {pa.int64(): (-(2**63), 2**63), pa.uint64(): (0, 2**64)}.get(
         type_, (1 - 10**38, 10**38)
     )
     return pa.array(
-        [int(it) if it is not None and low <= int(it) < end else None for it in values], type_
+        [int(value) if value is not None and low <= int(value) < end else None for value in values],
+        type_,
     )

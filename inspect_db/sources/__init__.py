@@ -1,18 +1,20 @@
-"""Turn what the user names into evidence. Every command that reads evidence calls :func:`opened`.
+"""Open a path that the user names, and recognise which kind of evidence it is.
+
+Every command that reads evidence calls :func:`opened`, and gets a :class:`Source` of one kind:
 
 =================  ======================================================================
 ``directory``      a log directory, on disk or at any depth of a tar or zip archive
-``topic``          the folder of one topic, on disk or in an archive
-``reports``        JSON reports of ``cursus-storage``: files, or a folder or archive of them
+``topic``          the directory of one topic, on disk or in an archive
+``reports``        JSON reports of ``cursus-storage``: files, or a directory or archive
 ``database``       a database of ``inspect-db build``
 =================  ======================================================================
 
 A path can continue inside an archive, as in ``logs.tar.gz/node2/data``. Messages and databases use
-such paths, and never the private folder into which the archive is unpacked.
+such paths, and never the private directory into which the archive is unpacked.
 
-``archives`` reads archives, ``unpacking`` writes their members, ``folders`` finds the evidence in a
-folder, ``copying`` says how it was copied, and ``reports`` decodes reports. docs/evidence.md
-describes the rules for users.
+``archives`` reads archives, ``extract`` writes their members, ``folders`` finds the evidence in a
+directory, ``archive_origin`` says how it was archived, and ``reports`` decodes reports.
+docs/evidence.md describes the rules for users.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ from cursus.system import UNIX, require_unix
 from inspect_db.failure import Failure
 from inspect_db.sources import folders, split_archives
 from inspect_db.sources.file_types import ARCHIVES, file_type
-from inspect_db.sources.source import PLAIN_TAR, Place, Source
+from inspect_db.sources.source import PLAIN_TAR, Candidate, Source
 
 __all__ = ["PLAIN_TAR", "Named", "Source", "archive_on", "kept", "opened", "opened_file"]
 
@@ -48,9 +50,9 @@ _SAVE_IT: Final = "Save the data to a file (COMMAND > FILE), and name that file"
 
 @contextmanager
 def opened(named: Named | Source) -> Iterator[Source]:
-    """Recognise the evidence. An unpacked copy is removed at the end. Raises :class:`Failure`.
+    """Open and recognise the evidence, and remove any unpacked copy at the end.
 
-    A caller that has opened the evidence already can pass it on.
+    A :class:`Source` that is already open is passed through. Raises :class:`Failure`.
     """
     if isinstance(named, Source):
         yield named
@@ -62,19 +64,22 @@ def opened(named: Named | Source) -> Iterator[Source]:
             if not UNIX and not _is_database(path):
                 require_unix(f"{path} is not a database, and other evidence", Failure)
         if len(paths) == 1:
-            yield _source(_resolved(paths[0], stack), stack)
+            yield _recognise_source(_resolve_path(paths[0], stack), stack)
             return
         if not paths:
             raise Failure("the log directory is not given")
-        places = [_resolved(path, stack) for path in paths]
+        places = [_resolve_path(path, stack) for path in paths]
         for place in places:
-            _refuse_part(place.location)
-            if os.path.isdir(place.location.path) or _type_of(place.location) not in {"json", None}:
+            _refuse_split_part(place.location)
+            if os.path.isdir(place.location.path) or _detect_type(place.location) not in {
+                "json",
+                None,
+            }:
                 raise Failure(
                     f"{place.location.name} is not a JSON report. Only reports of "
                     "`cursus-storage` can be named together"
                 )
-        yield folders.of_reports([place.location for place in places], places[0].archive)
+        yield folders.source_from_reports([place.location for place in places], places[0].archive)
 
 
 @contextmanager
@@ -82,7 +87,7 @@ def opened_file(named: str) -> Iterator[Location]:
     """Find one file, which may be inside an archive. Raises :class:`Failure`."""
     _refuse_pipe(named)
     with ExitStack() as stack:
-        place = _resolved(named, stack)
+        place = _resolve_path(named, stack)
         if _is_archive(place.location.path):
             raise Failure(
                 f"{named} is an archive. Name one file in it, as in {named}/FOLDER/FILE. "
@@ -92,47 +97,54 @@ def opened_file(named: str) -> Iterator[Location]:
 
 
 def archive_on(named: str) -> str | None:
-    """The archive that a path names or leads into, or ``None``. Nothing is unpacked."""
-    path = _existing(_absolute(named))
+    """Return the archive that a path names or leads into, or ``None``. Nothing is unpacked."""
+    path = _existing_prefix(_absolute(named))
     return path if _is_archive(path) else None
 
 
-_kept: Final[dict[str, Source]] = {}
-_keeping: Final = threading.Lock()
-_until_exit: Final = ExitStack()
-atexit.register(_until_exit.close)
+_cached_sources: Final[dict[str, Source]] = {}
+_cache_lock: Final = threading.Lock()
+_exit_stack: Final = ExitStack()
+atexit.register(_exit_stack.close)
 
 
 def kept(named: str) -> Source:
     """Like :func:`opened`, for a server: an archive is unpacked once, and removed at exit."""
-    with _keeping:
-        source = _kept.get(key := _absolute(named)) or _until_exit.enter_context(opened(named))
+    with _cache_lock:
+        source = _cached_sources.get(key := _absolute(named)) or _exit_stack.enter_context(
+            opened(named)
+        )
         if source.archive is not None:
-            _kept[key] = source
+            _cached_sources[key] = source
         return source
 
 
-def _source(place: Place, stack: ExitStack) -> Source:
+def _recognise_source(place: Candidate, stack: ExitStack) -> Source:
+    """Recognise the evidence at ``place``, and descend into archives and directories as needed."""
     location = place.location
     if not os.path.isfile(location.path):
         try:
-            found = folders.source_in(place)
+            source_or_inner = folders.find_source(place)
         except Failure:
-            _explain_folder(place)
+            _raise_specific_error(place)
             raise
-        return _as_archived(found, place) if isinstance(found, Source) else _source(found, stack)
-    kind = _type_of(location)
+        return (
+            _add_archive_details(source_or_inner, place)
+            if isinstance(source_or_inner, Source)
+            else _recognise_source(source_or_inner, stack)
+        )
+    kind = _detect_type(location)
     if kind in ARCHIVES:
-        return _source(_unpacked(place, stack), stack)
+        return _recognise_source(_unpack_archive(place, stack), stack)
     if kind == "database" and place.archive is None:
         return Source("database", location)
     if os.path.basename(location.name) == layout.MANIFEST:
         raise Failure(f"{location.name} is the manifest. Name the log directory that contains it")
     if kind == "json" or location.name.lower().endswith(".json"):
-        return folders.of_reports([location], place.archive)
+        return folders.source_from_reports([location], place.archive)
     if kind == "database":
         raise Failure(f"{location.name} is a database. Unpack it first")
-    _refuse_part(location)
+    _refuse_split_part(location)
     if kind is not None:
         raise Failure(f"{location.name} is a {kind} archive. Unpack it first, or use tar or zip")
     if not os.path.getsize(location.path):
@@ -143,29 +155,32 @@ def _source(place: Place, stack: ExitStack) -> Source:
     )
 
 
-def _as_archived(source: Source, place: Place) -> Source:
+def _add_archive_details(source: Source, place: Candidate) -> Source:
     """Add what the archive around the evidence says about it."""
     if place.unpacked is None or source.kind == "reports":
         return source
     from inspect_db.sources import archive_origin
 
-    for reason in _left_out(place):
+    for reason in _list_skipped_reasons(place):
         raise Failure(f"{place.archive} {reason}")
     location = replace(
-        source.location, archived=archive_origin.archived(source.location, place.unpacked)
+        source.location, archived=archive_origin.describe_archiving(source.location, place.unpacked)
     )
     return replace(source, location=location, plain_tar=place.plain_tar)
 
 
-def _left_out(place: Place) -> list[str]:
-    """The refusals for the links and devices that are missing at, above or below a place."""
+def _list_skipped_reasons(place: Candidate) -> list[str]:
+    """Return the error messages for the links and devices that were not unpacked.
+
+    Only those at, above or below ``place`` count.
+    """
     here = place.location.path
-    found = place.unpacked.left_out.items() if place.unpacked else ()
-    return [reason for path, reason in found if os.path.commonpath([path, here]) in {path, here}]
+    skipped = place.unpacked.left_out.items() if place.unpacked else ()
+    return [reason for path, reason in skipped if os.path.commonpath([path, here]) in {path, here}]
 
 
-def _explain_folder(place: Place) -> None:
-    """Raise a better reason why a folder has no evidence, if there is one."""
+def _raise_specific_error(place: Candidate) -> None:
+    """Raise a more specific error for a directory without evidence, if there is one."""
     if place.unpacked is not None and not folders.has_log_directory(place):
         here = f"{place.location.path}/"
         if any(path.startswith(here) for path in place.unpacked.omitted):
@@ -173,15 +188,16 @@ def _explain_folder(place: Place) -> None:
                 f"{place.archive} is an incremental archive that has no file of a log directory. "
                 "Ask for the full archive and all later incremental archives"
             )
-        for reason in _left_out(place):
+        for reason in _list_skipped_reasons(place):
             raise Failure(f"{place.archive} has no log directory, but {reason}")
     with suppress(OSError):
         for name in sorted(names_in(place.location.path))[:_FIRST_NAMES]:
             if _is_archive((file := place.below(name).location).path):
-                _refuse_part(file)
+                _refuse_split_part(file)
 
 
-def _refuse_part(file: Location) -> None:
+def _refuse_split_part(file: Location) -> None:
+    """Raise :class:`Failure` with advice if ``file`` is one part of a split archive."""
     if advice := split_archives.advice(file):
         raise Failure(f"{file.name} {advice}") from None
 
@@ -195,21 +211,22 @@ def _refuse_pipe(named: str) -> None:
         raise Failure(f"standard input is not read. {_SAVE_IT}")
 
 
-def _resolved(named: str, stack: ExitStack) -> Place:
+def _resolve_path(named: str, stack: ExitStack) -> Candidate:
     """Follow a path, and unpack each archive through which it leads."""
     path = _absolute(named)
-    return _followed(Place(Location(path, path)), stack)
+    return _follow_archives(Candidate(Location(path, path)), stack)
 
 
-def _followed(place: Place, stack: ExitStack) -> Place:
-    path = _existing(place.location.path)
+def _follow_archives(place: Candidate, stack: ExitStack) -> Candidate:
+    """Unpack each archive in the path of ``place``, and return the place inside the last one."""
+    path = _existing_prefix(place.location.path)
     rest = place.location.path.removeprefix(path)
     name = place.location.name.removesuffix(rest)
     if rest and _is_archive(path):
-        archive = _unpacked(replace(place, location=Location(path, name)), stack)
-        return _followed(archive.below(rest.lstrip("/")), stack)
+        archive = _unpack_archive(replace(place, location=Location(path, name)), stack)
+        return _follow_archives(archive.below(rest.lstrip("/")), stack)
     if rest and place.archive is not None:
-        for reason in _left_out(place):
+        for reason in _list_skipped_reasons(place):
             raise Failure(f"{place.archive} {reason}")
         names = ", ".join(sorted(os.listdir(path))[:10]) if os.path.isdir(path) else ""
         missing = rest.split("/")[1]
@@ -217,14 +234,15 @@ def _followed(place: Place, stack: ExitStack) -> Place:
     return place
 
 
-def _existing(path: str) -> str:
-    """The longest beginning of an absolute path that exists."""
+def _existing_prefix(path: str) -> str:
+    """Return the longest prefix of an absolute path that exists."""
     while not os.path.lexists(path) and path != os.path.dirname(path):  # a drive can be missing
         path = os.path.dirname(path)
     return path
 
 
-def _unpacked(place: Place, stack: ExitStack) -> Place:
+def _unpack_archive(place: Candidate, stack: ExitStack) -> Candidate:
+    """Unpack the archive at ``place`` into a private directory, which ``stack`` removes."""
     import logging
 
     from inspect_db.sources import archives, extract
@@ -236,18 +254,18 @@ def _unpacked(place: Place, stack: ExitStack) -> Place:
         root = os.path.join(stack.enter_context(extract.private_folder()), "unpacked")
     except OSError as error:
         raise Failure(f"{location.name} cannot be unpacked: {error.strerror}; set TMPDIR") from None
-    form = str(_type_of(location))
+    form = str(_detect_type(location))
     try:
         unpacked = archives.unpack(location.path, location.name, form, root)
     except Failure:
-        _refuse_part(location)
+        _refuse_split_part(location)
         raise
     if form == "tar":
         # Unless a program has set up logging, this goes to stderr. So no command can forget it.
         logging.getLogger("inspect_db.sources").warning(
             "note: %s: %s", safe_text(location.name), PLAIN_TAR
         )
-    return Place(
+    return Candidate(
         Location(root, location.name),
         place.archive or location.name,
         unpacked,
@@ -265,7 +283,7 @@ def _absolute(named: str) -> str:
         raise Failure(f"{named}: {error.strerror}") from None
 
 
-def _type_of(location: Location) -> str | None:
+def _detect_type(location: Location) -> str | None:
     try:
         return file_type(location.path)
     except (OSError, ValueError) as error:

@@ -1,4 +1,9 @@
-"""What an archive says about the way in which its log directory was copied."""
+"""Work out from an unpacked archive how its log directory was copied.
+
+``sources`` calls this for evidence in an archive. There are two questions: which files an
+incremental archive omits, and whether a broker was writing while the archive was made. Modification
+times give either proof of the latter or only a hint.
+"""
 
 from __future__ import annotations
 
@@ -14,60 +19,66 @@ from inspect_db.sources.extract import Unpacked
 _SECOND: Final = 10**9
 #: A broker that was stopped for the copy can have written this shortly before, so it is no proof.
 _JUST_BEFORE: Final = 2 * _SECOND
-#: Nobody archives one folder for longer than this. A larger difference has another cause.
-_LONGEST: Final = 3600 * _SECOND
+#: Nobody archives one directory for longer than this. A larger difference has another cause.
+_MAX_ARCHIVING_TIME: Final = 3600 * _SECOND
 #: A broker neither needs nor reads these files.
 _IRRELEVANT: Final = frozenset({layout.FileClass.LOCK, layout.FileClass.TEMPORARY})
 
 
-def archived(location: Location, archive: Unpacked) -> Archived:
-    """Describe the copy of a log directory or topic folder, which is a part of ``archive``."""
+def describe_archiving(location: Location, archive: Unpacked) -> Archived:
+    """Describe how the log directory or topic directory at ``location`` got into ``archive``."""
     top = (location.topic,) if location.topic else ()
 
-    def named(path: str) -> tuple[str, ...]:
+    def relative_parts(path: str) -> tuple[str, ...]:
         return (*top, *os.path.relpath(path, location.path).split("/"))
 
     omitted = sorted(
-        "/".join(named(path))
+        "/".join(relative_parts(path))
         for path, directory in archive.omitted.items()
-        if path.startswith(f"{location.path}/") and _matters(named(path), directory=directory)
+        if path.startswith(f"{location.path}/")
+        and _is_relevant(relative_parts(path), directory=directory)
     )
     proof, newest = "", (0, "")
-    for folder, files in _folders(location.path):
+    for folder, files in _walk_mtimes(location.path):
         times = {
-            "/".join(parts): (layout.classify(parts, directory=False).kind, moment)
-            for path, moment in files.items()
-            if _matters(parts := named(path), directory=False)
+            "/".join(parts): (layout.classify(parts, directory=False).kind, mtime_ns)
+            for path, mtime_ns in files.items()
+            if _is_relevant(parts := relative_parts(path), directory=False)
         }
-        newest = max([newest, *((moment, path) for path, (_, moment) in times.items())])
+        newest = max([newest, *((mtime_ns, path) for path, (_, mtime_ns) in times.items())])
         if folder in archive.folders and not proof:
-            proof = _after_folder(times, os.lstat(folder).st_mtime_ns)
+            proof = _find_concurrent_write(times, os.lstat(folder).st_mtime_ns)
     hint = ""
     if newest[1] and abs(archive.ended - newest[0]) <= _JUST_BEFORE:
         hint = f"{newest[1]} was written within 2 seconds of the end of the archiving"
     return Archived(tuple(omitted), proof or hint, bool(proof))
 
 
-def _matters(parts: tuple[str, ...], *, directory: bool) -> bool:
+def _is_relevant(parts: tuple[str, ...], *, directory: bool) -> bool:
     kind = layout.classify(parts, directory=directory).kind
     return kind is not FileKind.UNKNOWN and layout.file_class(kind) not in _IRRELEVANT
 
 
-def _folders(root: str) -> Iterator[tuple[str, dict[str, int]]]:
-    """Each folder, with the modification times of its files."""
-    for folder, below, names in os.walk(root):
-        below.sort()
+def _walk_mtimes(root: str) -> Iterator[tuple[str, dict[str, int]]]:
+    """Yield each directory, with the modification times of its files."""
+    for folder, subdirectories, names in os.walk(root):
+        subdirectories.sort()
         paths = (os.path.join(folder, name) for name in sorted(names))
         yield folder, {path: os.lstat(path).st_mtime_ns for path in paths}
 
 
-def _after_folder(times: dict[str, tuple[FileKind, int]], folder: int) -> str:
-    """Look for a checkpoint that a broker wrote after the archive had recorded its folder.
+def _find_concurrent_write(times: dict[str, tuple[FileKind, int]], directory_mtime: int) -> str:
+    """Describe a checkpoint that a broker wrote after the archiver had recorded its directory.
 
-    A broker renames each checkpoint into place, so at rest the folder is never older. An editor or
-    ``cp`` can leave one newer file, so a log must be newer too.
+    Return an empty string if there is none. A broker renames each checkpoint into place, so at rest
+    the directory is never older than the checkpoint. An editor or ``cp`` can leave one newer file,
+    so a log must be newer too.
     """
-    later = {kind: path for path, (kind, at) in times.items() if folder < at < folder + _LONGEST}
+    later = {
+        kind: path
+        for path, (kind, mtime_ns) in times.items()
+        if directory_mtime < mtime_ns < directory_mtime + _MAX_ARCHIVING_TIME
+    }
     if FileKind.HWM not in later or FileKind.SEGMENT_LOG not in later:
         return ""
     return f"{later[FileKind.HWM]} was replaced after the archive had recorded its folder"

@@ -1,4 +1,6 @@
-"""Read tar and zip archives. The content of a file decides its format, not its name.
+"""Read the members of tar and zip archives, and pass them to ``extract`` to be written.
+
+``sources`` calls :func:`unpack`. The content of a file decides its format, not its name.
 
 An archive is read to its very end. Otherwise, an interrupted download would look like a log
 directory that has lost its last files.
@@ -38,19 +40,19 @@ DAMAGE: Final = (
     *(tarfile.TarError, zipfile.BadZipFile, zlib.error, *decompress.ERRORS),
     *(struct.error, ValueError, IndexError, ArithmeticError, RecursionError, NotImplementedError),
 )
-_AGAIN: Final = "Ask for the archive again"
-_CUT_OFF: Final = f"ends too early, so files may be missing. {_AGAIN}"
+_ASK_AGAIN: Final = "Ask for the archive again"
+_TRUNCATED: Final = f"ends too early, so files may be missing. {_ASK_AGAIN}"
 _IF_SPLIT: Final = "If it is the first of several parts, join them with cat"
 _TOO_LARGE: Final = "cannot be read here, because a header is too large. Unpack it first"
 #: ``tarfile`` and ``zipfile`` read names and lists of any announced size into memory.
 _HEADER_PART_BYTES: Final = 64 << 10
 _HEADER_BYTES: Final = 4 << 20
-#: An incremental archive lists all names of a folder in one header.
+#: An incremental archive lists all names of a directory in one header.
 _LISTING_BYTES: Final = 32 << 20
 _ZIP_LIST_BYTES: Final = 64 << 20
 #: tar pads an archive to a multiple of its record size, which is 10 KiB unless ``-b`` is given.
 #: Larger records are accepted if they divide one of these: powers of two, the default times a power
-#: of two, and the 126 blocks of tapes. If every size counted, it could explain almost any cut.
+#: of two, and the 126 blocks of tapes. Accepting every size would hide most truncations.
 _RECORD_SIZES: Final = (tarfile.RECORDSIZE << 13, 126 * tarfile.BLOCKSIZE)
 _END_BYTES: Final = 2 * tarfile.BLOCKSIZE
 #: The member types of GNU tar that ``tarfile`` does not know.
@@ -61,34 +63,38 @@ _NTFS_1970: Final = 116_444_736_000_000_000
 
 
 def unpack(path: str, name: str, form: str, root: str) -> Unpacked:
-    """Unpack the archive at ``path``; see :func:`unpacking.unpack`. Raises :class:`Failure`.
+    """Unpack the archive at ``path``; see :func:`extract.unpack`. Raises :class:`Failure`.
 
-    ``name`` is its name in messages.
+    ``name`` is its name in messages, ``form`` its format, and ``root`` the directory to create.
     """
     try:
-        ended = os.stat(path).st_mtime_ns
+        archive_mtime = os.stat(path).st_mtime_ns
         if form == "zip":
-            with _ZipSource(path) as listed, zipfile.ZipFile(listed) as archive, _shown(listed):
-                return extract.unpack(_zip_members(archive), root, ended)
+            with (
+                _ZipSource(path) as zip_file,
+                zipfile.ZipFile(zip_file) as archive,
+                _show_progress(zip_file),
+            ):
+                return extract.unpack(_zip_members(archive), root, archive_mtime)
         with (
             open(path, "rb", opener=open_untouched) as file,
             closing(OPENERS[form](file)) as stream,
-            _shown(file),
+            _show_progress(file),
         ):
-            return extract.unpack(_tar_members(_TarStream(stream)), root, ended)
+            return extract.unpack(_tar_members(_TarStream(stream)), root, archive_mtime)
     except Refused as error:
         reason = str(error)
     except EOFError:
-        reason = f"{_CUT_OFF}. {_IF_SPLIT}"
+        reason = f"{_TRUNCATED}. {_IF_SPLIT}"
     except MemoryError:
         reason = "needs more memory than there is to decompress it. Unpack it on another machine"
     except NotImplementedError as error:
         reason = f"uses a feature that cannot be read here ({error}). Unpack it first"
     except DAMAGE as error:
-        reason = f"is damaged or incomplete ({error}). {_AGAIN}"
-    except OSError as error:  # its file name would show the private folder
+        reason = f"is damaged or incomplete ({error}). {_ASK_AGAIN}"
+    except OSError as error:  # its file name would show the private directory
         if error.errno is None:
-            reason = f"is damaged or incomplete ({error}). {_AGAIN}"
+            reason = f"is damaged or incomplete ({error}). {_ASK_AGAIN}"
         elif error.errno in {errno.ENOSPC, errno.EDQUOT}:
             reason = extract.NO_SPACE
         else:
@@ -96,7 +102,8 @@ def unpack(path: str, name: str, form: str, root: str) -> Unpacked:
     raise Failure(f"{name} {reason}")
 
 
-def _shown(file: IO[bytes]) -> AbstractContextManager[None]:
+def _show_progress(file: IO[bytes]) -> AbstractContextManager[None]:
+    """Show the progress of unpacking, measured by the position in ``file``."""
     fd = file.fileno()
     return stage("unpacking", os.fstat(fd).st_size, lambda: os.lseek(fd, 0, os.SEEK_CUR))
 
@@ -105,7 +112,12 @@ def _shown(file: IO[bytes]) -> AbstractContextManager[None]:
 
 
 class _TarStream:
-    """The bytes of a tar archive. ``tarfile`` reads the headers, and :meth:`take` the data."""
+    """A forward-only file object for a tar archive, which limits the size of headers.
+
+    ``tarfile`` reads the headers with :meth:`read`, and we read the data with :meth:`take`.
+    ``last`` is the last header block. ``listing`` is the list of names that an incremental archive
+    stores for the current directory.
+    """
 
     def __init__(self, stream: IO[bytes]) -> None:
         self.last = b""
@@ -127,12 +139,13 @@ class _TarStream:
         if self._records is not None:
             records, self._records = self._records, None
             return records
-        self._spend(size)
+        self._count_header_bytes(size)
         self.last = self._stream.read(size)
         self._position += len(self.last)
         return self.last
 
-    def _spend(self, size: int) -> None:
+    def _count_header_bytes(self, size: int) -> None:
+        """Count ``size`` bytes towards the limits for headers."""
         self._header_bytes += size
         if size < 0:
             raise tarfile.ReadError("a header has a negative size")
@@ -146,17 +159,18 @@ class _TarStream:
 
     def split_extended(self, size: int) -> None:
         """Read a pax header. Keep its listing, and leave the rest for the next :meth:`read`."""
-        data, at = self.take_listing(size + -size % tarfile.BLOCKSIZE), 0
-        while at < _HEADER_PART_BYTES and (record := _PAX_RECORD.match(data, at)):
-            end = at + int(record[1])
+        data, position = self.take_listing(size + -size % tarfile.BLOCKSIZE), 0
+        while position < _HEADER_PART_BYTES and (record := _PAX_RECORD.match(data, position)):
+            end = position + int(record[1])
             if record[2]:
-                self.listing, data = data[record.end() : end - 1], data[:at] + data[end:]
+                self.listing, data = data[record.end() : end - 1], data[:position] + data[end:]
                 break
-            at = end
-        self._spend(len(data))
+            position = end
+        self._count_header_bytes(len(data))
         self._records = data
 
     def take(self, size: int) -> bytes:
+        """Read exactly ``size`` bytes, or raise ``EOFError``."""
         data = self._stream.read(size)
         self._position += len(data)
         if len(data) < size:
@@ -167,7 +181,9 @@ class _TarStream:
         self._header_bytes, self.listing = 0, b""
 
     def finish(self) -> None:
-        """Check the end. ``tarfile`` also stops silently at a damaged or missing header."""
+        """Verify the end of the archive, because ``tarfile`` also stops silently at a damaged
+        header.
+        """
         if len(self.last) < tarfile.BLOCKSIZE:
             raise EOFError
         rest, start, zeros = self.last, self._position - tarfile.BLOCKSIZE, 0
@@ -187,13 +203,13 @@ class _TarStream:
         if zeros >= _END_BYTES + max(tarfile.RECORDSIZE, record):
             raise Refused(
                 f"ends with more zeros than tar writes, from byte {start:,} on. An interrupted "
-                f"download can look like this, so files may be missing. {_AGAIN}. If it was "
+                f"download can look like this, so files may be missing. {_ASK_AGAIN}. If it was "
                 "made with an unusual blocking factor (tar -b), unpack it first"
             )
 
 
 class _Header(tarfile.TarInfo):
-    """Adds the headers of incremental archives, with the method that ``tarfile`` has for this."""
+    """Adds support for the headers of incremental archives, through ``tarfile``'s subclass hook."""
 
     def _proc_member(self, archive: tarfile.TarFile) -> Any:
         stream = cast("_TarStream", archive.fileobj)
@@ -275,6 +291,8 @@ def _tar_chunks(stream: _TarStream, info: tarfile.TarInfo) -> Iterator[tuple[int
 
 
 class _ZipSource(io.BufferedReader):
+    """A zip file that refuses the huge read with which ``zipfile`` would load a huge file list."""
+
     def __init__(self, path: str) -> None:
         super().__init__(io.FileIO(path, opener=open_untouched))
 
@@ -294,15 +312,15 @@ def _zip_members(archive: zipfile.ZipFile) -> Iterator[Member]:
         if info.compress_type not in {zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED}:
             raise Refused("uses another compression than deflate. Unpack it first")
     for info in archive.infolist():
-        name, mode, moment = _zip_name(info), info.external_attr >> 16, _zip_time(info)
+        name, mode, mtime_ns = _zip_name(info), info.external_attr >> 16, _zip_time(info)
         if name.endswith("/") or stat.S_ISDIR(mode):
-            yield Member(name, "directory", mode or 0o700, moment)
+            yield Member(name, "directory", mode or 0o700, mtime_ns)
         elif stat.S_ISLNK(mode):
             with archive.open(info) as link:
-                yield Member(name, "symlink", mode, moment, target=os.fsdecode(link.read(4096)))
+                yield Member(name, "symlink", mode, mtime_ns, target=os.fsdecode(link.read(4096)))
         else:
             chunks = _zip_chunks(archive, info)
-            yield Member(name, "file", mode or 0o600, moment, info.file_size, chunks=chunks)
+            yield Member(name, "file", mode or 0o600, mtime_ns, info.file_size, chunks=chunks)
 
 
 def _zip_name(info: zipfile.ZipInfo) -> str:
@@ -314,7 +332,10 @@ def _zip_name(info: zipfile.ZipInfo) -> str:
 
 
 def _zip_time(info: zipfile.ZipInfo) -> int:
-    """Prefer the extra fields, because the standard field has no time zone (APPNOTE 4.5, 4.6)."""
+    """Return the modification time in nanoseconds.
+
+    The extra fields are preferred, because the standard field has no time zone (APPNOTE 4.5, 4.6).
+    """
     extra = info.extra
     while len(extra) >= 4:
         tag, size = struct.unpack_from("<HH", extra)

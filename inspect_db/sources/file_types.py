@@ -1,4 +1,7 @@
-"""Recognise a file by its first bytes. Tickets and browsers often change the name of a file."""
+"""Recognise archives, databases and JSON files by their first bytes.
+
+The name is not used, because ticket systems and browsers often change it.
+"""
 
 from __future__ import annotations
 
@@ -28,13 +31,13 @@ _SIGNATURES: Final = {
 
 
 def is_tar_header(block: bytes) -> bool:
-    """Test the checksum, because a label and the headers of ``--format=v7`` have no signature."""
+    """Is this a tar header? Tests the checksum: labels and ``--format=v7`` have no signature."""
     stored = re.fullmatch(rb" *([0-7]+)[ \0]*", block[148:156])
     return stored is not None and int(stored[1], 8) == sum(block[:148] + b" " * 8 + block[156:])
 
 
 def file_type(path: str) -> str | None:
-    """``database``, ``json``, the format of an archive, or ``None``. Raises ``OSError``."""
+    """Return ``database``, ``json``, the format of an archive, or ``None``. Raises ``OSError``."""
     head = read_head(path, 512)
     if is_tar_header(head):
         return "tar"

@@ -1,7 +1,8 @@
-"""Find the evidence in a folder on disk or in an unpacked archive.
+"""Find the evidence (a log directory, one topic, or JSON reports) in a directory.
 
-A folder on disk is taken as it is, because a broker would take it so. In an archive, the folders
-above the log directory only show where somebody ran ``tar``, so they are skipped.
+``sources`` calls this for a directory on disk or in an unpacked archive. A directory on disk is
+used as it is, because a broker would do the same. In an archive, the directories above the log
+directory only show where somebody ran ``tar``, so they are skipped.
 """
 
 from __future__ import annotations
@@ -22,46 +23,48 @@ from cursus.formats import record
 from cursus.formats.segment import later_records, older_records
 from inspect_db.failure import Failure
 from inspect_db.sources.file_types import ARCHIVES, file_type
-from inspect_db.sources.source import Place, Source
+from inspect_db.sources.source import Candidate, Source
 
-#: The number of segments that are asked for the name of their topic.
+#: The number of segments that are read to find the name of their topic.
 _SAMPLES: Final = 16
-_LISTED: Final = 10
+_MAX_LISTED: Final = 10
 
 
-def source_in(place: Place) -> Source | Place:
-    """The evidence in a folder, or the place at which to continue. Raises :class:`Failure`."""
+def find_source(place: Candidate) -> Source | Candidate:
+    """Return the evidence in a directory, or a deeper place to search. Raises :class:`Failure`."""
     if place.archive is None:
-        found = detect.recognise(place.location.path)
+        detected = detect.recognise(place.location.path)
     else:
-        found = _recognised(place)
-        if inner := _further_in(place, found):
+        detected = _recognise_in_archive(place)
+        if inner := _descend(place, detected):
             return inner
-    if found.kind == "topic":
-        location = replace(place.location, topic=_topic_name(place.location, found))
-        within = found.log_dirs[0] if found.log_dirs else None
-        return Source("topic", location, place.archive, None, str(found.mistake), within)
-    if found.kind == "other" and (files := _reports_in(place, names_in(place.location.path))):
-        _name_unread(place, files)
-        return of_reports(files, place.archive, place.location)
-    if found.mistake is not None:
-        raise Failure(found.mistake)
+    if detected.kind == "topic":
+        location = replace(place.location, topic=_topic_name(place.location, detected))
+        within = detected.log_dirs[0] if detected.log_dirs else None
+        return Source("topic", location, place.archive, None, str(detected.mistake), within)
+    if detected.kind == "other" and (files := _list_reports(place, names_in(place.location.path))):
+        _warn_of_unread(place, files)
+        return source_from_reports(files, place.archive, place.location)
+    if detected.mistake is not None:
+        raise Failure(detected.mistake)
     return Source("directory", place.location, place.archive)
 
 
-def has_log_directory(place: Place) -> bool:
-    """Is there a log directory in this folder of an archive, or around it?"""
-    return bool(_recognised(place).log_dirs)
+def has_log_directory(place: Candidate) -> bool:
+    """Is there a log directory in or around this directory of an archive?"""
+    return bool(_recognise_in_archive(place).log_dirs)
 
 
-def _recognised(place: Place) -> detect.Folder:
-    return detect.recognise_tree(place.location.name, lambda name: _list(_at(place, name)))
+def _recognise_in_archive(place: Candidate) -> detect.Folder:
+    return detect.recognise_tree(
+        place.location.name, lambda name: _list_entries(_locate(place, name))
+    )
 
 
-def of_reports(
+def source_from_reports(
     files: Sequence[Location], archive: str | None, common: Location | None = None
 ) -> Source:
-    """Decode reports. Several files are named after their ``common`` folder."""
+    """Decode reports into a source. Several files are named after their ``common`` directory."""
     from inspect_db.sources.reports import read_reports
 
     reports = read_reports(files)
@@ -71,29 +74,30 @@ def of_reports(
     return Source("reports", common or files[0], archive, reports)
 
 
-def _further_in(place: Place, found: detect.Folder) -> Place | None:
-    """The one place in a folder of an archive that holds the evidence."""
-    if found.kind == "empty":  # on disk, this is the volume of a new broker
-        raise Failure(f"{found.path} contains no log directory: it has no files")
-    if found.kind == "above" and len(found.log_dirs) == 1:
-        if not found.searched_all:
+def _descend(place: Candidate, detected: detect.Folder) -> Candidate | None:
+    """Return the one place below a directory of an archive that has the evidence, if any."""
+    if detected.kind == "empty":  # on disk, this is the volume of a new broker
+        raise Failure(f"{detected.path} contains no log directory: it has no files")
+    if detected.kind == "above" and len(detected.log_dirs) == 1:
+        if not detected.searched_all:
             raise Failure(
-                f"{found.path} has too many folders to search them all. If you mean the log "
-                f"directory {found.log_dirs[0]}, name it"
+                f"{detected.path} has too many folders to search them all. If you mean the log "
+                f"directory {detected.log_dirs[0]}, name it"
             )
-        return _at(place, found.log_dirs[0])
+        return _locate(place, detected.log_dirs[0])
     members = place.unpacked.folders if place.unpacked else ()
-    if found.kind == "log_directory" and place.location.path not in members:
-        # `tar -c orders` packs a topic folder, and not a log directory without a manifest.
-        entries = _list(place)
+    if detected.kind == "log_directory" and place.location.path not in members:
+        # `tar -c orders` packs a topic directory, and not a log directory without a manifest.
+        entries = _list_entries(place)
         folders = [name for name in entries if entries[name]]
-        own = {layout.MANIFEST, layout.MANIFEST_TEMP, layout.JOURNAL, layout.LOG_DIR_LOCK}
-        if len(folders) == 1 and own.isdisjoint(entries):
+        root_files = {layout.MANIFEST, layout.MANIFEST_TEMP, layout.JOURNAL, layout.LOG_DIR_LOCK}
+        if len(folders) == 1 and root_files.isdisjoint(entries):
             return place.below(folders[0])
-    return _reports_or_archive(place) if found.kind == "other" else None
+    return _find_reports_or_archive(place) if detected.kind == "other" else None
 
 
-def _reports_or_archive(place: Place) -> Place | None:
+def _find_reports_or_archive(place: Candidate) -> Candidate | None:
+    """Find the one nested archive or set of reports below ``place``. Several are an error."""
     archives, reports = [], []
     for path, folders, names in os.walk(place.location.path):
         folders.sort()
@@ -102,72 +106,75 @@ def _reports_or_archive(place: Place) -> Place | None:
             with suppress(OSError):
                 if file_type(os.path.join(path, name)) in ARCHIVES and _is_named_as_archive(name):
                     archives.append(here.below(name))
-        if _reports_in(here, names):
+        if _list_reports(here, names):
             reports.append(here)
-    found = [*archives, *reports]
-    if reports and reports[0] == place and len(found) == 1:
+    candidates = [*archives, *reports]
+    if reports and reports[0] == place and len(candidates) == 1:
         return None
-    if len(found) > 1:
-        names = [item.location.name for item in found]
+    if len(candidates) > 1:
+        names = [item.location.name for item in candidates]
         if place in reports:  # its own name would lead here again
-            names[found.index(place)] = _reports_in(place, names_in(place.location.path))[0].name
-        more = f" and {len(names) - _LISTED:,} more" if len(names) > _LISTED else ""
+            names[candidates.index(place)] = _list_reports(place, names_in(place.location.path))[
+                0
+            ].name
+        more = f" and {len(names) - _MAX_LISTED:,} more" if len(names) > _MAX_LISTED else ""
         raise Failure(
             f"{place.location.name} contains no log directory, but several archives or sets of "
-            f"reports. Name one of these: {', '.join(names[:_LISTED])}{more}"
+            f"reports. Name one of these: {', '.join(names[:_MAX_LISTED])}{more}"
         )
-    return found[0] if found else None
+    return candidates[0] if candidates else None
 
 
 def _is_named_as_archive(name: str) -> bool:
-    """Is this more than a compressed log file or an office document?"""
+    """Does the name suggest an archive, and not a compressed log file or an office document?"""
     return ".tar" in name or name.lower().endswith((".tgz", ".txz", ".tzst", ".tbz2", ".zip"))
 
 
-def _reports_in(place: Place, names: Sequence[str]) -> list[Location]:
+def _list_reports(place: Candidate, names: Sequence[str]) -> list[Location]:
     from inspect_db.sources.reports import is_report
 
     files = (place.below(name).location for name in sorted(names))
     return [item for item in files if is_report(item)]
 
 
-def _name_unread(place: Place, read: Sequence[Location]) -> None:
-    """Warn of files that may be reports, because the answer would silently lack their content."""
+def _warn_of_unread(place: Candidate, read: Sequence[Location]) -> None:
+    """Warn of unread files that may be reports, because the result would silently lack them."""
     import logging
 
-    from inspect_db.sources.reports import doubt_about
+    from inspect_db.sources.reports import explain_unread
 
     for name in sorted(names_in(place.location.path)):
         file = place.below(name).location
         if file in read or layout.is_litter(name, directory=False):
             continue
-        if doubt := doubt_about(file):
+        if doubt := explain_unread(file):
             logging.getLogger("inspect_db.sources.folders").warning(
                 "note: not read: %s", safe_text(doubt)
             )
 
 
-def _at(place: Place, name: str) -> Place:
+def _locate(place: Candidate, name: str) -> Candidate:
     return place.below(os.path.relpath(name, place.location.name))
 
 
-def _list(place: Place) -> dict[str, bool]:
+def _list_entries(place: Candidate) -> dict[str, bool]:
     return entries_at(place.location.path) if os.path.isdir(place.location.path) else {}
 
 
-def _topic_name(location: Location, found: detect.Folder) -> str:
-    """The name of a topic. People rename a copy of its folder, but each record has the name."""
-    own = os.path.basename(location.name)
-    if not found.log_dirs:
+def _topic_name(location: Location, detected: detect.Folder) -> str:
+    """Return the name of a topic, from its records if the directory may have been renamed."""
+    directory_name = os.path.basename(location.name)
+    if not detected.log_dirs:
         logs = [name for name in names_in(location.path) if layout.is_log_name(name)]
-        named = {_first_topic(os.path.join(location.path, name)) for name in logs[:_SAMPLES]}
-        topics = [name for name in named if layout.is_topic_name(name)]
+        recorded = {_first_topic(os.path.join(location.path, name)) for name in logs[:_SAMPLES]}
+        topics = [name for name in recorded if layout.is_topic_name(name)]
         if len(topics) == 1:
             return topics[0]
-    return own if layout.is_topic_name(own) else "unknown"
+    return directory_name if layout.is_topic_name(directory_name) else "unknown"
 
 
 def _first_topic(path: str) -> str:
+    """Return the topic of the first record of a segment, or an empty string."""
     try:
         with open_file(path) as file:
             length = int.from_bytes(file.pread(4, 0), "big")

@@ -1,7 +1,9 @@
-"""Replay the consumer records of reports, and list what the reports prove.
+"""Derive consumer groups and findings from the JSON reports of ``cursus-storage``.
 
-Each record is encoded again and passed to the replay of a broker, so both follow the same rules.
-A report has no byte positions. Its records get negative positions, which only give their order.
+The verdict and the database build call :func:`replay` when the evidence consists of reports. Each
+consumer record is encoded again and passed to the broker's startup check, so both follow the same
+rules. A report has no byte positions, so its records get negative positions, which only give their
+order.
 """
 
 from __future__ import annotations
@@ -28,74 +30,78 @@ from cursus.replay.rows.records import ScannedRecord
 from inspect_db.sources import reports
 from inspect_db.sources.reports import Reports
 
-_BATCH: Final = 10_000
-_SEGMENT: Final = attrgetter("log_partition", "segment_state", "segment_base")
+_BATCH_RECORDS: Final = 10_000
+_SEGMENT_KEY: Final = attrgetter("log_partition", "segment_state", "segment_base")
 
 
 @dataclass(frozen=True, slots=True)
 class Replayed:
-    """``consumers`` is ``None`` without consumer records. ``findings`` begins with the cause."""
+    """The result of :func:`replay`.
+
+    ``consumers`` is ``None`` if the reports have no consumer records. The first of the ``findings``
+    says that only reports were read.
+    """
 
     batches: Sequence[RowBatch]
     consumers: ConsumerResult | None
     findings: tuple[Finding, ...]
 
 
-def replay(found: Reports) -> Replayed:
-    """Replay the reports."""
-    findings = list(_listed(found))
+def replay(combined: Reports) -> Replayed:
+    """Replay the consumer records of the reports, and collect all findings."""
+    findings = list(_reported_findings(combined))
     batches: list[RowBatch] = []
     consumers = None
-    if found.records is not None:
+    if combined.records is not None:
         try:
-            batches = list(_batches(found.records))
+            batches = list(_build_batches(combined.records))
         except (FormatError, UnicodeError) as error:
             text = f"groups are not shown, because this release cannot read a record: {error}"
             findings.append(
                 finding("reported_problem", layout.INTERNAL_TOPIC, message=text, step=3)
             )
         else:
-            consumers = _consumers(found, batches)
+            consumers = _replay_consumers(combined, batches)
             findings += (
                 replace(item, position=None, length=None, step=item.step or 3)
                 for item in consumers.findings
             )
-    names = ", ".join(map(os.path.basename, found.names))
+    names = ", ".join(map(os.path.basename, combined.names))
     cause = finding(
         partial.REPORTS,
         "",
         message=f"only JSON reports were read ({names}), and no file of the log directory",
-        inventory=found.has_inventory,
-        declared=found.declared is not None,
-        topics=found.topics is not None,
+        inventory=combined.has_inventory,
+        declared=combined.declared is not None,
+        topics=combined.topics is not None,
         records=consumers is not None,
     )
     return Replayed(batches, consumers, (cause, *findings))
 
 
-def _listed(found: Reports) -> Iterator[Finding]:
-    """The problems that the reports list, and those that their lists of topics show."""
-    logs = {topic for topic, partition in found.partitions() if partition.segments}
-    if found.has_inventory and found.declared is None:
+def _reported_findings(combined: Reports) -> Iterator[Finding]:
+    """Yield the problems that the reports list, and those that their lists of topics imply."""
+    logs = {topic for topic, partition in combined.partitions() if partition.segments}
+    if combined.has_inventory and combined.declared is None:
         if logs:
             text = "the inventory lists topics with logs, but no manifest"
             yield finding("reported_problem", layout.MANIFEST, message=text, step=1)
     else:
-        for name in sorted(logs.difference(found.declared or ())):
+        for name in sorted(logs.difference(combined.declared or ())):
             yield finding("undeclared_persisted_topic", name, topic=name)
-    for name in sorted(set(found.declared or ()) - logs):
+    for name in sorted(set(combined.declared or ()) - logs):
         text = f'the manifest declares topic "{name}", but the inventory lists no log of it'
         yield finding("reported_problem", name, message=text)
-    for item in dict.fromkeys(found.problems):
+    for item in dict.fromkeys(combined.problems):
         internal = item.path.startswith(f"{layout.INTERNAL_TOPIC}/")
         yield finding(
             "reported_problem", item.path, message=item.message, step=3 if internal else 2
         )
 
 
-def _consumers(found: Reports, batches: Sequence[RowBatch]) -> ConsumerResult:
-    damaged = {item.path.partition("/")[0] for item in found.problems}
-    partitions = {(topic, item.id): item for topic, item in found.partitions()}
+def _replay_consumers(combined: Reports, batches: Sequence[RowBatch]) -> ConsumerResult:
+    damaged = {item.path.partition("/")[0] for item in combined.problems}
+    partitions = {(topic, item.id): item for topic, item in combined.partitions()}
     numbers = [number for topic, number in partitions if topic == layout.INTERNAL_TOPIC]
     numbers += [batch.segment.partition for batch in batches]
     consumers = ConsumerReplay(max(INTERNAL_PARTITIONS, max(numbers, default=0) + 1))
@@ -111,26 +117,30 @@ def _consumers(found: Reports, batches: Sequence[RowBatch]) -> ConsumerResult:
 
 
 def log_end(partition: reports.Partition) -> int:
-    """The end of a log. Unlike the inventory, a broker counts an empty last segment."""
+    """Return the log end offset. Unlike the inventory, a broker counts an empty last segment."""
     return max([partition.log_end, *(item.base_offset for item in partition.segments or ())])
 
 
-def _batches(records: Sequence[reports.Record]) -> Iterator[RowBatch]:
-    for (partition, state, base), same in groupby(sorted(records, key=_SEGMENT), _SEGMENT):
+def _build_batches(records: Sequence[reports.Record]) -> Iterator[RowBatch]:
+    for (partition, state, base), segment_records in groupby(
+        sorted(records, key=_SEGMENT_KEY), _SEGMENT_KEY
+    ):
         name = layout.segment_log(partition, base)
         deleted = state == "deleted"
         path = layout.topic_file(layout.INTERNAL_TOPIC, layout.deleted(name) if deleted else name)
         segment = SegmentRef(
             path, layout.INTERNAL_TOPIC, partition, base, 0, False, deleted, True, internal=True
         )
-        entries = list(same)
-        for start in range(0, len(entries), _BATCH):
-            some = enumerate(entries[start : start + _BATCH], start - len(entries))
-            scanned = [ScannedRecord(position, 1, _record(entry)) for position, entry in some]
+        entries = list(segment_records)
+        for start in range(0, len(entries), _BATCH_RECORDS):
+            numbered = enumerate(entries[start : start + _BATCH_RECORDS], start - len(entries))
+            scanned = [
+                ScannedRecord(position, 1, _encode_record(entry)) for position, entry in numbered
+            ]
             yield Batch(segment, scanned, reachable=True).to_rows(aggregates=False)
 
 
-def _record(entry: reports.Record) -> Record:
+def _encode_record(entry: reports.Record) -> Record:
     decoded = ConsumerRecord(
         type=entry.record_type,
         group=entry.group,
@@ -138,9 +148,9 @@ def _record(entry: reports.Record) -> Record:
         topic=entry.topic,
         partition_count=entry.partition_count,
         revision=entry.snapshot_revision,
-        offsets=_offsets(entry.offsets),
+        offsets=_convert_offsets(entry.offsets),
         initial_offsets=tuple(
-            TopicSnapshot(item.topic, item.revision, _offsets(item.offsets))
+            TopicSnapshot(item.topic, item.revision, _convert_offsets(item.offsets))
             for item in entry.initial_offsets or ()
         ),
         version=entry.version,
@@ -154,5 +164,5 @@ def _record(entry: reports.Record) -> Record:
     )
 
 
-def _offsets(items: Sequence[reports.Offset] | None) -> tuple[OffsetItem, ...]:
+def _convert_offsets(items: Sequence[reports.Offset] | None) -> tuple[OffsetItem, ...]:
     return tuple(OffsetItem(item.partition, item.offset) for item in items or ())

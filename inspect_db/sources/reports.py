@@ -1,4 +1,7 @@
-"""Decode the JSON reports of ``cursus-storage``, and combine them.
+"""Decode the JSON reports of ``cursus-storage``, and combine them into one source of evidence.
+
+There are three reports: the *inventory* of all topics and segments, the consumer records, and the
+*orphans* (topics that the manifest does not declare). ``folders`` calls :func:`read_reports`.
 
 The content of a file says which report it is. Unknown members are ignored, because later releases
 add some.
@@ -33,7 +36,7 @@ MAX_BYTES: Final = 512 << 20
 _EXPLAINED_BYTES: Final = 8 << 20
 #: The names that the runbook gives to the reports.
 NAMES: Final = ("inventory.json", "consumer-records.json", "orphans.json")
-_WHAT: Final = "a report of `cursus-storage`"
+_DESCRIPTION: Final = "a report of `cursus-storage`"
 _BEGINNING: Final = re.compile(
     r'\ufeff*\s*\{\s*"(manifest_present|consumer_metadata_records|records|topics|problems)"'
 )
@@ -51,6 +54,8 @@ _T = TypeVar("_T")
 
 
 class _Checked(Struct, frozen=True, omit_defaults=True):
+    """A struct that rejects numbers above 64 bits and strings with surrogates."""
+
     def __post_init__(self) -> None:
         for value in msgspec.structs.astuple(self):
             if isinstance(value, int) and value >= 2**64:
@@ -90,7 +95,7 @@ class Topic(Struct, frozen=True):
     partitions: tuple[Partition, ...] | None
 
     def __post_init__(self) -> None:
-        _once("partition", [item.id for item in self.partitions or ()])
+        _require_unique("partition", [item.id for item in self.partitions or ()])
 
 
 class Offset(_Checked, frozen=True):
@@ -140,15 +145,15 @@ class _Document(Struct, frozen=True, omit_defaults=True):
     def __post_init__(self) -> None:
         topics = self.topics or ()
         names = [topic.name for topic in topics]
-        _once("topic", names)
+        _require_unique("topic", names)
         for name in (*names, *(self.manifest_topics or ())):
             if not layout.is_topic_name(name):
                 raise ValueError(f'"{name[:100]}" is not a valid topic name')
         parts = (item for topic in topics for item in topic.partitions or ())
-        _once("segment", [item.path for part in parts for item in part.all_segments])
+        _require_unique("segment", [item.path for part in parts for item in part.all_segments])
 
 
-def _once(what: str, names: Sequence[object]) -> None:
+def _require_unique(what: str, names: Sequence[object]) -> None:
     for name, times in Counter(names).most_common(1):
         if times > 1:
             raise ValueError(f"{what} {name} is listed {times} times")
@@ -156,11 +161,11 @@ def _once(what: str, names: Sequence[object]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Reports:
-    """What the reports say together. ``None`` means that none of them says it.
+    """The combined content of the reports. ``None`` means that no report has the value.
 
-    ``topics`` is complete only if there is an ``inventory``, which is that document in its
-    usual form. Otherwise it has only the orphans.
-    ``declared`` is also ``None`` if the log directory has no manifest.
+    ``inventory`` is the inventory report, formatted as ``cursus-storage`` prints it. ``topics`` is
+    complete only with an inventory; otherwise it has only the orphans. ``declared`` lists the
+    topics of the manifest, and is also ``None`` if the log directory has no manifest.
     """
 
     names: tuple[str, ...]
@@ -176,14 +181,14 @@ class Reports:
         return self.inventory is not None
 
     def partitions(self) -> Iterator[tuple[str, Partition]]:
-        """Each listed partition, with the name of its topic."""
+        """Yield each listed partition, with the name of its topic."""
         for topic in self.topics or ():
             for partition in topic.partitions or ():
                 yield topic.name, partition
 
 
 def is_report(file: Location) -> bool:
-    """Is this file of a folder meant as a report?
+    """Is this file, which was found in a directory, meant as a report?
 
     A redirection leaves an empty file if ``cursus-storage`` fails. Such a file is no report.
     """
@@ -194,22 +199,22 @@ def is_report(file: Location) -> bool:
         text = head.decode(encoding_of(head), "replace")
         if name in NAMES:
             return bool(text.strip("\ufeff \r\n"))
-        found = _BEGINNING.match(text)
-        return found is not None and (found[1] == "manifest_present" or bool(_read(file)))
+        match = _BEGINNING.match(text)
+        return match is not None and (match[1] == "manifest_present" or bool(_read_document(file)))
     except OSError:
         return name in NAMES
     except Failure:
-        return False  # other files can also begin with "topics"; see :func:`doubt_about`
+        return False  # other files can also begin with "topics"; see :func:`explain_unread`
 
 
-def doubt_about(file: Location) -> str | None:
-    """Why a file next to reports is not read, although it may be a report. The text names it."""
+def explain_unread(file: Location) -> str | None:
+    """Explain why a file next to reports is not read, if it may be a report. The text names it."""
     try:
         with open_file(file.path) as source:
             head = source.pread(1024, 0)
         text = head.decode(encoding_of(head), "replace").strip("\ufeff \r\n")
         if text[:1] in {"", "{"} or _ANYWHERE.search(text):
-            _read(file)
+            _read_document(file)
             return f"{file.name}: it does not begin like a report. Name the file itself"
         if file_type(file.path) is not None:
             return f"{file.name}: it is an archive or a database"
@@ -222,10 +227,10 @@ def doubt_about(file: Location) -> str | None:
 
 def read_reports(files: Sequence[Location]) -> Reports:
     """Read reports of one log directory. Raises :class:`Failure`, also if they disagree."""
-    said: dict[str, tuple[str, object]] = {}
+    first_seen: dict[str, tuple[str, object]] = {}
 
-    def agreed(subject: str, name: str, value: _T) -> _T:
-        first, known = said.setdefault(subject, (name, value))
+    def require_same(subject: str, name: str, value: _T) -> _T:
+        first, known = first_seen.setdefault(subject, (name, value))
         if known != value:
             raise Failure(
                 f"{first} and {name} list different {subject}, so they show different log "
@@ -237,22 +242,26 @@ def read_reports(files: Sequence[Location]) -> Reports:
     topics = records = None
     problems: tuple[Problem, ...] = ()
     for file in files:
-        name, found = file.name, _read(file)
-        problems = agreed("problems", name, found.problems or ())
-        if found.manifest_present is not UNSET:
-            inventory = agreed("contents", name, found)
-            topics = found.topics or ()
-            records = agreed("consumer records", name, found.consumer_metadata_records or ())
-            declared = set(found.manifest_topics or ())
-            agreed("orphans", name, tuple(item for item in topics if item.name not in declared))
-        elif found.records is not UNSET:
-            records = agreed("consumer records", name, found.records)
+        name, document = file.name, _read_document(file)
+        problems = require_same("problems", name, document.problems or ())
+        if document.manifest_present is not UNSET:
+            inventory = require_same("contents", name, document)
+            topics = document.topics or ()
+            records = require_same(
+                "consumer records", name, document.consumer_metadata_records or ()
+            )
+            declared = set(document.manifest_topics or ())
+            require_same(
+                "orphans", name, tuple(item for item in topics if item.name not in declared)
+            )
+        elif document.records is not UNSET:
+            records = require_same("consumer records", name, document.records)
         else:
-            orphans = agreed("orphans", name, found.topics or ())
+            orphans = require_same("orphans", name, document.topics or ())
             topics = orphans if inventory is None else topics
     return Reports(
         names=tuple(item.name for item in files),
-        inventory=_printed(inventory) if inventory else None,
+        inventory=_format_inventory(inventory) if inventory else None,
         declared=(inventory.manifest_topics or ())
         if inventory and inventory.manifest_present
         else None,
@@ -262,19 +271,19 @@ def read_reports(files: Sequence[Location]) -> Reports:
     )
 
 
-def _printed(inventory: _Document) -> bytes:
+def _format_inventory(inventory: _Document) -> bytes:
     compact = canonical_json.quickly(inventory)
     assert compact is not None  # the types admit neither surrogates nor larger numbers
     return msgspec.json.format(compact, indent=2) + b"\n"
 
 
-def _decoded(data: bytes) -> _Document:
+def _decode_document(data: bytes) -> _Document:
     if len(data) <= _EXPLAINED_BYTES:
-        return user_json.decode(data, _Document, _WHAT)
+        return user_json.decode(data, _Document, _DESCRIPTION)
     try:
         return msgspec.json.decode(decode_typed(data), type=_Document)
     except (msgspec.MsgspecError, RecursionError) as error:
-        raise ValueError(f"not {_WHAT}: {error}") from None
+        raise ValueError(f"not {_DESCRIPTION}: {error}") from None
 
 
 def _ends_inside_character(data: bytes) -> bool:
@@ -284,7 +293,7 @@ def _ends_inside_character(data: bytes) -> bool:
     return bool(decoder.getstate()[0])
 
 
-def _read(file: Location) -> _Document:
+def _read_document(file: Location) -> _Document:
     try:
         with open_file(os.path.realpath(file.path)) as source:
             if source.size > MAX_BYTES:
@@ -299,11 +308,11 @@ def _read(file: Location) -> _Document:
             raise ValueError(
                 "the file ends too early, in the middle of a character. Ask for the report again"
             )
-        found = _decoded(data)
+        document = _decode_document(data)
     except (OSError, ValueError) as error:
         raise Failure(f"{file.name}: {getattr(error, 'strerror', None) or error}") from None
-    if (found.topics is UNSET) == (found.records is UNSET) or (
-        found.manifest_present is not UNSET and found.topics is UNSET
+    if (document.topics is UNSET) == (document.records is UNSET) or (
+        document.manifest_present is not UNSET and document.topics is UNSET
     ):
-        raise Failure(f'{file.name}: not {_WHAT}: a report has either "topics" or "records"')
-    return found
+        raise Failure(f'{file.name}: not {_DESCRIPTION}: a report has either "topics" or "records"')
+    return document

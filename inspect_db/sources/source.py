@@ -1,4 +1,8 @@
-"""The result of recognising what the user has named."""
+"""The values that describe the user's input: a recognised source, and a path still to examine.
+
+``sources`` follows a path as a :class:`Candidate` through directories and archives, until it finds
+evidence. Commands receive the result as a :class:`Source`.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +28,10 @@ PLAIN_TAR: Final = (
 class Source:
     """Recognised evidence.
 
-    ``archive`` is the user's archive, if the evidence comes from one. ``reports`` is the content of
-    reports. For a topic folder, ``instead`` says what to name to get a verdict, and ``within`` is
-    the log directory around it, if there is one. With ``plain_tar``, :data:`PLAIN_TAR` applies.
+    ``archive`` is the user's archive, if the evidence comes from one, and ``reports`` the content
+    of JSON reports. For the directory of one topic, ``instead`` tells the user which path to name
+    to get a verdict, and ``within`` is the log directory around it, if there is one. ``plain_tar``
+    means that the warning :data:`PLAIN_TAR` applies.
     """
 
     kind: Literal["directory", "topic", "reports", "database"]
@@ -43,14 +48,14 @@ class Source:
         return self.location.name
 
     def log_directory(self) -> Location:
-        """The location of a whole log directory. Raises :class:`Failure` for anything else."""
+        """Return the location of a whole log directory. Raises :class:`Failure` otherwise."""
         if self.kind == "topic":
             hint = "" if self.within else ". findings, build and salvage also read one topic"
             raise Failure(self.instead + hint)
         return self.files()
 
     def files(self) -> Location:
-        """The location of a log directory or a topic folder. Raises :class:`Failure`."""
+        """Return the location of a log directory or a topic directory. Raises :class:`Failure`."""
         if self.kind == "database":
             raise Failure(f"{self.name} is a database. Name a log directory or an archive of one")
         if self.kind == "reports":
@@ -62,10 +67,11 @@ class Source:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
-    """A file or folder that is not recognised yet. ``depth`` counts the archives around it.
+class Candidate:
+    """A file or directory that has not been recognised yet.
 
-    ``unpacked`` describes the innermost archive.
+    ``depth`` counts the archives around it. ``archive`` names the outermost one, and ``unpacked``
+    describes the innermost.
     """
 
     location: Location
@@ -74,8 +80,8 @@ class Place:
     depth: int = 0
     plain_tar: bool = False
 
-    def below(self, path: str) -> Place:
-        """The place at a relative path."""
+    def below(self, path: str) -> Candidate:
+        """Return the candidate at the relative ``path``."""
         real = os.path.join(self.location.path, path)
         if self.archive is not None:
             real = os.path.realpath(real)  # no link leads out of an unpacked archive

@@ -185,7 +185,7 @@ def _fit_to_older_schema(entry: dict[str, Any], stored: apsw.Connection) -> None
     entry["sql"] = sql or message_sql(NEEDS_PACKAGE)
     if empty:
         entry["description_html"] += (
-            f"<p><b>An earlier release built this database.</b> It has no {', '.join(empty)}, so "
+            f"<p><b>An earlier release built this database.</b> It lacks {', '.join(empty)}, so "
             "these values are empty, and a parameter that needs them misses rows.</p>"
         )
 

@@ -288,9 +288,9 @@ class CaseCopy:
     @cached_property
     def database(self) -> Database:
         """The open database. It is built on first use, from ``log_dir`` as it is then."""
-        from inspect_db.fixtures.runner import database_of
+        from inspect_db.fixtures.runner import build_case_database
 
-        return self._closing.enter_context(database_of(self.fixture, self.log_dir))
+        return self._closing.enter_context(build_case_database(self.fixture, self.log_dir))
 
 
 @pytest.fixture

@@ -151,7 +151,7 @@ def _transactions(log_dir: Path, count: int) -> None:
                 for sequence in range(1, RECORDS_OF_TRANSACTION + 1)
             ]
             home = partitions[fnv1a64(key) % PARTITIONS]
-            home.append([*records, control_record.commit(name, epoch, TOPIC, home.number)])
+            home.append([*records, control_record.commit_marker(name, epoch, TOPIC, home.number)])
             last[name] = home.number, records
     frames = (tj.encode_frame(_committed(*each)) for each in last.values())
     (log_dir / layout.JOURNAL).write_bytes(b"".join(frames))

@@ -21,7 +21,7 @@ from inspect_db.check import judgement
 #: Most of the data is in the segment that gets damaged, which is the hardest case.
 SHARES: Final = {("orders", 0): 12, ("orders", 1): 2, ("clicks", 0): 3, ("clicks", 3): 3}
 LOG: Final = layout.topic_file("orders", layout.segment_log(0, 0))
-AS_OF: Final = timestamps.parse_typed("2030-01-01")
+AS_OF: Final = timestamps.parse_user_time("2030-01-01")
 
 #: A file, a position in it, and the bytes to write there. Without bytes, the file ends there.
 Damage = tuple[str, int, bytes]
@@ -97,7 +97,7 @@ def reduce_damage(scale: Scale) -> Figures:
 
 def _drafting(name: str, log_dir: Path, into: Path) -> Callable[[], None]:
     def work() -> None:
-        with judgement.examined(str(log_dir), as_of=AS_OF) as (evidence, plan):
+        with judgement.open_and_check(str(log_dir), as_of=AS_OF) as (evidence, plan):
             fixtures.draft(name, into, plan, evidence, reduce_for=30, redact=True)
 
     return work

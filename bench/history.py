@@ -101,7 +101,7 @@ def questions(database: Path) -> Figures:
             "unread": partial(ask, "unread"),
             "offset_history": partial(ask, "offset_history", group=_GROUP),
             "offsets_at": partial(ask, "offsets_at", moment=middle),
-            "group_page": partial(groups.group, served, _GROUP),
+            "group_page": partial(groups.describe_group, served, _GROUP),
         }
         found: Figures = {}
         for name, work in works.items():

@@ -29,7 +29,7 @@ from bench.index_data import Shape, append, make, make_consumers
 from cursus.evidence.directory import LogDirectory
 from cursus.replay.startup import plan
 from cursus.replay.survey.survey import survey
-from inspect_db.db.database import open_database, reading
+from inspect_db.db.database import open_database, read_connection
 from inspect_db.db.digest import digest
 from inspect_db.load.writer import open_for_writing
 from inspect_db.sql import catalogue, session
@@ -241,7 +241,7 @@ def update_against_build(records: int, runs: int, where: str | None) -> Result:
 
 
 def _digest(index: Path) -> str:
-    with reading(str(index)) as rows:
+    with read_connection(str(index)) as rows:
         return digest(rows)
 
 

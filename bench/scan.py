@@ -16,7 +16,7 @@ from bench.harness import Benchmark, Figures, Goal, Scale, in_turns, ratio
 from cursus import layout
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.segment import offset_index
-from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.layout import FileKind
 from cursus.replay.index_check import MAX_INDEX_BYTES
 from cursus.replay.interfaces import Entry, SegmentRef, SegmentScan
@@ -151,7 +151,7 @@ def one_segment(scale: Scale) -> Figures:
     return figures
 
 
-def _prefix(evidence: LogDirectory, name: str) -> Prefix:
+def _prefix(evidence: LogDirectory, name: str) -> IndexPrefix:
     return offset_index.valid_prefix(evidence.read(f"{TOPIC}/{name}", MAX_INDEX_BYTES))
 
 

@@ -34,7 +34,7 @@ async def serve(port: int, added: float, log_dir: str, owner: Connection) -> Non
     machine = this_machine(Durable(observer)) if added else this_machine()
     runtime = await Runtime.start(log_dir, storage_settings(config), machine)
     assert runtime.storage is not None
-    gc_tuning.opened()
+    gc_tuning.freeze_startup_objects()
     serving = await Serving.open(config, runtime.storage, loop)
     serving.accept()
     await _until_closed(owner, fsyncs)

@@ -14,7 +14,7 @@ from bench.damaged_data import SECTOR
 from bench.server import served
 from cursus.client import Client, EventStore, Producer
 from cursus.client.batches import Extras
-from cursus.client.network.requests import overlapped
+from cursus.client.network.requests import run_pipelined
 
 _EVENTS_OF_AGGREGATE: Final = 20
 _RECORDS_OF_TRANSACTION: Final = 5
@@ -57,7 +57,7 @@ async def _events(client: Client, count: int) -> None:
             extras = Extras("Paid", schema_version=1, aggregate_version=version)
             await producer.put("accounts", _value(number), key=key, extras=extras)
     store = EventStore(client, "accounts")
-    await overlapped(lambda key: store.save_snapshot(key, _value(len(key)), version=1), keys)
+    await run_pipelined(lambda key: store.save_snapshot(key, _value(len(key)), version=1), keys)
 
 
 async def _transactions(client: Client, count: int) -> None:

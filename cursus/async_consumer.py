@@ -16,7 +16,7 @@ from cursus.config import ConsumerConfig, connection_options
 from cursus.connecting import attempt_seconds, connect, require_same_loop
 from cursus.errors import ConnectionError, ProtocolError, to_official_error
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
-from cursus.formats.enum_names import plain_text
+from cursus.formats.enum_names import enum_text
 from cursus.types import Message, TransactionalOffsetMetadata, message_of, text_of
 
 
@@ -25,10 +25,10 @@ def consumer_options(config: ConsumerConfig) -> ConsumerOptions:
 
     Raises ``ValueError`` for an invalid setting.
     """
-    reset = str(plain_text(config.auto_offset_reset) or "earliest")
+    reset = str(enum_text(config.auto_offset_reset) or "earliest")
     if reset not in {"earliest", "latest", "error"}:
         raise ValueError(f"auto_offset_reset {reset!r} is none of earliest, latest, error")
-    isolation = str(plain_text(config.isolation_level) or "read_uncommitted")
+    isolation = str(enum_text(config.isolation_level) or "read_uncommitted")
     if isolation not in {"read_committed", "read_uncommitted"}:
         raise ValueError(f"isolation_level {config.isolation_level!r} is unknown")
     options = ConsumerOptions(

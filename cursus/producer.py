@@ -19,7 +19,7 @@ from cursus.client.sync import ProducerOptions
 from cursus.config import ProducerConfig, connection_options
 from cursus.connecting import attempt_seconds, connect_sync
 from cursus.errors import ProducerClosedError, add_official_class, to_official_error
-from cursus.formats.enum_names import plain_text
+from cursus.formats.enum_names import enum_text
 from cursus.metrics import ClientMetrics
 from cursus.types import Key, text_of
 
@@ -51,7 +51,7 @@ class Bookkeeping:
         self.acknowledged = 0
         self._partitions = config.partitions
         self.most = config.buffer_size
-        self._counts_acks = str(plain_text(config.acks)) != "0"
+        self._counts_acks = str(enum_text(config.acks)) != "0"
         self._round_robin = 0
         self._sequences: dict[int, Iterator[int]] = defaultdict(partial(itertools.count, 1))
         #: The number of unacknowledged records of each partition, which ``most`` limits.
@@ -104,7 +104,7 @@ def producer_options(config: ProducerConfig) -> ProducerOptions:
 
     Raises ``ValueError`` for an invalid setting.
     """
-    acks = _ACKS.get(str(plain_text(config.acks)))
+    acks = _ACKS.get(str(enum_text(config.acks)))
     if acks is None:
         raise ValueError(f"acks {config.acks!r} is none of '0', '1', '-1'")
     if config.idempotent and acks != "all":

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from cursus.host.processes import describe_exit
-from cursus.server.child_launcher import PrivateChild, describe_start_error, encode_order
+from cursus.server.child_launcher import PrivateChild, describe_start_error, encode_start_request
 from cursus.settings.load import load_exactly
 from cursus.settings.table import Config, ConfigError
 
@@ -103,7 +103,7 @@ class Broker:
         merged = self._settings | settings
         config = _check_settings(merged)
         self.stop()
-        request = encode_order(settings=merged, log_dir=self.log_dir, ports=self._ports)
+        request = encode_start_request(settings=merged, log_dir=self.log_dir, ports=self._ports)
         with ExitStack() as undo:
             try:
                 child = PrivateChild("serve_test", log=self._log)
@@ -176,11 +176,11 @@ def _reserve_port(resources: ExitStack) -> int:
 
 def _wait_until_ready(child: PrivateChild, request: bytes) -> str | None:
     """Return ``None`` when the broker serves, or else the reason why it does not."""
-    child.line.settimeout(_TIMEOUT_SECONDS)
+    child.control_socket.settimeout(_TIMEOUT_SECONDS)
     try:
         with suppress(ConnectionError):
-            child.line.sendall(request)
-            while child.ports is None and child.hear(child.line.recv(1 << 16)):
+            child.control_socket.sendall(request)
+            while child.ports is None and child.feed(child.control_socket.recv(1 << 16)):
                 pass
         if child.ports is None and child.problem is None:
             return f"it {describe_exit(child.process.wait(_TIMEOUT_SECONDS))}"

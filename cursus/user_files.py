@@ -10,7 +10,7 @@ import errno
 import os
 from typing import Final
 
-from cursus.formats.user_text import TOO_LITTLE_MEMORY, decode_typed, encoding_of
+from cursus.formats.user_text import TOO_LITTLE_MEMORY, decode_user_text, detect_encoding
 from cursus.system import sync_to_disk
 
 #: Limits for :func:`read_limited`. Our tools write documents that grow with a log directory, such
@@ -25,7 +25,7 @@ NO_FOLDER_SYNC: Final = frozenset({errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, er
 def read_limited(path: str | os.PathLike[str], limit: int = DOCUMENT_BYTES) -> bytes:
     """Read a text file or pipe that the user names. ``limit`` is a whole number of MiB, in bytes.
 
-    Raises ``OSError``, and ``ValueError`` with a message as in ``decode_typed``. A wrong file,
+    Raises ``OSError``, and ``ValueError`` with a message as in ``decode_user_text``. A wrong file,
     such as a segment or a backup, is refused before most of it is read.
     """
     size = f"{limit >> 30} GiB" if limit >> 30 else f"{limit >> 20} MiB"
@@ -38,8 +38,10 @@ def read_limited(path: str | os.PathLike[str], limit: int = DOCUMENT_BYTES) -> b
             while data := file.read(_CHUNK_BYTES):
                 if len(chunks) * _CHUNK_BYTES + len(data) > limit:
                     raise too_large
-                if len(chunks) == 1 and "\0" in chunks[0].decode(encoding_of(chunks[0]), "ignore"):
-                    decode_typed(chunks[0])  # raises the error for binary data
+                if len(chunks) == 1 and "\0" in chunks[0].decode(
+                    detect_encoding(chunks[0]), "ignore"
+                ):
+                    decode_user_text(chunks[0])  # raises the error for binary data
                 chunks.append(data)
             return b"".join(chunks)
         except MemoryError:

@@ -16,7 +16,7 @@ from inspect_db.check.judgement import Judgement, stored_judgement
 from inspect_db.sql.catalogue import query_or_table
 from inspect_db.sql.lexer import column_keys
 from inspect_db.sql.python_values import for_query, for_statement
-from inspect_db.sql.session import Reply, ask, questioned
+from inspect_db.sql.session import QueryResult, open_for_queries, run_query
 from inspect_db.values import SqlValue
 
 #: Display limits: rows in the ``repr`` of a result, rows in a notebook, and characters of a value.
@@ -94,13 +94,13 @@ class Database:
         self, path: str, evidence: str | None = None, attached: Mapping[str, str] | None = None
     ) -> None:
         self._resources = ExitStack()
-        self._connection = self._resources.enter_context(questioned(path, evidence, attached))
+        self._connection = self._resources.enter_context(open_for_queries(path, evidence, attached))
 
     def query(self, name: str, /, **given: object) -> Answer:
         """Run a named query with parameters, or read a table with values of its columns."""
         converted = {key: for_query(key, value) for key, value in given.items()}
         values = {key: value for key, value in converted.items() if value is not None}
-        return _fetch_result(ask(self._connection, query_or_table(name), values))
+        return _fetch_result(run_query(self._connection, query_or_table(name), values))
 
     def sql(self, statement: str, /, **values: Any) -> Answer:
         """Run one SQL statement. ``values`` contains the values of its ``:parameters``.
@@ -108,7 +108,7 @@ class Database:
         Integers above 2**63-1, times, and values of NumPy and pandas get their stored form.
         """
         stored = {key: for_statement(key, value) for key, value in values.items()}
-        return _fetch_result(ask(self._connection, statement, stored, typed=False))
+        return _fetch_result(run_query(self._connection, statement, stored, typed=False))
 
     @property
     def judgement(self) -> Judgement:
@@ -131,5 +131,5 @@ class Database:
         self.close()
 
 
-def _fetch_result(reply: Reply) -> Answer:
+def _fetch_result(reply: QueryResult) -> Answer:
     return Answer(reply.columns, list(reply.rows), reply.notes)

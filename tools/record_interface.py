@@ -141,7 +141,9 @@ class Installed:
         """The column names and the first row of a statement."""
         execute = _private("inspect_db.sql.session:execute", "inspect_db.queries_catalogue:execute")
         questioned = _private(
-            "inspect_db.sql.session:questioned", "inspect_db.questions:questioned"
+            "inspect_db.sql.session:open_for_queries",
+            "inspect_db.sql.session:questioned",
+            "inspect_db.questions:questioned",
         )
 
         attached = [{"backup": self._database}] if "backup" in values else []

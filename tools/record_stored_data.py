@@ -29,7 +29,7 @@ from cursus.formats.record import Record
 from cursus.storage.log_settings import LogSettings
 from inspect_db import fixtures, load
 from inspect_db.db import digest
-from inspect_db.db.database import SCHEMA_VERSION, reading
+from inspect_db.db.database import SCHEMA_VERSION, read_connection
 from inspect_db.sql import catalogue, session
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -80,7 +80,7 @@ def store_database(name: str, kept: Path) -> None:
                 replaced = f"update way_out set {column} = replace({column}, ?, '/srv/cursus')"
                 writing.execute(replaced, (scratch,))
             writing.executescript("update build set log_dir = '/srv/cursus/log_dir'; vacuum")
-        with reading(path) as connection:
+        with read_connection(path) as connection:
             queries = {}
             for query in catalogue.named_queries().values():
                 given = PARAMETERS.get(query.name, {})

@@ -86,7 +86,7 @@ def log_bytes(path: str, listing: Mapping[str, FileStatus]) -> int | None:
     return log.size if log is not None else None
 
 
-def pieces(
+def read_chunks(
     file: ReadableFile, start: int, end: int, log_size: int | None
 ) -> Iterator[tuple[int, bytes]]:
     """Yield the positions and bytes of a range, as they were at the moment of the cut.
@@ -213,7 +213,7 @@ class Copier:
             for start, end in _data_ranges(entry.file.descriptor, size) if sparse else [(0, size)]:
                 for zero_bytes in zeros(start - position):
                     count(zero_bytes)
-                for piece_start, data in pieces(entry.file, start, end, entry.log_bytes):
+                for piece_start, data in read_chunks(entry.file, start, end, entry.log_bytes):
                     count(data)
                     self._before_write()
                     copy.seek(piece_start)

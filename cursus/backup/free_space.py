@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from cursus.backup.copy_files import BackupError
-from cursus.host.room import Room, mib, shares_free_space
+from cursus.host.room import DiskSpace, format_mib, shares_free_space
 
 #: Space for the writes of the broker and of the copying threads between two checks.
 _MARGIN: Final = 8 << 20
@@ -24,7 +24,7 @@ class Reserve:
 
     def __init__(self, log_dir: str, parent: str, reported_bytes: int | None) -> None:
         self._log_dir, self._parent = log_dir, parent
-        space = Room.at(log_dir)
+        space = DiskSpace.at(log_dir)
         self._assumed = reported_bytes is None
         self._minimum = space.reserve() if reported_bytes is None else reported_bytes
         self._limit = self._minimum + min(_MARGIN, space.total // 20)
@@ -34,7 +34,8 @@ class Reserve:
         self.warning: str | None = None
         if self._already_below and shares_free_space(parent, log_dir):
             self.warning = (
-                f"the backup is on the disk of {log_dir}, where less than {mib(self._minimum)} is "
+                f"the backup is on the disk of {log_dir}, where less than "
+                f"{format_mib(self._minimum)} is "
                 "free. With the default settings, a broker rejects writes there"
             )
 
@@ -42,12 +43,13 @@ class Reserve:
         """Raise :class:`BackupError` unless the copy may grow by ``needed`` bytes."""
         if self._already_below:
             return
-        space = Room.at(self._log_dir)
+        space = DiskSpace.at(self._log_dir)
         if not space.holds(needed + self._limit) and shares_free_space(self._parent, self._log_dir):
-            needs = f"the backup needs {mib(needed)}, " if needed else ""
+            needs = f"the backup needs {format_mib(needed)}, " if needed else ""
             raise BackupError(
-                f"{self._parent} is on the broker's disk: {needs}{mib(space.free)} is free, and "
-                f"{mib(self._limit)} must stay free, or the broker rejects writes"
+                f"{self._parent} is on the broker's disk: "
+                f"{needs}{format_mib(space.free)} is free, and "
+                f"{format_mib(self._limit)} must stay free, or the broker rejects writes"
                 f"{' with the default settings' * self._assumed}. "
                 "Choose another disk, or free up space"
             )

@@ -50,7 +50,7 @@ from cursus.host.threads import for_each_file
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from cursus.replay.survey import guard
-from cursus.replay.verdict_text import place
+from cursus.replay.verdict_text import format_location
 from cursus.settings.table import Config
 from cursus.storage.disk.durable import Durable
 from cursus.storage.disk.locks import StorageLockedError, lock_log_directory
@@ -90,7 +90,9 @@ def replacement(
             yield checked
     except OSError as error:
         advice = (
-            "Free up space on that disk" if error.errno in room.FULL else access.advice_for(error)
+            "Free up space on that disk"
+            if error.errno in room.DISK_FULL_ERRNOS
+            else access.advice_for(error)
         )
         text = f"{error.filename or log_dir}: {reason(error)}"
         raise ReplaceError(f"{text}. {advice}" if advice else text) from error
@@ -219,7 +221,7 @@ class Replacement:
             if plan.verdict in {"refuses", "undetermined"} and (cause := plan.first_cause):
                 raise ReplaceError(
                     f"a broker {'would' if plan.verdict == 'refuses' else 'may'} refuse {source}: "
-                    f"{place(cause, length=False)}: {cause.message}. "
+                    f"{format_location(cause, length=False)}: {cause.message}. "
                     f"See `inspect-db verdict {quote(source)}`"
                 )
             if not plan.manifest.present:

@@ -24,7 +24,7 @@ from cursus.console.shell import quote
 from cursus.console.terminal import counted
 from cursus.evidence import recovery_report
 from cursus.evidence.fs.files import open_file
-from cursus.formats.metadata.access_risks import Risk, policies, risks, warnings
+from cursus.formats.metadata.access_risks import Risk, find_risks, policies_by_topic, risk_warnings
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
 from cursus.host import access, mounts
 from cursus.replay.changes.storage_state import PartitionKey
@@ -80,15 +80,15 @@ def _read_recovery(source: str | None) -> _Recovery:
         return _Recovery()
 
 
-def access_warnings(replacement: Replacement) -> Iterator[str]:
+def describe_access_risks(replacement: Replacement) -> Iterator[str]:
     """Yield warnings about topics that more clients could access afterwards.
 
     They include those from the report of ``inspect-db recover``, which has read more backups.
     """
     source = replacement.paths.source
-    report = recovery_report.about_access(source) if source else None
+    report = recovery_report.read_access_risks(source) if source else None
     reported, borrowed = report or ((), ())
-    if source and not recovery_report.names_every_risk(source):
+    if source and not recovery_report.lists_all_access_risks(source):
         reported_topics = {item.topic for item in reported}
         if names := [
             name
@@ -101,7 +101,7 @@ def access_warnings(replacement: Replacement) -> Iterator[str]:
         (item.topic, item.kind): item
         for item in (*reported, *_find_access_risks(replacement.old, replacement.new))
     }
-    yield from (f"{text}." for text in warnings(risk_by_topic.values()))
+    yield from (f"{text}." for text in risk_warnings(risk_by_topic.values()))
     yield from (f"CHECK WHO HAS ACCESS: {text}." for text in borrowed)
 
 
@@ -112,24 +112,24 @@ def _find_unverified_open_topics(old: Plan | None, new: Plan | None) -> list[str
     """
     if old is None or new is None:
         return []
-    after = policies(new.manifest.by_name.values())
+    after = policies_by_topic(new.manifest.by_name.values())
     checkpoints = (item.producers.checkpoint for item in new.partitions.values())
     restored = {
         name for checkpoint in checkpoints if checkpoint for name in checkpoint.producers
     } == {RESTORE_PRODUCER}
     unverified = set(after) if restored else {topic for topic, _ in old.partitions}
-    candidates = risks(after, {}, unverified.difference(old.manifest.by_name))
+    candidates = find_risks(after, {}, unverified.difference(old.manifest.by_name))
     return [item.topic for item in candidates if item.open]
 
 
 def _find_access_risks(old: Plan | None, new: Plan | None) -> tuple[Risk, ...]:
     before, after = (
-        policies(plan.manifest.by_name.values()) if plan else {} for plan in (old, new)
+        policies_by_topic(plan.manifest.by_name.values()) if plan else {} for plan in (old, new)
     )
-    return risks(after, {"the current directory": before})
+    return find_risks(after, {"the current directory": before})
 
 
-def steps(replacement: Replacement, *, executing: bool = False) -> Iterator[str]:
+def describe_steps(replacement: Replacement, *, executing: bool = False) -> Iterator[str]:
     """Yield the remaining steps. While ``executing``, omit those that the arguments state."""
     paths, archive = replacement.paths, replacement.archive
     if short_lived := mounts.archive_warning(paths.archive, paths.log_dir):
@@ -160,7 +160,7 @@ def steps(replacement: Replacement, *, executing: bool = False) -> Iterator[str]
         yield f"The command will skip these files, which no broker reads: {names}."
 
 
-def consequences(
+def describe_consequences(
     replacement: Replacement, now_ns: int, *, executing: bool = False
 ) -> Iterator[str]:
     """Yield what the broker will no longer serve. ``now_ns`` is a Unix time in nanoseconds."""
@@ -174,12 +174,12 @@ def consequences(
         yield from _describe_retention(new, replacement, now_ns, executing=executing)
 
 
-def result(replacement: Replacement, *, repeated: bool) -> Iterator[str]:
+def describe_result(replacement: Replacement, *, repeated: bool) -> Iterator[str]:
     """Yield the final state and the user's next steps. ``repeated`` means that nothing ran."""
     paths = replacement.paths
     if short_lived := mounts.archive_warning(paths.archive, paths.log_dir):
         yield f"WARNING: {short_lived}. {_SAVE_ARCHIVE}"
-    corrections = [*directory_correction(replacement), *_describe_owner_fix(replacement)]
+    corrections = [*describe_directory_fix(replacement), *_describe_owner_fix(replacement)]
     needs_offsets = _read_recovery(paths.source).needs_offsets
     if needs_offsets:
         yield f"The recovered directory is {'already ' * repeated}installed in {paths.log_dir}."
@@ -198,7 +198,7 @@ def result(replacement: Replacement, *, repeated: bool) -> Iterator[str]:
         yield f"The remaining recovery steps are in {recovery_report.report_path(paths.source)}."
 
 
-def directory_correction(replacement: Replacement) -> Iterator[str]:
+def describe_directory_fix(replacement: Replacement) -> Iterator[str]:
     """Yield a ``chown`` or ``chmod`` command if the broker cannot write in the log directory.
 
     The directory keeps its owner, which is root on a new volume.

@@ -13,7 +13,7 @@ from cursus.backup.trees import Listing
 from cursus.replay import retention_rules
 from cursus.replay.openings import Write
 from cursus.replay.plan import Plan
-from cursus.replay.record_counts import in_oldest_segments, readable_records
+from cursus.replay.record_counts import count_in_oldest_segments, readable_records
 from cursus.replay.retention_rules import Segment
 from cursus.settings.table import SETTINGS, Config
 from cursus.storage.log_settings import LogSettings, topic_settings
@@ -56,7 +56,7 @@ def count_expiring(plan: Plan, files: Listing, config: Config, now_ns: int) -> C
         if expired_segments == len(scans):
             counts[topic] += readable_records(plan, [key])
         else:
-            counts[topic] += in_oldest_segments(partition, expired_segments)
+            counts[topic] += count_in_oldest_segments(partition, expired_segments)
     return +counts
 
 

@@ -24,7 +24,7 @@ from cursus.evidence.checksums import changed_backup, first_mismatch
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.findings import Finding
 from cursus.host import access
-from cursus.host.attributes import Attributes, Direct
+from cursus.host.attributes import Attributes, DirectChanges
 from cursus.storage.disk.cut import Cut, CutLostError
 from cursus.storage.disk.durable import FILE_MODE, FileStatus, real_file_system
 from cursus.storage.errors import reason
@@ -80,7 +80,7 @@ def _open_lock_file(log_dir: str) -> OpenFile | None:
             return None
         raise
     with suppress(OSError):  # the broker could not open a lock file of root
-        Attributes[int](Direct(), access.owner_of(log_dir)).give(lock.descriptor)
+        Attributes[int](DirectChanges(), access.owner_of(log_dir)).give(lock.descriptor)
     return lock
 
 

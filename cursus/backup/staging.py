@@ -32,7 +32,7 @@ from cursus.evidence.detect import recognise
 from cursus.evidence.fs.identity import is_inside
 from cursus.formats.recovery import checksum_list
 from cursus.host.access import Account, advice_for
-from cursus.host.attributes import Attributes, Direct
+from cursus.host.attributes import Attributes, DirectChanges
 from cursus.host.mounts import archive_warning
 from cursus.storage.disk.cut import CutLostError
 from cursus.storage.disk.durable import DIRECTORY_MODE, FILE_MODE
@@ -193,7 +193,7 @@ def _try_backup(log_dir: str, staging_dir: str, target: str, progress: Progress)
         directories = [path for path, item in source.others.items() if item.type == "directory"]
         for path in directories:
             os.mkdir(os.path.join(copy, path), DIRECTORY_MODE)
-        attributes = Attributes[int](Direct(), _find_owner(log_dir))
+        attributes = Attributes[int](DirectChanges(), _find_owner(log_dir))
 
         def target_path(path: str) -> str:
             return manifest if path == layout.MANIFEST else os.path.join(copy, path)

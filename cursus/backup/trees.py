@@ -17,7 +17,7 @@ from typing import Final
 from cursus import layout
 from cursus.evidence.fs.files import EvidenceFile, names_in, open_file
 from cursus.host.attributes import Attributes
-from cursus.host.room import Room
+from cursus.host.room import DiskSpace
 from cursus.layout import FileKind
 from cursus.storage.disk.durable import Durable
 from cursus.user_files import NO_FOLDER_SYNC
@@ -116,7 +116,7 @@ def _round_to_blocks(size: int) -> int:
 
 def require_space(folder: str, needed: int, purpose: str, gain: int = 0) -> None:
     """Raise :class:`ReplaceError` unless ``needed`` bytes fit, after ``gain`` bytes are freed."""
-    if needed and not (space := Room.at(folder)).holds(needed - gain):
+    if needed and not (space := DiskSpace.at(folder)).holds(needed - gain):
         raise ReplaceError(
             f"{purpose} needs {needed:,} bytes, but the disk of {folder} has only "
             f"{max(space.free + gain, 0):,} bytes available. Free up space first"

@@ -24,7 +24,7 @@ from cursus.broker.runtime import Diagnostics, Runtime
 from cursus.broker.settings import Settings
 from cursus.broker.storage import Storage
 from cursus.broker.upkeep import Upkeep
-from cursus.formats.metadata.journal import Transaction, is_outline
+from cursus.formats.metadata.journal import Transaction, is_summarized
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.record import Record
 from cursus.replay.checks.consumer_state import GroupState
@@ -32,8 +32,8 @@ from cursus.replay.plan import Plan
 from cursus.storage.blocking_lock import EngineLock, read_only, writing
 from cursus.storage.blocking_log import BlockingLog
 from cursus.storage.blocking_loop import CallersLoop
-from cursus.storage.disk.executor import inline_door
-from cursus.storage.disk.write_queue import Told
+from cursus.storage.disk.executor import inline_executor
+from cursus.storage.disk.write_queue import DurableCallback
 from cursus.storage.errors import StoreError
 from cursus.storage.log.compaction import CompactionResult
 from cursus.storage.log.retention import RetentionResult
@@ -106,7 +106,7 @@ class _Transactions(_View[Transaction]):
         async def read_whole() -> Transaction | None:
             return await self._storage.inner.transactions.journal.whole(name)
 
-        return (self._storage.run(read_whole()) or state) if is_outline(state) else state
+        return (self._storage.run(read_whole()) or state) if is_summarized(state) else state
 
     @read_only
     def __contains__(self, name: object) -> bool:
@@ -142,7 +142,7 @@ class BlockingRuntime:
         """
         loop = loop or CallersLoop()
         try:
-            start = Runtime.start(log_dir, settings, machine, door=inline_door, upkeep=upkeep)
+            start = Runtime.start(log_dir, settings, machine, door=inline_executor, upkeep=upkeep)
             return cls(loop, loop.run(start))
         except BaseException:
             loop.close()
@@ -201,7 +201,7 @@ class BlockingRuntime:
         )
         old._abandon_without_writing()
         self._loop.discard_work()
-        self.storage._switch_to(self._loop.run(self._runtime._reopen(inline_door)))
+        self.storage._switch_to(self._loop.run(self._runtime._reopen(inline_executor)))
         if had_unwritten_records and self._loop.engine_lock.has_written:
             raise StoreError(
                 "storage_not_owned",
@@ -298,7 +298,7 @@ class BlockingStorage:
         return self._engine_lock.write(self._enqueue, topic, partition, records)
 
     def _publish(self, topic: str, partition: int, records: Sequence[Record]) -> range:
-        def begin(callback: Told) -> range:
+        def begin(callback: DurableCallback) -> range:
             accepted = self.inner._publish(target, records)
             accepted.when_durable(callback)
             return accepted.offsets

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from cursus.formats.enum_names import old_name, old_name_warning, plain_text
+from cursus.formats.enum_names import enum_text, old_name, old_name_warning
 
 _logger = logging.getLogger("cursus.broker.names")
 
@@ -30,7 +30,7 @@ class NameResolver:
         """Return the value of a member, or its old name if only that exists."""
         if type(name) is str:
             return name
-        value, old = plain_text(name), old_name(name)
+        value, old = enum_text(name), old_name(name)
         # The engine has always used the value, so a program that wrote there must stay there.
         if old is None or self._exists(value) or not self._exists(old):
             return value

@@ -36,9 +36,9 @@ from cursus import layout
 from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.topics import Topics, lifecycle_in_progress_error
 from cursus.findings import FormatError
-from cursus.formats.enum_names import plain_text
+from cursus.formats.enum_names import enum_text
 from cursus.formats.metadata.manifest import POLICY, TopicDefinition
-from cursus.storage.disk.executor import Door, await_shielded, through
+from cursus.storage.disk.executor import Executor, await_shielded, run_job
 from cursus.storage.disk.loop_affinity import require_owner
 from cursus.storage.errors import StoreError, reason
 from cursus.storage.metadata.journal_log import Journal
@@ -55,7 +55,7 @@ class StepQueue:
     marked.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, executor: Door) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, executor: Executor) -> None:
         self._loop, self._executor = loop, executor
         self._last: asyncio.Task[Any] | None = None
         self._closed = False
@@ -108,7 +108,7 @@ class Lifecycle:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        executor: Door,
+        executor: Executor,
         manifest: ManifestStore,
         topics: Topics,
         groups: Groups,
@@ -130,7 +130,7 @@ class Lifecycle:
 
     async def _run_file_job(self, job: Callable[[], T]) -> T:
         """Run a function that works on files outside the event loop, and return its result."""
-        result: T = await through(self._executor, self._loop, job)
+        result: T = await run_job(self._executor, self._loop, job)
         return result
 
     async def end(self) -> None:
@@ -300,7 +300,7 @@ class Lifecycle:
         for group in groups:
             record = self._groups.tombstone(group)
             if record is not None:
-                await self._groups.write_life(record)
+                await self._groups.write_lifecycle_record(record)
         await self._grow_internal_topic_if_needed()
         await self._journal.forget_topic(topic)
 
@@ -355,7 +355,7 @@ class Lifecycle:
         record = self._groups.registration(topic, group, partition_count)
         if record is None:
             return False
-        await self._groups.write_life(record)
+        await self._groups.write_lifecycle_record(record)
         await self._grow_internal_topic_if_needed()
         return True
 
@@ -383,7 +383,7 @@ class Lifecycle:
         try:
             await self._journal.settle()
             self._refuse_if_committing("group_referenced", path, {group})
-            await self._groups.write_life(record)
+            await self._groups.write_lifecycle_record(record)
         finally:
             self._groups.unmark(group, refusal)
         await self._grow_internal_topic_if_needed()
@@ -411,7 +411,7 @@ class Lifecycle:
 
 def _normalize_settings(topic: str, fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings of a topic as plain values, and warn of those that have no effect."""
-    values = {plain_text(key): plain_text(value) for key, value in fields.items()}
+    values = {enum_text(key): enum_text(value) for key, value in fields.items()}
     for key in values:
         if key not in _SETTINGS:
             similar = get_close_matches(str(key).lower(), _SETTINGS, 1)

@@ -38,13 +38,13 @@ from cursus.broker.upkeep import Upkeep
 from cursus.catalogue import FINDINGS, REFUSALS
 from cursus.compatibility.starting import also_blocking
 from cursus.findings import STEP_NAMES, Finding, FormatError, Step
-from cursus.host.room import FULL
+from cursus.host.room import DISK_FULL_ERRNOS
 from cursus.replay import startup
 from cursus.replay.checks.consumer_state import Snapshots
 from cursus.replay.plan import Plan
 from cursus.replay.scan import Scanned, scan
 from cursus.replay.survey.survey import Survey, survey
-from cursus.storage.disk.executor import Door, ThreadDoor, through
+from cursus.storage.disk.executor import Executor, ThreadExecutor, run_job
 from cursus.storage.disk.locks import HeldLock
 from cursus.storage.errors import StoreError
 
@@ -192,7 +192,7 @@ class Runtime:
         self.storage: Storage | None = None
         self.upkeep: Upkeep | None = None
         self._lock = judgement.lock
-        self._threads: ThreadDoor | None = None
+        self._threads: ThreadExecutor | None = None
         self._process = os.getpid()
 
     @classmethod
@@ -203,7 +203,7 @@ class Runtime:
         settings: Settings | None = None,
         machine: Machine | None = None,
         *,
-        door: Door | None = None,
+        door: Executor | None = None,
         upkeep: bool = True,
         locked: Callable[[], None] = lambda: None,
         progress: ProgressCallback = _ignore_progress,
@@ -220,11 +220,11 @@ class Runtime:
         loop, log_dir = asyncio.get_running_loop(), os.fspath(log_dir)
         machine = this_machine() if machine is None else machine
         settings = settings or Settings()
-        threads = ThreadDoor(loop) if door is None else None
+        threads = ThreadExecutor(loop) if door is None else None
         door = door or threads
         assert door is not None
         try:
-            judgement = await through(
+            judgement = await run_job(
                 door, loop, partial(judge, log_dir, settings, machine, locked, progress)
             )
             runtime = cls(log_dir, settings, judgement)
@@ -314,7 +314,7 @@ class Runtime:
             if threads is not None:
                 threads.close()
 
-    def _take_threads(self) -> ThreadDoor | None:
+    def _take_threads(self) -> ThreadExecutor | None:
         threads, self._threads = self._threads, None
         return threads if self._process == os.getpid() else None  # a fork copies no threads
 
@@ -329,7 +329,7 @@ class Runtime:
         if lock is not None:
             lock.close()
 
-    async def _reopen(self, executor: Door) -> Storage:
+    async def _reopen(self, executor: Executor) -> Storage:
         """Check and open the directory again, after a forked process has written to it.
 
         The old storage must already be closed without writing. Raises ``StoreError`` if the
@@ -365,7 +365,9 @@ def _diagnostics_for_error(error: StoreError | FormatError | OSError, step: Step
     """Return the diagnostics for an error while the storage was being opened."""
     if isinstance(error, OSError):
         path = error.filename if isinstance(error.filename, str) else ""
-        action = _DISK_FULL_ADVICE if error.errno in FULL else FINDINGS[_SYSTEM_ERROR].action
+        action = (
+            _DISK_FULL_ADVICE if error.errno in DISK_FULL_ERRNOS else FINDINGS[_SYSTEM_ERROR].action
+        )
         return Diagnostics(step, _SYSTEM_ERROR, path, None, error.strerror or str(error), action)
     entry = FINDINGS.get(error.code) or REFUSALS.get(error.code)
     path = getattr(error, "path", "") or ""

@@ -32,7 +32,7 @@ from cursus.storage.disk.durable import FILE_MODE, FileSystem, ReadableFile, wri
 from cursus.storage.errors import RefusedError
 
 
-class Opener:
+class StartupRepairer:
     """Makes the file changes that a plan lists, in the directory ``log_dir``.
 
     ``step`` is the number of the current startup phase, for the diagnostics after an error.
@@ -49,7 +49,7 @@ class Opener:
         #: The journal as it was checked. It stays open, because a plan can replace it twice.
         self._checked_journal: ReadableFile | None = None
 
-    def carry_out(self, startup_changes: Iterable[Opening]) -> None:
+    def apply_changes(self, startup_changes: Iterable[Opening]) -> None:
         """Make all changes in order.
 
         Raises :class:`RefusedError` with the code ``file_changed_while_reading`` if a file has

@@ -29,11 +29,11 @@ from cursus.broker.coordinator.transaction_coordinator import Coordinator
 from cursus.broker.coordinator.transaction_state import Transactions
 from cursus.broker.lifecycle import Lifecycle
 from cursus.broker.machine import Machine
-from cursus.broker.partition.aggregates import Fetched
+from cursus.broker.partition.aggregates import PrefetchedDigests
 from cursus.broker.partition.partition import Accepted, Key, Partition
 from cursus.broker.partition.visibility import visibility_after_startup
 from cursus.broker.settings import Settings
-from cursus.broker.startup_repairs import Opener
+from cursus.broker.startup_repairs import StartupRepairer
 from cursus.broker.topics import Topics
 from cursus.findings import Step
 from cursus.formats.record import Record
@@ -43,7 +43,7 @@ from cursus.replay.retention_rules import ActiveLog
 from cursus.storage.blocking_lock import EngineLock
 from cursus.storage.blocking_loop import CallersLoop
 from cursus.storage.disk.cut import Cut, Cuts
-from cursus.storage.disk.executor import WORKERS, Door, Job, inline_door, through
+from cursus.storage.disk.executor import WORKERS, Executor, Job, inline_executor, run_job
 from cursus.storage.disk.free_space import FreeSpaceGuard
 from cursus.storage.disk.loop_affinity import (
     ProcessBoundExecutor,
@@ -100,7 +100,7 @@ class Storage:
         settings: Settings,
         machine: Machine,
         loop: asyncio.AbstractEventLoop,
-        door: Door,
+        door: Executor,
     ) -> None:
         self.log_dir = log_dir = os.fspath(log_dir)
         self.settings = settings
@@ -108,11 +108,13 @@ class Storage:
         self._loop = loop
         self._cuts = Cuts(machine.files, door)
         # A script runs its jobs on its own thread, and no backup can request a cut from it.
-        self._executor = door if door is inline_door else ProcessBoundExecutor(self._cuts.door)
+        self._executor = (
+            door if door is inline_executor else ProcessBoundExecutor(self._cuts.submit)
+        )
         self._engine_lock = (
             loop.engine_lock if isinstance(loop, CallersLoop) else EngineLock(inheritable=False)
         )
-        self._repairer = Opener(machine.files, log_dir)
+        self._repairer = StartupRepairer(machine.files, log_dir)
         self._journal: Journal | None = None
         self._topics: Topics | None = None
         #: The active segments at startup, until the maintenance takes them.
@@ -128,7 +130,7 @@ class Storage:
 
     async def beside(self, job: Job) -> Any:
         """Run a file job that belongs to no log."""
-        return await through(self._executor, self._loop, job)
+        return await run_job(self._executor, self._loop, job)
 
     def _require_owner(self) -> None:
         """Raise ``storage_not_owned`` for a caller on another event loop or in a forked process."""
@@ -196,7 +198,7 @@ class Storage:
         """Make the file changes of the plan, and open the manifest and the journal, as a job."""
         files = self._cuts.files
         self._refuse_if_locked(plan)
-        self._repairer.carry_out(plan.openings)
+        self._repairer.apply_changes(plan.openings)
         self.active_logs = read_active_logs(self.machine, self.log_dir, self.settings.log, state)
         manifest = ManifestStore(
             files,
@@ -243,7 +245,7 @@ class Storage:
         records: Sequence[Record] | PublishedBatch,
         *,
         idempotent: bool = False,
-        fetched: Fetched | None = None,
+        fetched: PrefetchedDigests | None = None,
     ) -> Accepted:
         """Add records to a partition. The sender gets its response when the records are durable.
 
@@ -265,7 +267,7 @@ class Storage:
         target: Partition,
         records: Sequence[Record] | PublishedBatch,
         idempotent: bool = False,
-        fetched: Fetched | None = None,
+        fetched: PrefetchedDigests | None = None,
     ) -> Accepted:
         if target.key[0] == layout.INTERNAL_TOPIC:
             text = f"{layout.INTERNAL_TOPIC} cannot be written to"

@@ -139,21 +139,24 @@ async def fetch_lags(client: Client, name: str) -> list[dict[str, Any]]:
 
 
 async def _topic_lags(client: Client, status: GroupStatus, topic: str) -> list[dict[str, Any]]:
-    from cursus.client.consumer.warnings import beyond_the_end, unread_partitions
+    from cursus.client.consumer.warnings import offset_beyond_end_warning, unread_partitions_warning
 
     name = status.group_name
     owners = {part: member.member_id for member in status.members for part in member.assignments}
     committed = [await client.committed(name, topic, n) for n in range(status.partition_count)]
     logs = await client.offsets(topic)
     if len(logs) > status.partition_count:
-        say(f"warning: {unread_partitions(status, topic, len(logs))}")
+        say(f"warning: {unread_partitions_warning(status, topic, len(logs))}")
     rows = []
     for log in logs:
         assignable = log.partition < status.partition_count
         offset = committed[log.partition] if assignable else 0
         is_beyond_end = offset > log.latest
         if is_beyond_end:
-            say(f"warning: {beyond_the_end(topic, log.partition, offset, log.latest, name)}")
+            say(
+                "warning: "
+                + offset_beyond_end_warning(topic, log.partition, offset, log.latest, name)
+            )
         elif 0 < offset < log.earliest:
             say(
                 f"warning: retention has deleted offsets {offset} to {log.earliest - 1} of "

@@ -221,8 +221,8 @@ async def _split_by_access(
             if error.code != "NOT_AUTHORIZED_FOR_TOPIC":
                 raise
             policy = (await client.describe(topic)).definition.policy
-            forbidden[topic] = access_risks.about_logins(
-                {topic: access_risks.readers(policy) or ()}
+            forbidden[topic] = access_risks.describe_logins(
+                {topic: access_risks.allowed_readers(policy) or ()}
             )
         else:
             readable.append(topic)

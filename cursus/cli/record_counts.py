@@ -25,7 +25,7 @@ async def count_records(
     from cursus.wire.frame import Command
 
     arguments = {"topic": topic, "partition": partition, "count_from": first, "count_to": end}
-    count = responses.fields(await client.ask(Command.LIST_OFFSETS, arguments)).get("records")
+    count = responses.parse_fields(await client.ask(Command.LIST_OFFSETS, arguments)).get("records")
     return None if count is None else int(count)
 
 

@@ -100,9 +100,9 @@ def replace(
         _say_state(started_job)
         raise
     if execute or repeated:
-        _show(replace_plan.result(job, repeated=repeated))
+        _show(replace_plan.describe_result(job, repeated=repeated))
     else:
-        _show([*plan, *replace_plan.directory_correction(job)])
+        _show([*plan, *replace_plan.describe_directory_fix(job)])
         _show(["Nothing was changed. To do this, add --execute."])
     paths = job.paths
     for warning in (*job.archived.warnings(paths.archive), *job.placed.warnings(paths.log_dir)):
@@ -121,9 +121,9 @@ def _load_config(file: str) -> Config:
 
 def _plan_lines(job: Replacement, *, executing: bool) -> list[str]:
     return [
-        *replace_plan.access_warnings(job),
-        *replace_plan.steps(job, executing=executing),
-        *replace_plan.consequences(job, time.time_ns(), executing=executing),
+        *replace_plan.describe_access_risks(job),
+        *replace_plan.describe_steps(job, executing=executing),
+        *replace_plan.describe_consequences(job, time.time_ns(), executing=executing),
     ]
 
 

@@ -107,7 +107,7 @@ def restore(
             return REFUSED
         if plan.positions or plan.dated or plan.unproven:
             _require_writable(file)
-        for text in access_risks.warnings(plan.risks):
+        for text in access_risks.risk_warnings(plan.risks):
             say(text)
         if not (as_json and execute):
             show(_plan_document(plan) if as_json else _topic_rows(plan), as_json)

@@ -26,7 +26,7 @@ from cursus.cli import option_types
 from cursus.cli.help_layout import options_under
 from cursus.cli.output import client_warnings, say, warn_no_effect
 from cursus.console.shell import quote
-from cursus.formats.user_text import decode_typed
+from cursus.formats.user_text import decode_user_text
 from cursus.user_files import SETTINGS_BYTES, read_limited
 
 if TYPE_CHECKING:
@@ -190,10 +190,10 @@ def _parse_tls(setting: str | bool | None, *, has_token: bool) -> bool:
     """Parse the TLS setting. A misspelt value means "no", unless that would expose a token."""
     if not isinstance(setting, str):
         return bool(setting)
-    from cursus.settings.values import boolean
+    from cursus.settings.values import parse_boolean
 
     try:
-        return boolean(setting)
+        return parse_boolean(setting)
     except ValueError as error:
         if has_token:
             raise click.ClickException(f"CURSUS_TLS: {error}") from None
@@ -211,7 +211,7 @@ def _read_profile(name: str, environment: Mapping[str, str]) -> Mapping[str, Any
         profiles = document.read(path).members("profiles by name")
         if name not in profiles:
             raise ConfigError(f"there is no profile {name!r}; the file has {list(profiles)}")
-        with values.about(f"profile {name!r}"):
+        with values.error_context(f"profile {name!r}"):
             if profiles[name].null:
                 raise ConfigError("it is empty; indent its settings")
             for key, node in profiles[name].members("settings").items():
@@ -219,9 +219,11 @@ def _read_profile(name: str, environment: Mapping[str, str]) -> Mapping[str, Any
                     # A key without a value may be a part of a token, as in {token: ab,cd}.
                     what = "a key without a value" if node.null else repr(key)
                     raise ConfigError(f"{what} is not one of {', '.join(_SETTING_NAMES)}")
-                with values.about(key):
+                with values.error_context(key):
                     if text := node.text():
-                        settings[key] = values.boolean(text) if key == "tls" else values.name(text)
+                        settings[key] = (
+                            values.parse_boolean(text) if key == "tls" else values.check_name(text)
+                        )
     except (OSError, ConfigError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise click.ClickException(f"cannot read the profiles in {path}: {reason}") from None
@@ -234,7 +236,7 @@ def _read_token_file(path: Path) -> str:
             raise click.ClickException(
                 f"{path} is readable by others; run: chmod 600 {quote(str(path))}"
             )
-        return decode_typed(read_limited(path, SETTINGS_BYTES)).strip()
+        return decode_user_text(read_limited(path, SETTINGS_BYTES)).strip()
     except ValueError as error:
         raise click.ClickException(f"cannot read the token in {path}: {error}") from None
     except OSError as error:

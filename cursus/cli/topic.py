@@ -108,8 +108,8 @@ async def _warn_of_access(client: Client, wanted: Expectations) -> None:
     for name in wanted.policies:
         with suppress(NotFound, PermissionDenied):
             current_policies[name] = (await client.describe(name)).definition.policy
-    for text in access_risks.warnings(
-        access_risks.risks(wanted.policies, {"the broker": current_policies})
+    for text in access_risks.risk_warnings(
+        access_risks.find_risks(wanted.policies, {"the broker": current_policies})
     ):
         say(text)
 

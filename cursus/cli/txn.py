@@ -35,12 +35,12 @@ def status(transactional_id: str, target: Target, as_json: bool) -> None:
     """
 
     async def work(client: Client) -> None:
-        from cursus.wire.reasons import timed_out
+        from cursus.wire.reasons import timeout_reason
 
         transaction = await client.transaction_status(transactional_id)
         show(transaction, as_json)
         if transaction.exceeded_timeout_ms is not None:
-            reason = timed_out(transaction.exceeded_timeout_ms)
+            reason = timeout_reason(transaction.exceeded_timeout_ms)
             say(f"the broker has aborted transaction {transactional_id}, because {reason}")
 
     run(target, work)

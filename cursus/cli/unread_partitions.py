@@ -23,7 +23,7 @@ async def warn_of_groups(client: Client, topic: str, partitions: int) -> bool:
     Return False if there are none.
     """
     from cursus.client import CursusError, PermissionDenied
-    from cursus.client.consumer.warnings import unread_partitions
+    from cursus.client.consumer.warnings import unread_partitions_warning
     from cursus.client.network import responses
     from cursus.wire.frame import Command
 
@@ -38,12 +38,14 @@ async def warn_of_groups(client: Client, topic: str, partitions: int) -> bool:
     warned = False
     for name in names:
         try:  # Client.group would list all groups again
-            group = responses.group_status(await client.ask(Command.GROUP_STATUS, {"group": name}))
+            group = responses.parse_group_status(
+                await client.ask(Command.GROUP_STATUS, {"group": name})
+            )
         except CursusError as error:
             if error.code != "group_status_failed":  # the group was deleted in the meantime
                 raise
             continue
         if topic_matches(group.topic_name, topic) and group.partition_count < partitions:
-            say(f"warning: {unread_partitions(group, topic, partitions)}")
+            say(f"warning: {unread_partitions_warning(group, topic, partitions)}")
             warned = True
     return warned

@@ -23,10 +23,10 @@ from cursus.formats.segment.columns import RecordColumns
 from cursus.formats.segment.text_column import TextColumn
 from cursus.wire.batch import Batch, BatchHead, decode_batch, decode_head, encode_batch, encode_head
 from cursus.wire.columnar.records import read_records, write_records
-from cursus.wire.columnar.writer import repeated, simplest
+from cursus.wire.columnar.writer import constant_column, scalar_if_constant
 from cursus.wire.frame import Payload
 from cursus.wire.record import CONTROL_TYPE, KEY, PRODUCER, TIMESTAMP, TRANSACTIONAL_ID, WireRecord
-from cursus.wire.simple_records import plain_batch
+from cursus.wire.simple_records import encode_simple_batch
 
 #: Minimum numbers of records for which decoding and encoding by column are faster than processing
 #: one record at a time.
@@ -118,7 +118,7 @@ def encode(records: Outgoing, head: BatchHead, numbering: Numbering) -> Payload:
         return encode_batch(Batch(head, _to_wire_records(records, numbering)))
     if count < _MIN_COLUMNAR_ENCODE:
         producer = numbering.producer.encode()
-        return plain_batch(head, records.values, records.keys, producer, numbering.epoch)
+        return encode_simple_batch(head, records.values, records.keys, producer, numbering.epoch)
     fields = {"payload": text_column(records.values)}
     if records.keys:
         fields["key"] = text_column(records.keys + [b""] * (count - len(records.keys)))
@@ -161,7 +161,7 @@ def _build_columns(fields: Mapping[str, Any], count: int, numbering: Numbering) 
     """Complete ``fields`` with the producer's numbering, and with empty columns for the rest."""
     producer = numbering.producer.encode()
     data = np.frombuffer(producer, np.uint8)
-    zeros = repeated(0, count)
+    zeros = constant_column(0, count)
     empty = TextColumn(data, zeros, zeros)
     absent: dict[str, Any] = {
         **dict.fromkeys(("key", *_EMPTY_TEXTS), empty),
@@ -171,11 +171,11 @@ def _build_columns(fields: Mapping[str, Any], count: int, numbering: Numbering) 
         data,
         zeros,
         zeros,
-        offset=repeated(0, count, "u8"),
+        offset=constant_column(0, count, "u8"),
         partition=zeros,
         sequence=np.arange(numbering.first, numbering.first + count, dtype=np.uint64),
-        epoch=repeated(numbering.epoch, count),
-        producer_id=TextColumn(data, zeros, repeated(len(producer), count)),
+        epoch=constant_column(numbering.epoch, count),
+        producer_id=TextColumn(data, zeros, constant_column(len(producer), count)),
         **{**absent, **fields},
     )
 
@@ -339,7 +339,7 @@ def _interned_values(column: TextColumn, convert: Callable[[bytes], object]) -> 
 
 
 def _int_values(column: NDArray[Any]) -> Iterable[int]:
-    values = simplest(column)
+    values = scalar_if_constant(column)
     return repeat(values) if isinstance(values, int) else values.tolist()
 
 

@@ -31,14 +31,14 @@ from cursus.client.loop_affinity import LoopAffinity, Migration, keep_alive_afte
 from cursus.client.network import responses
 from cursus.client.network.address import Address, Dial, connect, dial, parse_address
 from cursus.client.network.backoff import Backoff
-from cursus.client.network.connection import READ_COMMANDS, Link
+from cursus.client.network.connection import READ_COMMANDS, BrokerConnection
 from cursus.client.network.requests import (
     Attempts,
     Component,
-    Shared,
+    LazyConnection,
     client_closed_error,
+    encode_command,
     resolve_name,
-    sendable,
 )
 from cursus.client.network.responses import (
     Deleted,
@@ -54,7 +54,7 @@ from cursus.wire.compression import Compression
 from cursus.wire.frame import Command
 from cursus.wire.tls import client_context
 
-__all__ = ["REPEATABLE", "Client", "Component", "Shared", "sendable"]
+__all__ = ["REPEATABLE", "Client", "Component", "LazyConnection", "encode_command"]
 
 #: Commands that can safely be sent twice.
 REPEATABLE: Final = READ_COMMANDS | {
@@ -116,11 +116,11 @@ class Client:
         self.counters: Counter[str] = Counter()
         self.backoff = Backoff(_now, random=self.random)
         #: Connections that no transaction is using.
-        self.spare: list[Shared] = []
+        self.spare: list[LazyConnection] = []
         self._dial = dial
         #: The connection for all requests that need none of their own.
-        self.shared = Shared(self)
-        self._open_connections: set[Link] = set()
+        self.shared = LazyConnection(self)
+        self._open_connections: set[BrokerConnection] = set()
         #: The open producers, consumers and transactions, as an ordered set.
         self._open_components: dict[Component, None] = {}
         #: Has :meth:`close` begun?
@@ -203,7 +203,7 @@ class Client:
 
     # -- connections -----------------------------------------------------------------------
 
-    async def connect(self, deadline: float) -> Link:
+    async def connect(self, deadline: float) -> BrokerConnection:
         """Open a separate connection. :meth:`close` also closes this connection."""
         self._affinity.check_call()
         if self._closed:
@@ -229,14 +229,14 @@ class Client:
         fields: Mapping[str, object],
         *,
         timeout: float | None = None,
-        shared: Shared | None = None,
+        shared: LazyConnection | None = None,
     ) -> bytes:
         """Send a command and return its response. Retry the command if that is safe.
 
         Raises a :class:`CursusError`.
         """
         self._affinity.check_call()
-        payload = sendable(command, fields)
+        payload = encode_command(command, fields)
         attempts = Attempts(self, timeout)
         while True:
             try:
@@ -298,7 +298,7 @@ class Client:
         """Delete a topic, its records and the groups that read it."""
         fields = {"topic": topic, "if_exists": missing_ok}
         response = await self.ask(Command.DELETE, fields, timeout=timeout)
-        return responses.convert_fields(responses.fields(response), Deleted)
+        return responses.convert_fields(responses.parse_fields(response), Deleted)
 
     async def truncate_topic(
         self, topic: str, expected_revision: int, *, timeout: float | None = None
@@ -306,12 +306,12 @@ class Client:
         """Remove all records of a topic."""
         fields = {"topic": topic, "expected_revision": expected_revision}
         response = await self.ask(Command.TRUNCATE, fields, timeout=timeout)
-        return responses.convert_fields(responses.fields(response), Truncated)
+        return responses.convert_fields(responses.parse_fields(response), Truncated)
 
     async def topics(self, *, timeout: float | None = None) -> tuple[str, ...]:
         """Return the names of all topics that the principal may read."""
         response = await self.ask(Command.LIST, {}, timeout=timeout)
-        return responses.split_names(responses.fields(response).get("topics", ""))
+        return responses.split_names(responses.parse_fields(response).get("topics", ""))
 
     async def topic(self, topic: str, *, timeout: float | None = None) -> TopicDefinition:
         """Return the definition of a topic. Raises :class:`NotFound`."""
@@ -330,7 +330,7 @@ class Client:
     async def offsets(self, topic: str, *, timeout: float | None = None) -> list[PartitionOffsets]:
         """Return the offsets of each partition of a topic."""
         response = await self.ask(Command.LIST_OFFSETS, {"topic": topic}, timeout=timeout)
-        return responses.offsets(response)
+        return responses.parse_offsets(response)
 
     # -- groups ----------------------------------------------------------------------------
 
@@ -349,7 +349,7 @@ class Client:
     async def groups(self, *, timeout: float | None = None) -> tuple[str, ...]:
         """Return the names of all consumer groups."""
         response = await self.ask(Command.LIST_GROUPS, {}, timeout=timeout)
-        return responses.split_names(responses.fields(response).get("groups", ""))
+        return responses.split_names(responses.parse_fields(response).get("groups", ""))
 
     async def group(self, group: str, *, timeout: float | None = None) -> GroupStatus:
         """Return the status of a consumer group. Raises :class:`NotFound`."""
@@ -357,7 +357,7 @@ class Client:
         if group not in await self.groups(timeout=timeout):
             text = f"there is no group {group}"
             raise NotFound(text, code="group_not_found", host=str(self.address))
-        return responses.group_status(
+        return responses.parse_group_status(
             await self.ask(Command.GROUP_STATUS, {"group": group}, timeout=timeout)
         )
 
@@ -367,7 +367,7 @@ class Client:
         """Return the committed offset of a group, or 0 if the group has never committed."""
         fields = {"topic": topic, "partition": partition, "group": group}
         response = await self.ask(Command.FETCH_OFFSET, fields, timeout=timeout)
-        return int(responses.fields(response)["offset"])
+        return int(responses.parse_fields(response)["offset"])
 
     # -- transactions ----------------------------------------------------------------------
 
@@ -383,7 +383,7 @@ class Client:
         """Return the state of the latest transaction of an ID. Raises :class:`NotFound`."""
         fields = {"transactional_id": transactional_id}
         response = await self.ask(Command.TXN_STATUS, fields, timeout=timeout)
-        return responses.convert_fields(responses.fields(response), TransactionStatus)
+        return responses.convert_fields(responses.parse_fields(response), TransactionStatus)
 
     async def fence(self, transactional_id: str, *, timeout: float | None = None) -> None:
         """Abort the open transaction of an ID, if there is one, and fence its producer.

@@ -257,7 +257,7 @@ def convert_error(error: CursusError, kind: type[_Error], message: str = "") -> 
     return converted
 
 
-def unsendable(error: WireError) -> InvalidRequest:
+def encoding_error(error: WireError) -> InvalidRequest:
     """Return the exception for a value that cannot be encoded. The request was not sent."""
     text = error.message
     if len(text) > 2 * _MAX_QUOTED_CHARS:  # the message quotes the value, which can have megabytes

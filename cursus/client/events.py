@@ -34,7 +34,7 @@ from cursus.client.errors import (
 )
 from cursus.client.network import responses
 from cursus.client.network.connection import SEPARATOR
-from cursus.client.network.requests import Attempts, sendable, to_bytes
+from cursus.client.network.requests import Attempts, encode_command, to_bytes
 from cursus.formats.enum_names import old_name
 from cursus.wire.command import CommandPayload
 from cursus.wire.error_reply import refusal
@@ -132,7 +132,7 @@ class EventStore:
             "metadata": to_bytes(metadata) or None,
             "message": to_bytes(value),
         }
-        payload = sendable(Command.APPEND_STREAM, fields)
+        payload = encode_command(Command.APPEND_STREAM, fields)
         attempts = Attempts(self.client, timeout)
         sent_type = payload.fields.get("event_type", "")
         content = (to_bytes(value), sent_type, schema_version or 1, to_bytes(metadata))
@@ -168,7 +168,7 @@ class EventStore:
             elif unique:
                 return Appended(conflict.version, stored.offset, stored.partition)
             raise
-        return responses.convert_fields(responses.fields(response), Appended)
+        return responses.convert_fields(responses.parse_fields(response), Appended)
 
     async def _read_stored_event(
         self, key: str, conflict: VersionConflict, attempts: Attempts
@@ -232,7 +232,7 @@ class EventStore:
             "snapshot": with_snapshot,
             "max_events": max_events,
         }
-        payload = sendable(Command.READ_STREAM, fields)
+        payload = encode_command(Command.READ_STREAM, fields)
         response = await attempts.repeat(self.client.shared, Command.READ_STREAM, payload)
         first, separator, batch = response.partition(SEPARATOR)
         head = responses.parse_json(first, _StreamHeader)
@@ -254,7 +254,7 @@ class EventStore:
         """Return the version of an aggregate's last event, or 0 if it has no events."""
         fields = {"topic": self.topic, "key": _encode_key(key)}
         response = await self.client.ask(Command.STREAM_VERSION, fields, timeout=timeout)
-        return responses.convert_fields(responses.fields(response), _Version).version
+        return responses.convert_fields(responses.parse_fields(response), _Version).version
 
     async def save_snapshot(
         self, key: bytes | str, value: bytes | str, *, version: int, timeout: float | None = None
@@ -282,10 +282,10 @@ class EventStore:
     ) -> AggregateSnapshot | None:
         """Return the newest snapshot of an aggregate, or ``None``."""
         fields = {"topic": self.topic, "key": _encode_key(key)}
-        return snapshot_in(await self.client.ask(Command.READ_SNAPSHOT, fields, timeout=timeout))
+        return parse_snapshot(await self.client.ask(Command.READ_SNAPSHOT, fields, timeout=timeout))
 
 
-def snapshot_in(response: bytes) -> AggregateSnapshot | None:
+def parse_snapshot(response: bytes) -> AggregateSnapshot | None:
     """Decode the response to ``READ_SNAPSHOT``."""
     if response == _SNAPSHOT_PREFIX + b"null":
         return None

@@ -40,8 +40,14 @@ from cursus.client.errors import (
 )
 from cursus.client.loop_affinity import LoopAffinity, Migration
 from cursus.client.network import responses
-from cursus.client.network.connection import Link
-from cursus.client.network.requests import Attempts, ClientProtocol, Shared, sendable, to_bytes
+from cursus.client.network.connection import BrokerConnection
+from cursus.client.network.requests import (
+    Attempts,
+    ClientProtocol,
+    LazyConnection,
+    encode_command,
+    to_bytes,
+)
 from cursus.wire import reasons
 from cursus.wire.arguments import MAX_OFFSET_PAIRS, format_offsets
 from cursus.wire.command import CommandPayload
@@ -127,11 +133,11 @@ class Transaction:
         self._consumer = consumer
         self._progress: Progress | None = None
         self._lock = asyncio.Lock()
-        self._lazy_connection: Shared | None = None
+        self._lazy_connection: LazyConnection | None = None
         self._steps: list[_Step] = []
         #: Number of steps that were sent in this epoch, and their missing responses.
         self._sent = 0
-        self._pending_responses: deque[tuple[Link, asyncio.Future[bytes]]] = deque()
+        self._pending_responses: deque[tuple[BrokerConnection, asyncio.Future[bytes]]] = deque()
         #: The reason why the transaction cannot commit.
         self._failure: CursusError | None = None
         self._affinity = LoopAffinity(
@@ -182,7 +188,9 @@ class Transaction:
         self.producer_id, self.epoch = await self._new_epoch(Attempts(self._client, timeout))
 
     async def _new_epoch(self, attempts: Attempts) -> tuple[str, int]:
-        payload = sendable(Command.INIT_PRODUCER_ID, {"transactional_id": self.transactional_id})
+        payload = encode_command(
+            Command.INIT_PRODUCER_ID, {"transactional_id": self.transactional_id}
+        )
         while True:
             try:
                 response = await self._own_connection().ask(
@@ -199,7 +207,7 @@ class Transaction:
                 if not await attempts.wait_to_retry(converted):
                     raise converted from converted.__cause__
             else:
-                session = responses.convert_fields(responses.fields(response), _Session)
+                session = responses.convert_fields(responses.parse_fields(response), _Session)
                 return session.producer, session.epoch
 
     async def begin(self, *, timeout: float | None = None) -> None:
@@ -309,7 +317,7 @@ class Transaction:
 
     def _add_step(self, command: Command, fields: Mapping[str, object]) -> None:
         self._require_state("open")
-        self._steps.append(_Step(command, sendable(command, fields).fields))
+        self._steps.append(_Step(command, encode_command(command, fields).fields))
 
     async def flush(self, *, timeout: float | None = None) -> None:
         """Wait until the broker has accepted all records. They are still not visible."""
@@ -344,11 +352,11 @@ class Transaction:
             if pending and (len(pending) > limit or pending[0][1].done()):
                 connection, response = pending.popleft()
                 await connection.wait_for_response(response, deadline)
-                self._client.backoff.served()
+                self._client.backoff.record_success()
             elif unsent:
                 command, fields = self._steps[self._sent]
                 payload = await self._client.shared.resolve_names(self._payload(fields), deadline)
-                connection = await self._own_connection().link(deadline)
+                connection = await self._own_connection().get_connection(deadline)
                 pending.append((connection, connection.send(command, payload)))
                 self._sent += 1
             else:
@@ -505,11 +513,11 @@ class Transaction:
 
     # -- requests and errors ---------------------------------------------------------------
 
-    def _own_connection(self) -> Shared:
+    def _own_connection(self) -> LazyConnection:
         """Return a separate connection, because a commit delays the requests behind it."""
         if self._lazy_connection is None:
             spare = self._client.spare
-            self._lazy_connection = spare.pop() if spare else Shared(self._client)
+            self._lazy_connection = spare.pop() if spare else LazyConnection(self._client)
             self._client.join(self)
         return self._lazy_connection
 
@@ -546,7 +554,7 @@ class Transaction:
         if reasons.is_invalid(reason):
             return convert_error(error, InvalidRequest)
         if timeout_ms := error.fields.get(reasons.TIMEOUT_FIELD):
-            why = reasons.timed_out(timeout_ms)
+            why = reasons.timeout_reason(timeout_ms)
             text = f"transaction {self._id_name} was aborted, because {why}"
             aborted = TransactionAborted(
                 text, code=error.code, fields=error.fields, host=error.host

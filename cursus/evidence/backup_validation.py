@@ -25,7 +25,7 @@ from cursus.replay.checks.journal_scan import scan_journal
 from cursus.replay.interfaces import Evidence, SegmentRef, SegmentScan, Visit
 from cursus.replay.losses import signs_of_loss
 from cursus.replay.plan import Plan
-from cursus.replay.verdict_text import HEADLINES, place
+from cursus.replay.verdict_text import HEADLINES, format_location
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +115,11 @@ def backup_document(report: BackupReport) -> dict[str, Writable]:
 
 
 def _as_problem(item: Finding | None) -> tuple[str, str] | None:
-    return None if item is None else (item.code, f"{place(item, length=False)}: {item.message}")
+    return (
+        None
+        if item is None
+        else (item.code, f"{format_location(item, length=False)}: {item.message}")
+    )
 
 
 def _startup_problem(plan: Plan) -> tuple[str, str] | None:

@@ -7,8 +7,8 @@ and declaring the topic. A *concern* is a finding that reports a refusal, a repa
 A concern is confirmed only in one of these cases:
 
 - No broker uses the directory, and the relevant files are unchanged after the check.
-- A second complete check, at least :data:`APART` seconds later, has the same result, and the
-  relevant files are unchanged.
+- A second complete check, at least :data:`RETRY_SECONDS` seconds later, has the same result, and
+  the relevant files are unchanged.
 
 Growing logs and new segments do not count as changes, because earlier records stay the same. After
 :data:`MAX_ATTEMPTS` checks without a confirmed result, the verdict is "undetermined".
@@ -34,7 +34,7 @@ from cursus.findings import CLAIMS_A_FAULT, Finding, finding
 from cursus.layout import FileClass, FileKind
 from cursus.replay import partial
 from cursus.replay.interfaces import Entry
-from cursus.replay.plan import Plan, reconsidered
+from cursus.replay.plan import Plan, replace_findings
 from cursus.replay.startup_config import StartupConfig
 
 #: Maximum number of checks of a directory that keeps changing.
@@ -42,7 +42,7 @@ MAX_ATTEMPTS: Final = 8
 #: Minimum seconds between two checks that must agree. Some changes by a broker have several steps,
 #: with an fsync after each step. Within this time, the broker either finishes such a change or
 #: modifies another file.
-APART: Final = 1.0
+RETRY_SECONDS: Final = 1.0
 
 _CHANGED: Final = "file_changed_while_reading"
 _CHECKING: Final = "checking"
@@ -67,7 +67,7 @@ class RetryCheck(Exception):
 Stamp = tuple[tuple[object, ...], int]
 
 
-class Looks:
+class CheckAttempts:
     """Remembers when each concern was first seen, and how many attempts are left."""
 
     def __init__(self) -> None:
@@ -94,7 +94,7 @@ class Looks:
             if not _has_only_grown(earlier_stamps, stamps):
                 since = now
             self._first_seen[concern] = since, stamps
-            if now - since < APART or concern.code == _CHANGED:
+            if now - since < RETRY_SECONDS or concern.code == _CHANGED:
                 unconfirmed.append(concern)
         self._attempts_left -= 1
         if unconfirmed and self._attempts_left:
@@ -102,15 +102,15 @@ class Looks:
         return unconfirmed
 
 
-def until_certain(check: Callable[[Looks], T]) -> T:
+def retry_until_confirmed(check: Callable[[CheckAttempts], T]) -> T:
     """Call ``check`` repeatedly until it no longer raises :class:`RetryCheck`."""
-    attempts = Looks()
+    attempts = CheckAttempts()
     with stage(_CHECKING):
         while True:
             try:
                 return check(attempts)
             except RetryCheck:
-                time.sleep(APART)
+                time.sleep(RETRY_SECONDS)
 
 
 def _bytes_to_check(evidence: LogDirectory) -> int:
@@ -124,7 +124,7 @@ def _bytes_to_check(evidence: LogDirectory) -> int:
 
 
 @contextmanager
-def judged(
+def open_and_check(
     log_dir: str | Location, config: StartupConfig | None = None, as_of: int = 0
 ) -> Iterator[tuple[LogDirectory, Plan]]:
     """Open a log directory, and yield it with its confirmed startup plan.
@@ -132,27 +132,27 @@ def judged(
     Raises ``LogDirectoryError``.
     """
 
-    def check(attempts: Looks) -> tuple[LogDirectory, Plan]:
+    def check(attempts: CheckAttempts) -> tuple[LogDirectory, Plan]:
         evidence = LogDirectory.at(log_dir)
         try:
             with stage(_CHECKING, _bytes_to_check(evidence)):
-                return evidence, settled(plan(evidence, config, as_of), evidence, attempts)
+                return evidence, confirmed_plan(plan(evidence, config, as_of), evidence, attempts)
         except BaseException:
             evidence.close()
             raise
 
-    evidence, confirmed = until_certain(check)
+    evidence, confirmed = retry_until_confirmed(check)
     with evidence:
         yield evidence, confirmed
 
 
-def settled(startup_plan: Plan, evidence: LogDirectory, attempts: Looks) -> Plan:
+def confirmed_plan(startup_plan: Plan, evidence: LogDirectory, attempts: CheckAttempts) -> Plan:
     """Confirm a plan. If a concern stays unconfirmed, the verdict becomes ``undetermined``.
 
     Raises :class:`RetryCheck` if another check can help.
     """
     if evidence.location.topic is not None:
-        startup_plan = partial.of_one_topic(startup_plan, evidence.location.topic)
+        startup_plan = partial.restrict_to_topic(startup_plan, evidence.location.topic)
     if evidence.location.archived is not None:
         return _adjust_for_archive(
             startup_plan, evidence.location.archived
@@ -180,7 +180,7 @@ def settled(startup_plan: Plan, evidence: LogDirectory, attempts: Looks) -> Plan
         return finding(_CHANGED, item.path, message=text, step=item.step)
 
     # Some of these findings may be wrong, so it is unknown what the broker would do.
-    return replace(reconsidered(startup_plan, mark_if_unconfirmed), openings=(), commits=())
+    return replace(replace_findings(startup_plan, mark_if_unconfirmed), openings=(), commits=())
 
 
 def _adjust_for_archive(startup_plan: Plan, archived: Archived) -> Plan:
@@ -189,7 +189,7 @@ def _adjust_for_archive(startup_plan: Plan, archived: Archived) -> Plan:
     The lock of an unpacked directory is always free, so it is unknown whether a broker is running.
     """
     if archived.omitted:
-        startup_plan = partial.of_incremental(startup_plan, archived.omitted)
+        startup_plan = partial.restrict_to_incremental(startup_plan, archived.omitted)
     warnings = [finding("archived_while_written", "", message=archived.written)] * archived.proven
     return replace(startup_plan, in_use=None, findings=(*startup_plan.findings, *warnings))
 
@@ -216,7 +216,7 @@ def confirmed_report(
     unconfirmed, raises ``InventoryError`` with the code ``file_changed_while_reading``.
     """
 
-    def check(attempts: Looks) -> T | InventoryError:
+    def check(attempts: CheckAttempts) -> T | InventoryError:
         with LogDirectory.at(log_dir) as evidence:
             result: T | InventoryError
             try:
@@ -233,7 +233,7 @@ def confirmed_report(
                 )
             return result
 
-    result = until_certain(check)
+    result = retry_until_confirmed(check)
     if isinstance(result, InventoryError):
         raise result
     return result

@@ -40,7 +40,7 @@ from cursus.evidence.scan.small_segments import SmallSegments
 from cursus.evidence.scan.vectorized import DEFAULT, scan_segment
 from cursus.findings import Finding
 from cursus.formats.segment import offset_index
-from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.layout import FileKind
 from cursus.replay.interfaces import (
     Entry,
@@ -206,7 +206,7 @@ class LogDirectory:
             os.close(self._open_directory[1])
             self._open_directory = None
 
-    def stands_at(self, log_dir: str | Location) -> bool:
+    def is_still_at(self, log_dir: str | Location) -> bool:
         """Is the open directory still the one at ``log_dir``?"""
         path = log_dir if isinstance(log_dir, str) else log_dir.path
         try:
@@ -367,7 +367,7 @@ class LogDirectory:
         self,
         segment: SegmentRef,
         visit: Visit | None = None,
-        index: Prefix | None = None,
+        index: IndexPrefix | None = None,
         *,
         on_bytes: OnBytes | None = None,
         on_hole: OnHole | None = None,

@@ -62,7 +62,7 @@ def is_outdated(new_dir: str, evidence: Evidence) -> bool:
     return False
 
 
-def about_access(new_dir: str) -> tuple[tuple[Risk, ...], tuple[str, ...]] | None:
+def read_access_risks(new_dir: str) -> tuple[tuple[Risk, ...], tuple[str, ...]] | None:
     """Return the fields ``access`` and ``borrowed`` of the report, or ``None`` without a report."""
     with suppress(*_REPORT_ERRORS):
         report = _read_report(new_dir)
@@ -72,13 +72,13 @@ def about_access(new_dir: str) -> tuple[tuple[Risk, ...], tuple[str, ...]] | Non
     return None
 
 
-def names_every_risk(new_dir: str) -> bool:
+def lists_all_access_risks(new_dir: str) -> bool:
     """Does the report list all access risks?
 
     Reports without the field ``access`` omit the risks of settings that came from ``--expect``.
     """
     with suppress(*_REPORT_ERRORS):
-        return "access" in _read_report(new_dir) and about_access(new_dir) is not None
+        return "access" in _read_report(new_dir) and read_access_risks(new_dir) is not None
     return False
 
 

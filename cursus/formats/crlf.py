@@ -16,7 +16,7 @@ ADVICE: Final = (
 )
 
 
-def original(data: bytes) -> bytes | None:
+def undo_text_mode(data: bytes) -> bytes | None:
     """Undo a copy in text mode, which replaces LF with CR LF.
 
     Return ``None`` if ``data`` contains no CR LF.

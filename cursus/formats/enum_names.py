@@ -13,7 +13,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def plain_text(value: T) -> T:
+def enum_text(value: T) -> T:
     """Return the value of a member of a text enum, and anything else unchanged."""
     if isinstance(value, Enum) and isinstance(value, str):
         return str.__str__(value)
@@ -22,14 +22,14 @@ def plain_text(value: T) -> T:
 
 def old_name(value: object) -> str | None:
     """Return what earlier clients sent for a member of a text enum, unless that is its value."""
-    if isinstance(value, Enum) and isinstance(value, str) and str(value) != plain_text(value):
+    if isinstance(value, Enum) and isinstance(value, str) and str(value) != enum_text(value):
         return str(value)
     return None
 
 
 def old_name_warning(noun: str, member: str) -> str:
     """Return the warning that a topic, group or ID (the ``noun``) is used under its old name."""
-    old, value = old_name(member), plain_text(member)
+    old, value = old_name(member), enum_text(member)
     return (
         f"the {noun} {old!r} is used instead of {value!r}, because an earlier release stored it "
         f"under the name of the enum member; pass {old!r} as a plain text to end this warning"

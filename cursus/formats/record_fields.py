@@ -17,7 +17,7 @@ from cursus.layout import MAX_PARTITION
 MAX_EPOCH: Final = 2**63 - 1
 
 
-class Form(NamedTuple):
+class FieldEncoding(NamedTuple):
     """The encoding of a field.
 
     ``size`` is the size in bytes of a numeric field, or of the length field before a value of
@@ -29,18 +29,18 @@ class Form(NamedTuple):
     signed: bool = False
 
 
-_TEXT_FIELD: Final = Form(2, has_length=True)
-_U32_FIELD: Final = Form(4)
-_U64_FIELD: Final = Form(8)
+_TEXT_FIELD: Final = FieldEncoding(2, has_length=True)
+_U32_FIELD: Final = FieldEncoding(4)
+_U64_FIELD: Final = FieldEncoding(8)
 #: All fields after the magic, in their order on disk.
-FIELDS: Final[Mapping[str, Form]] = {
+FIELDS: Final[Mapping[str, FieldEncoding]] = {
     "topic": _TEXT_FIELD,
     "partition": _U32_FIELD,
     "offset": _U64_FIELD,
     "producer_id": _TEXT_FIELD,
     "sequence": _U64_FIELD,
     "epoch": _U64_FIELD,
-    "payload": Form(4, has_length=True),
+    "payload": FieldEncoding(4, has_length=True),
     "event_type": _TEXT_FIELD,
     "schema_version": _U32_FIELD,
     "aggregate_version": _U64_FIELD,
@@ -50,13 +50,13 @@ FIELDS: Final[Mapping[str, Form]] = {
     "transaction_state": _TEXT_FIELD,
     "transaction_marker": _TEXT_FIELD,
     "control_type": _TEXT_FIELD,
-    "control_version": Form(2, signed=True),
-    "control_coordinator_epoch": Form(8, signed=True),
+    "control_version": FieldEncoding(2, signed=True),
+    "control_coordinator_epoch": FieldEncoding(8, signed=True),
     "control_key": _TEXT_FIELD,
     "control_value": _TEXT_FIELD,
 }
 #: All fields, including those that exist only in the formats of other releases.
-FORMS: Final = {
+FIELD_ENCODINGS: Final = {
     **FIELDS,
     "leader_epoch": _U64_FIELD,
     "event_id": _TEXT_FIELD,
@@ -85,7 +85,7 @@ def walk_fields(
     :class:`FormatError` if a field ends after ``end``, or if a number is above its limit.
     """
     for name in names:
-        size, has_length, _ = FORMS[name]
+        size, has_length, _ = FIELD_ENCODINGS[name]
         if has_length:
             if position + size > end:
                 raise _truncated_error(f"{name}_length", position)
@@ -129,7 +129,7 @@ class FieldReader:
         """Read the given fields. Raises :class:`FormatError`."""
         values = {}
         for name, start, end in walk_fields(self._read_bytes, fields, self.position, self.end):
-            encoding, raw = FORMS[name], self.data[start:end]
+            encoding, raw = FIELD_ENCODINGS[name], self.data[start:end]
             values[name] = (
                 raw if encoding.has_length else int.from_bytes(raw, "big", signed=encoding.signed)
             )

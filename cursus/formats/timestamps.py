@@ -19,9 +19,9 @@ from typing import Final
 SECOND: Final = 1_000_000_000
 ZERO: Final = 0
 ZERO_TEXT: Final = "0001-01-01T00:00:00Z"
-TYPED_EXAMPLE: Final = "2026-09-15 or 2026-09-15T12:00:00Z"
+USER_TIME_EXAMPLE: Final = "2026-09-15 or 2026-09-15T12:00:00Z"
 #: Returns the time in nanoseconds since 0001-01-01T00:00:00Z, for the timestamps in files.
-MomentClock = Callable[[], int]
+TimestampClock = Callable[[], int]
 #: Returns the time in nanoseconds since 1970, like the modification time of a file.
 UnixClock = Callable[[], int]
 #: Returns nanoseconds from a clock that never goes backwards, for measuring intervals.
@@ -67,7 +67,7 @@ def parse(text: str) -> int:
     return (seconds - offset) * SECOND + fraction
 
 
-def parse_typed(text: str) -> int:
+def parse_user_time(text: str) -> int:
     """Parse a user-written time: RFC 3339, or a date for the start of that day in UTC.
 
     A space can replace the ``T``, the seconds can be omitted, and a zone can be ``+0200``, ``+02``
@@ -85,7 +85,7 @@ def parse_typed(text: str) -> int:
     try:
         return parse(normalized if "T" in normalized else f"{normalized}T00:00:00Z")
     except ValueError:
-        raise ValueError(f"{text[:40]!r} is not a time like {TYPED_EXAMPLE}") from None
+        raise ValueError(f"{text[:40]!r} is not a time like {USER_TIME_EXAMPLE}") from None
 
 
 def _day_number(year: int, month: int, day: int) -> int:

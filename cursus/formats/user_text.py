@@ -24,7 +24,7 @@ _BYTE_ORDER_MARKS = (
 _LINE_END = re.compile(r"\r\r?\n|\r")
 
 
-def encoding_of(head: bytes) -> str:
+def detect_encoding(head: bytes) -> str:
     """Detect the encoding of a file from its first four bytes.
 
     Decoding with the result keeps the byte order mark.
@@ -41,7 +41,7 @@ def encoding_of(head: bytes) -> str:
     return "UTF-8"
 
 
-def decode_typed(data: bytes) -> str:
+def decode_user_text(data: bytes) -> str:
     """Return the text of a UTF-8, UTF-16 or UTF-32 file, with a line feed for every line end.
 
     Byte order marks at the start and the end-of-file character of DOS are dropped.
@@ -49,16 +49,16 @@ def decode_typed(data: bytes) -> str:
     Raises ValueError for any other content. The message names the line, the cause and the fix,
     and reads well after "FILE: ". It quotes nothing from the file, which may hold secrets.
     """
-    return _decode(data, encoding_of(data), 0)
+    return _decode(data, detect_encoding(data), 0)
 
 
-def typed_lines(stream: BinaryIO) -> Iterator[str]:
-    """Yield the lines of a stream without their ends, decoded as by :func:`decode_typed`.
+def read_user_lines(stream: BinaryIO) -> Iterator[str]:
+    """Yield the lines of a stream without their ends, decoded as by :func:`decode_user_text`.
 
     A line of UTF-8 is yielded as soon as it arrives, so a program can talk through a pipe.
     """
     head = stream.readline()
-    encoding = encoding_of(head)
+    encoding = detect_encoding(head)
     count = 0
     for data in chain([head], stream) if encoding == "UTF-8" else [head + stream.read()]:
         lines = _decode(data, encoding, count).removesuffix("\n").split("\n") if data else []

@@ -39,7 +39,7 @@ class AttributeChanges(Protocol[File_contra]):
     def set_modified(self, path: File_contra, mtime_ns: int) -> None: ...
 
 
-class Direct:
+class DirectChanges:
     """Makes the system calls directly, without the test hooks of ``Durable``."""
 
     def change_owner(self, path: int | str, user: int, group: int) -> None:

@@ -18,7 +18,7 @@ from cursus.host.mounts import nearest_existing
 from cursus.settings.table import DEFAULTS
 
 #: The errors of a write to a full disk or beyond a quota.
-FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 #: Two readings of the free space of one storage pool may differ by this much.
 _POOL_TOLERANCE: Final = 1 << 20
 
@@ -29,7 +29,7 @@ def reserve_bytes(total: int, min_bytes: int, min_percent: float) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
+class DiskSpace:
     """The size of a disk, and its free space for an unprivileged account.
 
     Some network shares report a ``total`` of 0.
@@ -39,7 +39,7 @@ class Room:
     total: int
 
     @classmethod
-    def at(cls, path: str) -> Room:
+    def at(cls, path: str) -> DiskSpace:
         """Measure the disk that holds ``path``, which need not exist yet."""
         status = os.statvfs(nearest_existing(path))
         return cls(status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize)
@@ -67,7 +67,7 @@ def shares_free_space(path: str, other: str) -> bool:
     """
     path, other = nearest_existing(path), nearest_existing(other)
     # A broker may write or delete between two readings.
-    before, here, after = (Room.at(each).free for each in (other, path, other))
+    before, here, after = (DiskSpace.at(each).free for each in (other, path, other))
     least, most = sorted((before, after))
     if os.stat(path).st_dev == os.stat(other).st_dev:
         return here <= most + _POOL_TOLERANCE
@@ -75,6 +75,6 @@ def shares_free_space(path: str, other: str) -> bool:
     return least - slack < here < most + slack
 
 
-def mib(size: int) -> str:
+def format_mib(size: int) -> str:
     """Format a size in MiB for a message."""
     return f"{size / (1 << 20):,.1f} MiB"

@@ -24,7 +24,7 @@ from cursus.replay.rows import records as replay_rows
 from cursus.replay.rows.records import (
     NO_EVENTS,
     ScannedRecord,
-    scanned,
+    iter_scanned_records,
 )
 
 
@@ -115,7 +115,7 @@ class ColumnBatch:
         return len(self._columns)
 
     def __iter__(self) -> Iterator[ScannedRecord]:
-        return scanned(self._columns)
+        return iter_scanned_records(self._columns)
 
     def columns(self) -> RecordColumns:
         """Return the columns."""

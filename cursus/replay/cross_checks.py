@@ -32,7 +32,7 @@ from cursus.replay.interfaces import Evidence
 from cursus.replay.losses import keeps_head
 
 
-def head_missing(log: CheckedLog, definition: TopicDefinition | None) -> Finding | None:
+def check_log_start(log: CheckedLog, definition: TopicDefinition | None) -> Finding | None:
     """Report a missing first segment if retention never removes segments of the log."""
     if not log.segments or log.log_start == 0 or definition is None:
         return None

@@ -38,7 +38,7 @@ class IndexCheck:
         self.entry = entry
         self.active = active
         self.step = step
-        self.prefix: offset_index.Prefix | None = None
+        self.prefix: offset_index.IndexPrefix | None = None
         self.entries = 0
         self.found: list[Finding] = []
 
@@ -95,7 +95,7 @@ class IndexCheck:
             )
         return number
 
-    def _report_mismatches(self, prefix: offset_index.Prefix, match: IndexMatch) -> None:
+    def _report_mismatches(self, prefix: offset_index.IndexPrefix, match: IndexMatch) -> None:
         for number in match.mismatches[:MAX_INDEX_FINDINGS]:
             self.add(
                 "index_entry_mismatch",
@@ -111,7 +111,7 @@ class IndexCheck:
             )
 
 
-def index_prefix(evidence: Evidence, entry: Entry) -> offset_index.Prefix | None:
+def index_prefix(evidence: Evidence, entry: Entry) -> offset_index.IndexPrefix | None:
     """Return the usable entries of an index, or ``None`` if it is unreadable."""
     check = load_index(evidence, entry, active=True, step=2)
     return check.prefix if check is not None else None
@@ -174,7 +174,7 @@ def load_index(
     return check
 
 
-def _read_if_intact(source: ByteSource) -> offset_index.Prefix | None:
+def _read_if_intact(source: ByteSource) -> offset_index.IndexPrefix | None:
     """Read the entries of an index, skipping its sparse regions. Returns ``None`` for any problem.
 
     The entries end in the first block that ends with zeros.

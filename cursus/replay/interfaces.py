@@ -15,7 +15,7 @@ from typing import ClassVar, Literal, Protocol
 
 from cursus.findings import Finding
 from cursus.formats.segment.columns import RecordColumns
-from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.formats.segment.older_records import OlderLayout
 from cursus.layout import FileKind
 from cursus.replay.rows.completed_transactions import NONE_SETTLED, Settled
@@ -126,7 +126,7 @@ class Evidence(Protocol):
         self,
         segment: SegmentRef,
         visit: Visit | None = None,
-        index: Prefix | None = None,
+        index: IndexPrefix | None = None,
         *,
         resume_from: SegmentScan | None = None,
     ) -> SegmentScan:

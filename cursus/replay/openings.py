@@ -169,11 +169,11 @@ def opening(
 ) -> Opening:
     """Create an opening, and calculate its action from ``changes``."""
     all_changes = tuple(changes)
-    files = tuple(outcome for change in all_changes for outcome in _outcomes(change))
+    files = tuple(outcome for change in all_changes for outcome in _predict_outcomes(change))
     return Opening(Action(step, kind, path, position, message, files), all_changes)
 
 
-def _outcomes(change: Change) -> Iterator[FileOutcome]:
+def _predict_outcomes(change: Change) -> Iterator[FileOutcome]:
     match change:
         case Write(path, _, keeps, data, size):
             yield _make_outcome(path, keeps, data, size)

@@ -39,7 +39,7 @@ def not_reached(findings: Sequence[Finding]) -> tuple[StepOutcome, ...]:
     )
 
 
-def of_one_topic(plan: Plan, topic: str) -> Plan:
+def restrict_to_topic(plan: Plan, topic: str) -> Plan:
     """Keep the findings about ``topic`` that hold without the manifest and the journal."""
     text = f"only the folder of topic {topic} was read, without the manifest and the journal"
     kept = [
@@ -60,7 +60,7 @@ def is_incremental(plan: Plan) -> bool:
     return any(item.code == INCREMENTAL for item in plan.findings[:2])
 
 
-def of_incremental(plan: Plan, omitted: Sequence[str]) -> Plan:
+def restrict_to_incremental(plan: Plan, omitted: Sequence[str]) -> Plan:
     """Keep only the findings within single segments, for an incremental archive.
 
     Any other finding can be caused by one of the ``omitted`` files. The usual advice ends with an

@@ -25,7 +25,7 @@ def readable_records(plan: Plan, keys: Iterable[PartitionKey]) -> int:
     """
     partitions = {key: plan.partitions[key] for key in keys}
     count = sum(
-        in_oldest_segments(partition, len(partition.log.segments))
+        count_in_oldest_segments(partition, len(partition.log.segments))
         for partition in partitions.values()
     )
     for state in plan.journal.transactions.values():
@@ -49,7 +49,7 @@ def find_foreign_folders(plan: Plan) -> dict[str, str]:
     }
 
 
-def in_oldest_segments(partition: Partition, segments: int) -> int:
+def count_in_oldest_segments(partition: Partition, segments: int) -> int:
     """Count the readable records in the first ``segments`` segments of a partition.
 
     An aborted transaction is attributed to the segment in which it begins.

@@ -116,7 +116,7 @@ def scan_segment(
 
 
 def _summarise_match(
-    match: IndexMatch | None, prefix: offset_index.Prefix | None
+    match: IndexMatch | None, prefix: offset_index.IndexPrefix | None
 ) -> Compared | None:
     """Return the number and digest of the entries of a valid index."""
     if match is None or prefix is None:
@@ -124,7 +124,7 @@ def _summarise_match(
     return Compared(match.passed, digest_of_entries(prefix, match.passed))
 
 
-def digest_of_entries(prefix: offset_index.Prefix, count: int) -> str:
+def digest_of_entries(prefix: offset_index.IndexPrefix, count: int) -> str:
     """Return the SHA-256 digest of the first ``count`` entries, to detect changes later."""
     digest = hashlib.sha256(prefix.offsets[:count].tobytes())
     digest.update(prefix.positions[:count].tobytes())

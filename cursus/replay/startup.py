@@ -62,7 +62,7 @@ from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.replay.checks.transactions import JournalReplay, replay_journal
 from cursus.replay.cross_checks import (
     CommittedInLogs,
-    head_missing,
+    check_log_start,
     journal_behind_logs,
     report_future_times,
     report_lost_commits,
@@ -78,7 +78,7 @@ from cursus.replay.survey.manifest import ManifestReplay
 from cursus.replay.survey.partition_files import SurveyedPartition
 from cursus.replay.survey.survey import Survey, survey
 from cursus.replay.survey.topics import downgrade
-from cursus.replay.verdicts import compute_step_outcomes, stops, verdict_of
+from cursus.replay.verdicts import compute_step_outcomes, may_stop_startup, verdict_of
 
 
 def plan(evidence: Evidence, config: StartupConfig | None = None, as_of: int = 0) -> Plan:
@@ -101,7 +101,9 @@ def judge(
     ``scans`` has the same order as ``survey.segments``. With ``outline``, the plan does not keep
     the content of the records of finished transactions. Its findings and actions are the same.
     """
-    return _Judge(evidence, survey, iter(scans), config or StartupConfig(), as_of).run(outline)
+    return _StartupCheck(evidence, survey, iter(scans), config or StartupConfig(), as_of).run(
+        outline
+    )
 
 
 @dataclass(slots=True)
@@ -118,7 +120,7 @@ class _PartitionData:
     markers: Counter[str]
 
 
-class _Judge:
+class _StartupCheck:
     """One run of the startup check. ``findings`` collects the findings of each step."""
 
     def __init__(
@@ -178,10 +180,10 @@ class _Judge:
             text = not_a_file("the lock file of the log directory", lock.type)
             self._add([finding("not_regular_file", lock.path, message=text, step=1)], 1)
         for item in self.evidence.walk_findings:
-            step = item.step or (self._step_of(item.path) if stops(item) else None)
+            step = item.step or (self._step_of(item.path) if may_stop_startup(item) else None)
             if step is not None:
                 self._add([item], step)
-            elif stops(item):
+            elif may_stop_startup(item):
                 # A broker would not open this file, so it would not notice the problem.
                 self.without_step.append(replace(item, effect="ignores", severity="info"))
             else:
@@ -223,7 +225,9 @@ class _Judge:
                 for visit in visits if files.live else ():
                     visit(batch)
         log = self._check_log(files, reports)
-        openable = files.live and bool(log.segments) and not any(map(stops, log.findings))
+        openable = (
+            files.live and bool(log.segments) and not any(map(may_stop_startup, log.findings))
+        )
         if files.live:
             state = producers.finish(self.evidence, log, openable=openable)
             hwm = judge_hwm(self.evidence, log, openable=openable)
@@ -239,7 +243,7 @@ class _Judge:
         """Check the segments of a partition against each other and against their topic."""
         topic = self.survey.topics.topics[files.topic]
         log = judge_partition(files, reports)
-        head = head_missing(log, topic.definition)
+        head = check_log_start(log, topic.definition)
         if head is not None:
             log = replace(log, findings=(*log.findings, head))
         if files.live:
@@ -267,14 +271,14 @@ class _Judge:
 
     def _finish_consumers(self, manifest: ManifestReplay, replay: LaterReplay) -> ConsumerResult:
         """Step 3: finish the replay of ``__consumer_offsets``, and add its findings."""
-        failure = next((item for item in self.findings[3] if stops(item)), None)
+        failure = next((item for item in self.findings[3] if may_stop_startup(item)), None)
         bounds = {
             key: (part.log.log_start, part.log.next_offset)
             for key, part in self.parts.items()
             if part.openable
         }
         replay.refused |= any(
-            map(release.later_format, filter(stops, chain(*self.findings.values())))
+            map(release.later_format, filter(may_stop_startup, chain(*self.findings.values())))
         )
         replay.adopt(older_generations.read_migrated_groups(self.evidence, manifest))
         result = replay.finish(
@@ -321,7 +325,7 @@ class _Judge:
         """Step 4: check the journal, and compare it with the logs."""
         self._add(journal.findings, 4)
         manifest = self.survey.manifest
-        groups_intact = not any(stops(item) for item in self.findings[3])
+        groups_intact = not any(may_stop_startup(item) for item in self.findings[3])
         groups_known = groups_intact and manifest.definitions is not None
         expiry: list[Finding] = []
         if not journal.later_versions:
@@ -460,7 +464,7 @@ class _Judge:
         findings = [*chain(*self.findings.values()), *self.without_step]
         manifest, logs = self.survey.manifest, {key: part.log for key, part in self.parts.items()}
         if any(map(release.later_format, findings)):
-            self._adapt_findings(release.as_later)
+            self._adapt_findings(release.with_later_advice)
         elif older := older_generations.detect_generations(
             self.evidence,
             manifest,

@@ -5,7 +5,7 @@ advice. After that, it lists the five steps and all other findings. Names from t
 shown with escapes for invisible characters.
 
 A broker that refuses to start writes this report to its log. ``inspect-db verdict`` puts the
-incident between its parts, and prints only :func:`briefly` unless it has ``--all``.
+incident between its parts, and prints only :func:`summarize_findings` unless it has ``--all``.
 """
 
 from __future__ import annotations
@@ -22,13 +22,14 @@ from cursus.replay import partial
 from cursus.replay.losses import SIGN_CODES, signs_of_loss
 from cursus.replay.openings import Action
 from cursus.replay.release import Release, is_of_format
-from cursus.replay.verdicts import StepOutcome, Verdict, stops
+from cursus.replay.verdicts import StepOutcome, Verdict, may_stop_startup
 
 #: Maximum length of a message, in characters. Names from the log directory can be very long.
 MESSAGE: Final = 400
 #: Maximum number of findings with the same code that are shown without ``--all``.
 PLACES: Final = 3
-#: Maximum number of lines of :func:`briefly`, unless more kinds of findings prevent startup.
+#: Maximum number of lines of :func:`summarize_findings`, unless more kinds of findings prevent
+#: startup.
 KINDS: Final = 4
 HEADLINES: Final[Mapping[str, tuple[str, str]]] = {
     "starts_clean": ("STARTS CLEAN", "a broker starts on this directory."),
@@ -108,7 +109,7 @@ def headline(
     return DOUBTFUL if doubtful else HEADLINES[verdict]
 
 
-def place(item: Finding, *, length: bool = True) -> str:
+def format_location(item: Finding, *, length: bool = True) -> str:
     """Return the path and position of a finding as safe text."""
     where = safe_text(item.path) or "the log directory"
     if item.position is not None:
@@ -166,7 +167,7 @@ def format_headline(judged: Judged, *, may_lack: bool = False) -> str:
     return f"{word}: {sentence}"
 
 
-def briefly(judged: Judged) -> Iterator[str]:
+def summarize_findings(judged: Judged) -> Iterator[str]:
     """Return one line for each kind of error and warning. The first cause is first.
 
     Every kind that prevents startup is listed, because the reader must solve all of them.
@@ -186,15 +187,21 @@ def briefly(judged: Judged) -> Iterator[str]:
         ]
     groups = sorted(
         _group_by_code(items),
-        key=lambda group: (not any(item is cause for item in group), not stops(group[0])),
+        key=lambda group: (
+            not any(item is cause for item in group),
+            not may_stop_startup(group[0]),
+        ),
     )
-    shown = max(KINDS, sum(stops(group[0]) for group in groups))
+    shown = max(KINDS, sum(may_stop_startup(group[0]) for group in groups))
     if groups:
         yield ""
         yield "Findings (--all explains them)"
     for group in groups[:shown]:
         times = f", {len(group):,} times, first" if len(group) > 1 else ""
-        yield f"  {group[0].severity:<8}{group[0].code}{times} in {place(group[0], length=False)}"
+        yield (
+            f"  {group[0].severity:<8}{group[0].code}{times} in "
+            f"{format_location(group[0], length=False)}"
+        )
     if len(groups) > shown:
         yield f"  … and {counted(sum(map(len, groups[shown:])), 'more finding')}"
 
@@ -249,7 +256,7 @@ def _severity_rank(item: Finding) -> int:
 def _format_cause(item: Finding, label: str) -> Iterator[str]:
     title = STEP_TITLES[item.step] if item.step else ""
     yield f"{label}, step {item.step} ({title}): {item.code}"
-    yield f"  {place(item, length=False)}"
+    yield f"  {format_location(item, length=False)}"
     yield f"  {_as_sentence(safe_text(item.message, MESSAGE))}"
     lost = lost_text(item.lost)
     if lost and not is_of_format(item):
@@ -297,7 +304,7 @@ def _format_findings(
         yield f"  {head} ({_format_step_numbers(group)}{first.effect.replace('_', ' ')})"
         shown = group if everything else group[:PLACES]
         for item in shown:
-            text = place(item, length=False)
+            text = format_location(item, length=False)
             if item.message != FINDINGS[item.code].meaning:
                 text += f": {safe_text(item.message, MESSAGE)}"
             lost = lost_text(item.lost)

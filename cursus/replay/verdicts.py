@@ -50,7 +50,7 @@ def first_cause(verdict: Verdict, findings: Iterable[Finding]) -> Finding | None
     return next((item for item in findings if item.effect == effect and item.step), None)
 
 
-def stops(item: Finding) -> bool:
+def may_stop_startup(item: Finding) -> bool:
     """Return True if this finding prevents startup, or if its effect on startup is unknown."""
     return item.effect in {"refuses", "unknown"}
 

@@ -10,14 +10,14 @@ from contextlib import AsyncExitStack
 from typing import Final
 
 from cursus.client import BrokerFailed, Client, InvalidRequest, NotFound
-from cursus.client.network.requests import Shared, overlapped
+from cursus.client.network.requests import LazyConnection, run_pipelined
 from cursus.console.terminal import counted
 from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.formats.topic_pattern import is_pattern
 from cursus.restore import records
 from cursus.restore.plan import PartitionPlan, Plan, TopicPlan
 from cursus.restore.source import Progress, RestoreError, no_progress
-from cursus.restore.topics import accessible, settings_of
+from cursus.restore.topics import settings_of, temporary_access
 
 #: The number of partitions that are restored at the same time.
 _CONNECTIONS: Final = 8
@@ -31,15 +31,15 @@ async def execute(client: Client, plan: Plan, progress: Progress = no_progress) 
     for topic in plan.topics:
         uncompared = [item for item in topic.partitions if item.held is None]
         if uncompared and topic.existing is not None:
-            async with accessible(client, topic.existing):
+            async with temporary_access(client, topic.existing):
                 for item in uncompared:
                     item.held = await records.compare(client, item.log, topic.existing, no_progress)
     async with AsyncExitStack() as stack:
-        connections = [Shared(client) for _ in range(_CONNECTIONS)]
+        connections = [LazyConnection(client) for _ in range(_CONNECTIONS)]
         for connection in connections:
             stack.push_async_callback(connection.close)
         for topic in plan.topics:
-            async with accessible(client, topic.wanted):
+            async with temporary_access(client, topic.wanted):
                 for group in [item for item in plan.groups if item.topic == topic.wanted.name]:
                     await _register_group(client, plan, group)
                 await _restore_topic(client, connections, plan, topic, progress)
@@ -68,12 +68,16 @@ async def _register_group(client: Client, plan: Plan, group: SavedGroup) -> None
 
 
 async def _restore_topic(
-    client: Client, connections: Sequence[Shared], plan: Plan, topic: TopicPlan, progress: Progress
+    client: Client,
+    connections: Sequence[LazyConnection],
+    plan: Plan,
+    topic: TopicPlan,
+    progress: Progress,
 ) -> None:
     """Send and verify the records and snapshots of one topic."""
     were_empty = not any(item.end for item in topic.partitions)
 
-    async def send_records(connection: Shared, item: PartitionPlan) -> None:
+    async def send_records(connection: LazyConnection, item: PartitionPlan) -> None:
         log, held = item.log, item.held
         assert held is not None
         if held.end < log.records:
@@ -84,7 +88,7 @@ async def _restore_topic(
                 held = item.held = await records.compare(client, log, topic.wanted, no_progress)
         item.end = held.end
 
-    async def send_snapshots(connection: Shared, item: PartitionPlan) -> None:
+    async def send_snapshots(connection: LazyConnection, item: PartitionPlan) -> None:
         await item.snapshots.send(client, connection, progress, first_time=were_empty)
 
     await _for_each_partition(connections, send_records, topic.partitions)
@@ -103,18 +107,18 @@ async def _restore_topic(
 
 
 async def _for_each_partition(
-    connections: Sequence[Shared],
-    work: Callable[[Shared, PartitionPlan], Awaitable[None]],
+    connections: Sequence[LazyConnection],
+    work: Callable[[LazyConnection, PartitionPlan], Awaitable[None]],
     partitions: Sequence[PartitionPlan],
 ) -> None:
     """Work on one partition for each connection, so that the client and the broker rarely wait."""
     remaining = iter(partitions)
 
-    async def process_remaining(connection: Shared) -> None:
+    async def process_remaining(connection: LazyConnection) -> None:
         for item in remaining:
             await work(connection, item)
 
-    await overlapped(process_remaining, connections[: len(partitions)])
+    await run_pipelined(process_remaining, connections[: len(partitions)])
 
 
 async def _verify_topic(client: Client, topic: TopicPlan) -> None:

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from cursus import layout
 from cursus.client import Client, Description, InvalidRequest
-from cursus.client.client import sendable
+from cursus.client.client import encode_command
 from cursus.console.terminal import counted
 from cursus.findings import FormatError
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
@@ -29,7 +29,7 @@ from cursus.restore import records
 from cursus.restore.records import BrokerProgress
 from cursus.restore.snapshots import Snapshots
 from cursus.restore.source import Progress, RestoreError, Salvage, SavedLog, no_progress
-from cursus.restore.topics import admitting, describe_if_exists, settings_of
+from cursus.restore.topics import describe_if_exists, settings_of, with_access_for
 from cursus.wire.frame import Command
 
 #: Maximum number of aggregates of a partition that are listed one by one.
@@ -295,7 +295,7 @@ class _Planner:
         start = f"{name}: the salvage lacks its settings"
         if existing is not None:
             # After an interruption, nothing would say which policy the topic must get back.
-            if admitting(existing, self._client.address.principal) != existing:
+            if with_access_for(existing, self._client.address.principal) != existing:
                 raise RestoreError(
                     f"{start}, and this client may not both read and write the topic; "
                     "pass the settings with --expect"
@@ -318,7 +318,7 @@ class _Planner:
             changes := _describe_changes(*map(settings_of, (topic.existing, wanted)))
         ):
             self.result.notes.append(f"{wanted.name} exists; the restore changes {changes}")
-        if admitting(wanted, principal) != wanted:
+        if with_access_for(wanted, principal) != wanted:
             self.result.notes.append(
                 f"{wanted.name}: its policy excludes this client, so {principal or 'everyone'} may "
                 "read and write the topic until its records are restored and compared"
@@ -366,7 +366,11 @@ class _Planner:
         end = ends[0].hwm if ends else 0
         records.check_length(log, end)
         held = None if end else BrokerProgress()
-        if end and existing and admitting(existing, self._client.address.principal) == existing:
+        if (
+            end
+            and existing
+            and with_access_for(existing, self._client.address.principal) == existing
+        ):
             held = await records.compare(self._client, log, existing, self._progress)
         return PartitionPlan(log, snapshots, end, held)
 
@@ -384,17 +388,19 @@ class _Planner:
             )
             return kept and item.wanted.policy.auth_policy != "open"
 
-        wanted = access_risks.policies(
+        wanted = access_risks.policies_by_topic(
             item.wanted for item in topics if not was_protected_by_hand(item)
         )
         other_sources = {
-            "the broker": access_risks.policies(item.existing for item in topics if item.existing),
+            "the broker": access_risks.policies_by_topic(
+                item.existing for item in topics if item.existing
+            ),
             access_risks.EXPECTATIONS: self._policies,
         }
         return (
             report.risks(wanted, other_sources)
             if report
-            else access_risks.risks(wanted, other_sources, self._logs)
+            else access_risks.find_risks(wanted, other_sources, self._logs)
         )
 
     # -- groups ----------------------------------------------------------------------------
@@ -495,7 +501,7 @@ def _describe_left_out(log: SavedLog, snapshots: Snapshots) -> Iterator[str]:
 
 def _is_sendable(group: SavedGroup) -> bool:
     try:
-        sendable(Command.REGISTER_GROUP, {"topic": group.topic, "group": group.group})
+        encode_command(Command.REGISTER_GROUP, {"topic": group.topic, "group": group.group})
     except InvalidRequest:
         return False
     return True

@@ -23,8 +23,8 @@ import numpy as np
 
 from cursus.client import Client, Consumer, CursusError, OutcomeUnknown, Record
 from cursus.client.batches import Numbering, encode_columns
-from cursus.client.client import Shared
-from cursus.client.errors import unsendable
+from cursus.client.client import LazyConnection
+from cursus.client.errors import encoding_error
 from cursus.client.network import responses
 from cursus.console.terminal import counted
 from cursus.formats.metadata.manifest import TopicDefinition
@@ -130,7 +130,11 @@ def _first_difference(page: Sequence[Record], saved: Iterator[Row], next_offset:
 
 
 async def send(
-    client: Client, connection: Shared, log: SavedLog, held: BrokerProgress, progress: Progress
+    client: Client,
+    connection: LazyConnection,
+    log: SavedLog,
+    held: BrokerProgress,
+    progress: Progress,
 ) -> Digests:
     """Send the records that the broker is missing, and advance ``held``.
 
@@ -163,7 +167,7 @@ def _batches_after(blocks: Iterator[Block], skipped: int, digests: Digests) -> I
 
 
 async def reads_back(
-    client: Client, connection: Shared, log: SavedLog, sent: Digests, progress: Progress
+    client: Client, connection: LazyConnection, log: SavedLog, sent: Digests, progress: Progress
 ) -> bool:
     """Does the broker serve exactly these records? If not, :func:`compare` finds the reason."""
     name, fetched, next_offset = f"reader-{client.unique_name()}", Digests(), 0
@@ -194,7 +198,7 @@ async def reads_back(
 
 
 async def _store_batch(
-    client: Client, connection: Shared, log: SavedLog, held: BrokerProgress, batch: Fields
+    client: Client, connection: LazyConnection, log: SavedLog, held: BrokerProgress, batch: Fields
 ) -> None:
     """Publish a batch, and check that it landed at the expected offset.
 
@@ -213,7 +217,7 @@ async def _store_batch(
 
 
 async def _publish(
-    client: Client, connection: Shared, log: SavedLog, held: BrokerProgress, batch: Fields
+    client: Client, connection: LazyConnection, log: SavedLog, held: BrokerProgress, batch: Fields
 ) -> int:
     """Publish a batch, with retries, and return the offset of its last record.
 
@@ -225,14 +229,14 @@ async def _publish(
     deadline, unknown_outcome = loop.time() + client.timeout, None
     while True:
         try:
-            link = await connection.link(deadline)
+            link = await connection.get_connection(deadline)
             response = await link.ask(
                 Command.PUBLISH, encode_columns(batch, head, numbering), deadline
             )
-            client.backoff.served()
-            return responses.last_offset(response)
+            client.backoff.record_success()
+            return responses.parse_last_offset(response)
         except WireError as error:
-            raise unsendable(error) from error
+            raise encoding_error(error) from error
         except CursusError as error:
             is_unknown = isinstance(error, OutcomeUnknown)
             unknown_outcome = error if is_unknown else unknown_outcome

@@ -13,8 +13,8 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping
 from typing import Any, Final
 
 from cursus.client import Client, InvalidRequest
-from cursus.client.events import snapshot_in
-from cursus.client.network.requests import Shared, overlapped, sendable
+from cursus.client.events import parse_snapshot
+from cursus.client.network.requests import LazyConnection, encode_command, run_pipelined
 from cursus.client.producer.producer import by_hash
 from cursus.restore.source import Content, Progress, RestoreError, SavedLog
 from cursus.wire.frame import Command
@@ -51,7 +51,7 @@ class Snapshots:
             self._omitted.add(number)
 
     async def send(
-        self, client: Client, connection: Shared, progress: Progress, *, first_time: bool
+        self, client: Client, connection: LazyConnection, progress: Progress, *, first_time: bool
     ) -> None:
         """Send the snapshots that follow the broker's current one of each key.
 
@@ -69,13 +69,13 @@ class Snapshots:
 
         async def read(item: Content) -> int:
             # Only hashes are kept, because a snapshot can be large.
-            current = snapshot_in(await request(Command.READ_SNAPSHOT, item))
+            current = parse_snapshot(await request(Command.READ_SNAPSHOT, item))
             return hash(current and (current.version, current.value))
 
         already_sent = {} if first_time else await self._find_served_snapshots(read)
         last = {}
         for batch in self._batches():
-            await overlapped(
+            await run_pipelined(
                 save, [item for n, item in batch if n > already_sent.get(item.key, -1)]
             )
             last.update({item.key: number for number, item in batch})
@@ -111,7 +111,9 @@ class Snapshots:
         numbers = {}
         for batch in self._batches():
             new = [item for _, item in batch if item.key not in served]
-            served.update(zip((item.key for item in new), await overlapped(read, new), strict=True))
+            served.update(
+                zip((item.key for item in new), await run_pipelined(read, new), strict=True)
+            )
             for number, item in batch:
                 if served[item.key] == hash((item.aggregate_version, item.value)):
                     numbers[item.key] = number
@@ -136,7 +138,9 @@ def _serving_partition(key: bytes, versions: _Versions, partitions: int) -> int:
 def _is_text(item: Content) -> bool:
     """Can the text protocol carry this snapshot unchanged?"""
     try:
-        sendable(Command.SAVE_SNAPSHOT, {"key": item.key.decode(), "message": item.value.decode()})
+        encode_command(
+            Command.SAVE_SNAPSHOT, {"key": item.key.decode(), "message": item.value.decode()}
+        )
     except (InvalidRequest, UnicodeDecodeError):
         return False
     return bool(item.value)

@@ -35,7 +35,7 @@ async def describe_if_exists(client: Client, topic: str) -> Description | None:
         return None
 
 
-def admitting(definition: TopicDefinition, principal: str) -> TopicDefinition:
+def with_access_for(definition: TopicDefinition, principal: str) -> TopicDefinition:
     """Return the definition with the smallest change that lets ``principal`` read and write.
 
     An access list never admits a client without a login, so such a client needs an open topic.
@@ -66,9 +66,9 @@ async def _apply_definition(client: Client, definition: TopicDefinition) -> None
 
 
 @asynccontextmanager
-async def accessible(client: Client, definition: TopicDefinition) -> AsyncIterator[None]:
+async def temporary_access(client: Client, definition: TopicDefinition) -> AsyncIterator[None]:
     """Give a topic this definition, but admit the client until the block ends."""
-    temporary = admitting(definition, client.address.principal)
+    temporary = with_access_for(definition, client.address.principal)
     try:
         try:
             await _apply_definition(client, temporary)

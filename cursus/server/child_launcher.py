@@ -1,9 +1,9 @@
 """Start a broker as a private child process, and parse its status messages.
 
 ``inspect-db recover`` and ``cursus.testing`` use this; ``child_broker`` is the child's side. The
-caller sends a start request on :attr:`PrivateChild.line`, a socket. It then reads from that socket,
-with or without an event loop, and passes the bytes to :meth:`PrivateChild.hear`. This module does
-not import the broker.
+caller sends a start request on :attr:`PrivateChild.control_socket`, a socket. It then reads from
+that socket, with or without an event loop, and passes the bytes to :meth:`PrivateChild.feed`. This
+module does not import the broker.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ class PrivateChild:
     ) -> None:
         self.ports: list[int] | None = None
         self.problem: str | None = None
-        self.last_words = ""
+        self.last_stderr_line = ""
         self._partial_line = b""
-        self.line, child_end = socket.socketpair()
+        self.control_socket, child_end = socket.socketpair()
         with child_end, ExitStack() as undo:
-            undo.enter_context(self.line)
+            undo.enter_context(self.control_socket)
             self.process = subprocess.Popen(
                 python_command("cursus.server.child_broker", function),
                 stdin=child_end.fileno(),
@@ -52,7 +52,7 @@ class PrivateChild:
             )
             undo.pop_all()
 
-    def hear(self, data: bytes) -> bool:
+    def feed(self, data: bytes) -> bool:
         """Parse bytes from the child. Return False at the end of input or after a problem."""
         *lines, self._partial_line = (self._partial_line + (data or b"\n")).split(b"\n")
         for line in filter(None, lines):
@@ -65,7 +65,7 @@ class PrivateChild:
                 case {"problem": problem}:
                     self.problem = self.problem or problem
                 case _:
-                    self.last_words = line.decode(errors="replace")
+                    self.last_stderr_line = line.decode(errors="replace")
         return bool(data) and self.problem is None
 
     def kill(self) -> None:
@@ -78,10 +78,10 @@ class PrivateChild:
     def close(self) -> None:
         """Kill the broker, and close the socket to it."""
         self.kill()
-        self.line.close()
+        self.control_socket.close()
 
 
-def encode_order(**request: object) -> bytes:
+def encode_start_request(**request: object) -> bytes:
     """Encode the start request, which makes the child start its broker."""
     return json.dumps(request | {"parent": os.getpid()}, default=os.fspath).encode() + b"\n"
 

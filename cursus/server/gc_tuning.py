@@ -1,7 +1,7 @@
 """Tune the garbage collector, thread switching and ``malloc`` for a broker process.
 
-The broker starts its event loop with :func:`run`, and calls :func:`opened` once its storage is
-open.
+The broker starts its event loop with :func:`run`, and calls :func:`freeze_startup_objects` once its
+storage is open.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def _tune_process() -> None:
         ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
 
 
-def opened() -> None:
+def freeze_startup_objects() -> None:
     """Exclude all objects that exist after startup from garbage collection.
 
     Most of them exist until the broker stops. From now on, collect as often as Python does: a

@@ -179,7 +179,7 @@ class Process:
                 log.warning("%s", "\n".join(page(plan)))
             runtime._reduce_plan()
             plan = self.readiness.plan = runtime.plan
-            gc_tuning.opened()
+            gc_tuning.freeze_startup_objects()
             await self._start_serving(loop, runtime)
             log.info("ready after %.1f s", time.monotonic() - started)
 

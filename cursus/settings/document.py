@@ -16,8 +16,8 @@ from typing import Any, Final
 
 import yaml
 
-from cursus.formats.json.syntax_errors import mistake
-from cursus.formats.user_text import decode_typed
+from cursus.formats.json.syntax_errors import normalize_error
+from cursus.formats.user_text import decode_user_text
 from cursus.settings.table import ConfigError
 from cursus.user_files import read_limited
 
@@ -80,7 +80,7 @@ def read(path: str) -> Node:
     Raises ``OSError`` and :class:`ConfigError`.
     """
     try:
-        text = decode_typed(read_limited(path, MAX_BYTES))
+        text = decode_user_text(read_limited(path, MAX_BYTES))
     except ValueError as error:
         raise ConfigError(str(error)) from None
     try:
@@ -139,7 +139,7 @@ def _parse_json(text: str) -> Node:
             text, object_pairs_hook=mapping, parse_int=Node, parse_float=Node, parse_constant=Node
         )
     except json.JSONDecodeError as error:
-        message, _, position = mistake(error)
+        message, _, position = normalize_error(error)
         advice = message[0].lower() + message[1:].removesuffix(" at")
         rest = text[position:]
         if rest.startswith(("//", "/*", "#")):

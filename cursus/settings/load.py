@@ -27,7 +27,7 @@ from cursus.settings.table import (
     ConfigError,
     corrected,
 )
-from cursus.settings.values import about, boolean, from_node, from_text
+from cursus.settings.values import error_context, from_node, from_text, parse_boolean
 
 REDACTED: Final = "[REDACTED]"
 REJECTED: Final = "a broker does not start with this configuration"
@@ -71,7 +71,7 @@ def load(
             warnings.append(f"{key}: the {source} overrides the {sources[key]}")
         values[key], sources[key] = value, source
     for key, value in values.items():
-        with about(sources[key]):
+        with error_context(sources[key]):
             values[key] = _correct_value(key, value, warnings)
     config = _reconcile(Config(**values))
     _validate(config)
@@ -97,7 +97,7 @@ def load_exactly(settings: Mapping[str, object]) -> Config:
             similar = get_close_matches(key, SETTINGS, 1)
             advice = f"did you mean {similar[0]}?" if similar else "see docs/broker-reference.md"
             raise ConfigError(f"{key} is not a setting; {advice}")
-        with about(key):
+        with error_context(key):
             value = from_node(SETTINGS[key], document.from_python(supplied))
         if value is None or corrected(key, value) != value:
             raise ConfigError(f"{key} cannot be {supplied!r}")
@@ -194,13 +194,13 @@ def _validate(config: Config) -> None:
 def _from_options(options: Mapping[str, str]) -> Iterator[_SourcedValue]:
     for key, text in options.items():
         source = f"option {SETTINGS[key].flag or key}"
-        with about(source):
+        with error_context(source):
             yield key, from_text(SETTINGS[key], text), source
 
 
 def _from_file(path: str, warnings: list[str]) -> Iterator[_SourcedValue]:
     try:
-        with about(path):
+        with error_context(path):
             members = document.read(os.path.expanduser(path)).members("settings by name")
     except FileNotFoundError:
         raise ConfigError(f"configured file {path} does not exist") from None
@@ -208,12 +208,12 @@ def _from_file(path: str, warnings: list[str]) -> Iterator[_SourcedValue]:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
     names: dict[str, str] = {}
     ignored = [] if members else ["the file has no settings"]
-    with about(path):
+    with error_context(path):
         for name, key, node in keys.find_settings(members, ignored):
             if key in names:
                 raise ConfigError(f"{key} is set twice, as {names[key]} and as {name}")
             names[key] = name
-            with about(name):
+            with error_context(name):
                 if key == keys.CLUSTER:
                     _refuse_cluster(node.text())
                 elif (value := from_node(SETTINGS[key], node)) is not None:
@@ -237,12 +237,12 @@ def _from_environment(
                 # Kubernetes sets BROKER_PORT=tcp://... for a service named broker.
                 warnings.append(f"{name} is ignored: {error}")
         elif name in _CLUSTER_VARIABLES:
-            with about(name):
+            with error_context(name):
                 _refuse_cluster(text)
 
 
 def _refuse_cluster(text: str) -> None:
-    if text and boolean(text):
+    if text and parse_boolean(text):
         raise ConfigError(
             "distribution_not_supported: this broker has no cluster mode; remove the setting"
         )

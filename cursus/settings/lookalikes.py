@@ -14,7 +14,7 @@ import re
 from typing import Final
 
 from cursus.settings.table import VARIABLES_WITHOUT_EFFECT, Config, ConfigError
-from cursus.settings.values import boolean
+from cursus.settings.values import parse_boolean
 
 _VAGUE: Final = re.compile(r"(LOG_)?(RETENTION|CLEANUP)_.*|ADVERTISED_.*")
 
@@ -71,6 +71,6 @@ def _is_harmless(intended: str, text: str, config: Config) -> bool:
     if {"USE_TLS": config.use_tls, "ENABLE_SASL": config.enable_sasl}.get(intended):
         return True
     try:
-        return not boolean(text)
+        return not parse_boolean(text)
     except ConfigError:
         return False

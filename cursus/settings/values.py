@@ -39,7 +39,7 @@ _HOURS: Final = {"h": 1, "d": 24, "w": 168}
 
 
 @contextmanager
-def about(subject: str) -> Iterator[None]:
+def error_context(subject: str) -> Iterator[None]:
     """Begin the message of an error with the file, key or variable that it is about."""
     try:
         yield
@@ -61,12 +61,12 @@ def from_text(setting: Setting, text: str) -> Any:
     if setting.key == "host":
         return _parse_host(text)
     if isinstance(setting.default, bool):
-        return boolean(text)
+        return parse_boolean(text)
     if isinstance(setting.default, int):
         return _parse_integer(text)
     if isinstance(setting.default, float):
         return float(_parse_number(text))
-    return name(text)
+    return check_name(text)
 
 
 def from_node(setting: Setting, node: Node) -> Any:
@@ -89,7 +89,7 @@ def from_node(setting: Setting, node: Node) -> Any:
     return value
 
 
-def boolean(text: str) -> bool:
+def parse_boolean(text: str) -> bool:
     """Parse true or false in any of their spellings."""
     value = _BOOLEANS.get(text.strip().lower())
     if value is None:
@@ -97,7 +97,7 @@ def boolean(text: str) -> bool:
     return value
 
 
-def name(text: str) -> str:
+def check_name(text: str) -> str:
     """Check a name or a path. An error does not repeat the text."""
     if re.search("[\0\ud800-\udc7f\udd00-\udfff]", text):
         raise ConfigError("the value contains a character that no name can have")
@@ -170,14 +170,14 @@ def _parse_user_text(text: str) -> User:
 
 
 def _parse_user_node(number: int, node: Node) -> User:
-    with about(f"entry {number}"):
+    with error_context(f"entry {number}"):
         fields = dict(node.members("principal, token and permissions"))
         refuse_misplaced(fields)
-        with about("principal"):
-            principal = name(fields.pop("principal", NULL).text())
-        with about("token"):
-            token = name(fields.pop("token", NULL).text())
-        with about("permissions"):
+        with error_context("principal"):
+            principal = check_name(fields.pop("principal", NULL).text())
+        with error_context("token"):
+            token = check_name(fields.pop("token", NULL).text())
+        with error_context("permissions"):
             permissions = [item.text() for item in fields.pop("permissions", NULL).items()]
         if any(other.null for other in fields.values()):
             # In {token: ab,cd}, YAML ends the token at the comma.
@@ -205,14 +205,14 @@ def _checked_user(principal: str, token: str, permissions: Sequence[str]) -> Use
 def _parse_static_group(node: Node) -> StaticGroup:
     fields = node.members("name, topics and topic_partitions")
     refuse_misplaced(fields)
-    with about("name"):
-        group = name(fields.get("name", NULL).raw_text())
-    with about("topics"):
-        topics = tuple(name(item.raw_text()) for item in fields.get("topics", NULL).items())
+    with error_context("name"):
+        group = check_name(fields.get("name", NULL).raw_text())
+    with error_context("topics"):
+        topics = tuple(check_name(item.raw_text()) for item in fields.get("topics", NULL).items())
     counts = {}
-    with about("topic_partitions"):
+    with error_context("topic_partitions"):
         for topic, item in fields.get("topic_partitions", NULL).members("counts").items():
-            with about(repr(topic)):
+            with error_context(repr(topic)):
                 if (count := _parse_integer(item.text() or "0")) > 0:
                     counts[topic] = count
     return StaticGroup(

@@ -13,14 +13,14 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Self
 
-from cursus.formats.enum_names import plain_text
+from cursus.formats.enum_names import enum_text
 from cursus.formats.record import Record
 from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.storage.blocking_lock import read_only, writing
 from cursus.storage.blocking_loop import CallersLoop
 from cursus.storage.disk.durable import FileSystem
-from cursus.storage.disk.executor import inline_door
+from cursus.storage.disk.executor import inline_executor
 from cursus.storage.disk.locks import TakeLock, lock_partition
 from cursus.storage.disk.open_logs import OpenLogs
 from cursus.storage.log.compaction import CompactionResult, compact_copies
@@ -60,9 +60,16 @@ class BlockingLog:
         """
         loop = CallersLoop()
         context = LogContext(
-            loop, inline_door, fs, os.fspath(log_dir), clock, lock, compact_copies, OpenLogs(loop)
+            loop,
+            inline_executor,
+            fs,
+            os.fspath(log_dir),
+            clock,
+            lock,
+            compact_copies,
+            OpenLogs(loop),
         )
-        log = cls(loop, PartitionLog(context, plain_text(topic), partition, settings, found))
+        log = cls(loop, PartitionLog(context, enum_text(topic), partition, settings, found))
         loop.run(log.inner.open())
         return log
 

@@ -9,7 +9,7 @@ Source: docs/design.md, principle 3; docs/spec/segments.md, sections 8, 11, 15 a
 
 from __future__ import annotations
 
-from cursus.catalogue import explained
+from cursus.catalogue import look_up_error
 
 
 class StoreError(RuntimeError):
@@ -28,7 +28,7 @@ class StoreError(RuntimeError):
         position: int | None = None,
         **detail: object,
     ) -> None:
-        entry = explained(code)
+        entry = look_up_error(code)
         super().__init__(message or entry.meaning)
         self.code = code
         self.message = message or entry.meaning

@@ -108,7 +108,7 @@ def check_separators(payload: CommandPayload) -> None:
         raise WireError("too_many_arguments", message)
 
 
-def sent_acks(payload: CommandPayload) -> str:
+def requested_acks(payload: CommandPayload) -> str:
     """Return the first ``acks`` before the message. Text in the value of a field does not count."""
     if payload.positionals:
         head, message, _ = " ".join(payload.positionals).partition(_MESSAGE)
@@ -125,9 +125,9 @@ def sent_acks(payload: CommandPayload) -> str:
     return ""
 
 
-def expects_no_answer(payload: CommandPayload) -> bool:
+def expects_no_response(payload: CommandPayload) -> bool:
     """Check whether ``acks`` is 0, which means that the broker sends no response."""
-    return sent_acks(payload) == "0"
+    return requested_acks(payload) == "0"
 
 
 def command_payload(
@@ -150,7 +150,7 @@ def command_payload(
     return payload
 
 
-def signed(value: str, bits: int = 64) -> int | None:
+def parse_signed(value: str, bits: int = 64) -> int | None:
     """Parse a decimal number with an optional sign.
 
     Returns ``None`` if it is invalid or too large.
@@ -164,7 +164,7 @@ def signed(value: str, bits: int = 64) -> int | None:
     return number if -(1 << bits - 1) <= number < 1 << bits - 1 else None
 
 
-def unsigned(value: str, bits: int = 64) -> int | None:
+def parse_unsigned(value: str, bits: int = 64) -> int | None:
     """Parse a decimal number without a sign. Returns ``None`` if it is invalid or too large."""
     if len(value) <= _ALWAYS_VALID_DIGITS and value.isdigit() and value.isascii():
         return int(value)
@@ -193,7 +193,7 @@ def parse_offsets(value: str) -> dict[int, int]:
         left, colon, right = pair.partition(":")
         if not colon or not left.startswith("P"):
             raise WireError("invalid_offset_pair", f"{pair!r} is not P<n>:<offset>", position)
-        partition, offset = signed(left[1:]), unsigned(right)
+        partition, offset = parse_signed(left[1:]), parse_unsigned(right)
         if partition is None or partition < 0:
             raise WireError("invalid_partition", f"partition {left[1:]!r}", position)
         if offset is None:

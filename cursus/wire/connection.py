@@ -37,7 +37,7 @@ from typing import Final, Generic, TypeAlias, TypeVar
 
 import msgspec
 
-from cursus.wire.arguments import MAX_SEPARATORS, check_separators, expects_no_answer
+from cursus.wire.arguments import MAX_SEPARATORS, check_separators, expects_no_response
 from cursus.wire.batch import decode_head
 from cursus.wire.command import CommandPayload, RequestDecoder, encode_command
 from cursus.wire.compression import Compression
@@ -53,7 +53,7 @@ from cursus.wire.frame import (
     Status,
     encode_frame,
 )
-from cursus.wire.frame_receiver import AHEAD_BYTES, FrameReceiver
+from cursus.wire.frame_receiver import SMALL_BUFFER_BYTES, FrameReceiver
 from cursus.wire.negotiation import (
     ALL_COMPRESSIONS,
     Offer,
@@ -198,7 +198,7 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
             return None
         if header.kind != Kind.NEGOTIATION_REQUEST:
             raise WireError("negotiation_required", f"the first frame is a {header.kind.name}", 6)
-        if header.encoded_length > AHEAD_BYTES:  # no valid offer needs a large buffer
+        if header.encoded_length > SMALL_BUFFER_BYTES:  # no valid offer needs a large buffer
             raise WireError("frame_too_large", f"an offer of {header.encoded_length} bytes", 20)
         payload = self.receiver.payload()
         if payload is None:
@@ -225,7 +225,10 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
         if not self._announced:
             if header.kind != Kind.REQUEST:
                 raise WireError("request_kind_required", f"a client sent a {header.kind.name}", 6)
-            if header.encoded_length > AHEAD_BYTES or header.decoded_length > AHEAD_BYTES:
+            if (
+                header.encoded_length > SMALL_BUFFER_BYTES
+                or header.decoded_length > SMALL_BUFFER_BYTES
+            ):
                 self._announced = True
                 return Announced(header)
         data = self.receiver.payload()
@@ -315,7 +318,7 @@ class ClientConnection(_Connection[Negotiated | Reply]):
         if self.state is not State.OPEN:
             raise RuntimeError(f"a connection cannot send requests when it is {self.state.name}")
         if isinstance(payload, CommandPayload):
-            expects_reply = command != Command.PUBLISH or not expects_no_answer(payload)
+            expects_reply = command != Command.PUBLISH or not expects_no_response(payload)
             payload = encode_command(payload)
         else:
             expects_reply = batch_is_answered(bytes(payload[:_MAX_BATCH_HEAD_BYTES]))

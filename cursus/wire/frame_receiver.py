@@ -18,7 +18,7 @@ from cursus.wire.errors import WireError
 from cursus.wire.frame import HEADER_BYTES, Header, decode_header, decode_payload
 
 #: Size of the small buffer. Most requests fit into it.
-AHEAD_BYTES: Final = 4096
+SMALL_BUFFER_BYTES: Final = 4096
 
 
 class FrameReceiver:
@@ -31,7 +31,7 @@ class FrameReceiver:
     """
 
     def __init__(self) -> None:
-        self._small_buffer = memoryview(bytearray(AHEAD_BYTES))
+        self._small_buffer = memoryview(bytearray(SMALL_BUFFER_BYTES))
         #: The unread bytes are ``_small_buffer[_start:_end]``.
         self._start = self._end = 0
         #: The buffer for a large payload, of which ``_filled`` bytes have arrived.
@@ -112,7 +112,7 @@ class FrameReceiver:
                 data = self._small_buffer[self._start : end]
                 self._start = end
                 return self._finish_frame(header, data)
-            if size <= AHEAD_BYTES:
+            if size <= SMALL_BUFFER_BYTES:
                 return None
             # A bytearray would be slower, because it would fill the buffer with zeros.
             self._payload = np.empty(size, np.uint8).data
@@ -138,7 +138,7 @@ class FrameReceiver:
         """Does :meth:`get_buffer` have free space for more bytes?"""
         if self._payload is not None:
             return self._filled < len(self._payload)
-        return self._end - self._start < AHEAD_BYTES
+        return self._end - self._start < SMALL_BUFFER_BYTES
 
     @property
     def in_frame(self) -> bool:

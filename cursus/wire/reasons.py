@@ -21,7 +21,7 @@ SEQUENCE_ERROR: Final = "idempotency error"
 FIRST_SEQUENCE: Final = "must have seqNum 1"
 
 
-def wants_new_epoch(message: str) -> bool:
+def needs_new_epoch(message: str) -> bool:
     """Check whether the message of a refused PUBLISH tells the producer to start a new epoch.
 
     That is so if the broker has no state for the producer, or another epoch or sequence number.
@@ -43,17 +43,17 @@ TIMEOUT_FIELD: Final = "exceeded_timeout_ms"
 _INVALID: Final = re.compile(rf"{TRANSACTION_LIMIT}|the [\w ]+ ({NOT_UTF8}|{TOO_LONG} \d+ bytes)")
 
 
-def not_open(transactional_id: str, state: str) -> str:
+def not_open_reason(transactional_id: str, state: str) -> str:
     """Return the reason for a request that needs an open transaction."""
     return f"transaction {transactional_id} is {state}"
 
 
 def is_aborted(reason: str) -> bool:
-    """Is this the result of :func:`not_open` for an aborted transaction?"""
+    """Is this the result of :func:`not_open_reason` for an aborted transaction?"""
     return reason.endswith(" is aborted")
 
 
-def timed_out(timeout_ms: int | str) -> str:
+def timeout_reason(timeout_ms: int | str) -> str:
     """Say why the broker aborted a transaction. The text continues a sentence after "because"."""
     return f"it was open for longer than its time-out of {timeout_ms} ms (transaction_timeout_ms)"
 

@@ -27,7 +27,9 @@ _SEQUENCE_EPOCH: Final = struct.Struct(">Qq")
 _SIMPLE_BITS: Final = PRODUCER | KEY
 
 
-def plain_records(data: bytes, head: BatchHead, count: int, position: int) -> list[Record] | None:
+def decode_simple_records(
+    data: bytes, head: BatchHead, count: int, position: int
+) -> list[Record] | None:
     """Decode the ``count`` records between ``position`` and the end of ``data``.
 
     Returns ``None`` if a record is invalid, has other optional fields, or has an offset above 0.
@@ -66,7 +68,7 @@ def plain_records(data: bytes, head: BatchHead, count: int, position: int) -> li
     return records if position == len(data) else None
 
 
-def plain_batch(
+def encode_simple_batch(
     head: BatchHead, values: Sequence[bytes], keys: Sequence[bytes], producer: bytes, epoch: int
 ) -> bytes:
     """Encode the records of a producer, which are numbered from the first sequence of ``head``.

@@ -23,7 +23,7 @@ from cursus.evidence import detect, ownership
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.identity import is_inside
 from cursus.evidence.ownership import Ownership
-from cursus.formats.metadata.access_risks import Risk, risks
+from cursus.formats.metadata.access_risks import Risk, find_risks
 from cursus.formats.recovery.expectations import Expectations
 from cursus.layout import FileKind
 from cursus.replay import startup
@@ -32,9 +32,9 @@ from cursus.replay.plan import Plan
 from inspect_db import sources
 from inspect_db.bootstrap.definitions import expectations_of
 from inspect_db.bootstrap.steps import Step, Target, owner_step, route, steps
-from inspect_db.check.renames import undone
+from inspect_db.check.renames import with_renames_reverted
 from inspect_db.failure import Failure
-from inspect_db.salvage import Directory, opened_copies, policies
+from inspect_db.salvage import DirectorySalvage, open_backups, policies
 
 _UNRESOLVED: Final = re.compile(r"[$*?\[\]{}`]|^~")
 
@@ -104,7 +104,7 @@ def plan(
         raise Failure("the path of the directory is empty; is a variable not set?")
     if _UNRESOLVED.search(log_dir) and not os.path.isdir(log_dir):
         raise Failure(f"{log_dir} has a variable or a wildcard in it; pass the directory itself")
-    if archive := sources.archive_on(log_dir):
+    if archive := sources.find_enclosing_archive(log_dir):
         raise Failure(
             f"{archive} is an archive. A plan deletes data, so it needs the broker's own log "
             "directory: run this command on the broker's machine"
@@ -121,13 +121,13 @@ def plan(
     with evidence, stage("checking"):
         checked = startup.plan(evidence)
         with (
-            undone(evidence, checked) as (view, reverted_plan, _),
-            opened_copies(fill_from, view, reverted_plan) as copies,
+            with_renames_reverted(evidence, checked) as (view, reverted_plan, _),
+            open_backups(fill_from, view, reverted_plan) as copies,
         ):
             return _build_plan(
                 evidence,
                 checked,
-                Directory(view, reverted_plan, copies, settings=settings),
+                DirectorySalvage(view, reverted_plan, copies, settings=settings),
                 settings,
                 name=log_dir,
                 expect=expect,
@@ -139,7 +139,7 @@ def plan(
 def obstacles(
     evidence: Evidence,
     checked: Plan,
-    salvage: Directory,
+    salvage: DirectorySalvage,
     settings: Mapping[str, Any] | None,
     *,
     delete_later_release: bool = False,
@@ -163,7 +163,7 @@ def obstacles(
 def _build_plan(
     evidence: Evidence,
     checked: Plan,
-    salvage: Directory,
+    salvage: DirectorySalvage,
     settings: Mapping[str, Any] | None,
     *,
     name: str,
@@ -185,7 +185,9 @@ def _build_plan(
     )
     new_policies = expectations.policies
     policies_by_source = policies.by_source(salvage.evidence, reverted_plan, salvage.named)
-    access = risks(new_policies, policies_by_source, new_policies.keys() - known_settings.keys())
+    access = find_risks(
+        new_policies, policies_by_source, new_policies.keys() - known_settings.keys()
+    )
     doubts += _describe_access_risks(access)
     doubts += salvage.about_borrowed()
     groups = salvage.positions.groups

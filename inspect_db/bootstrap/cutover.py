@@ -43,7 +43,7 @@ _GROWTH: Final = 1.35
 
 
 @dataclass(frozen=True, slots=True)
-class Beside:
+class RecoveryPaths:
     """The paths that a recovery writes next to ``new_dir``.
 
     ``new_dir`` is absolute and has no trailing slash.
@@ -52,7 +52,7 @@ class Beside:
     new_dir: str
 
     @classmethod
-    def unused(cls, wanted: str) -> Beside:
+    def unused(cls, wanted: str) -> RecoveryPaths:
         """``wanted``, or else ``wanted-2`` and so on, so that nothing has to be overwritten.
 
         An unfinished recovery does not use up a name, because the next one removes it.
@@ -174,7 +174,7 @@ class Offsets:
 
 def list_steps(
     log_dir: str,
-    paths: Beside,
+    paths: RecoveryPaths,
     settings: Mapping[str, Any],
     offsets: Offsets,
     *,

@@ -40,7 +40,7 @@ class Gap:
 
 
 @dataclass(frozen=True, slots=True)
-class Examined:
+class PartitionGaps:
     """The aggregates of one partition.
 
     ``versions`` has the highest readable version of each key, or 0 if all are missing.
@@ -62,7 +62,7 @@ class _Run:
     position: int
 
 
-def examined(evidence: Evidence, plan: Plan) -> Iterator[Examined]:
+def find_gaps(evidence: Evidence, plan: Plan) -> Iterator[PartitionGaps]:
     """Yield the gaps of each event-sourcing partition that has an error or a warning."""
     for partition in plan.partitions.values():
         parts = (partition.log, partition.hwm, partition.aggregates)
@@ -74,7 +74,7 @@ def examined(evidence: Evidence, plan: Plan) -> Iterator[Examined]:
             yield _examine(evidence, partition, indexed=indexed)
 
 
-def _examine(evidence: Evidence, partition: Partition, *, indexed: bool) -> Examined:
+def _examine(evidence: Evidence, partition: Partition, *, indexed: bool) -> PartitionGaps:
     """Find the gaps of one partition. ``indexed`` means that its stream index can be trusted."""
     log, runs = partition.log, _read_version_runs(evidence, partition)
     proven = _read_proven_versions(evidence, partition, list(runs)) if indexed else {}
@@ -90,7 +90,7 @@ def _examine(evidence: Evidence, partition: Partition, *, indexed: bool) -> Exam
             gaps.append(Gap(key, highest + 1, proven[key]))
         versions[key] = highest
     gaps.sort(key=lambda gap: (gap.path is None, gap.path or "", gap.position or 0))
-    return Examined(log.topic, log.partition, versions, tuple(gaps))
+    return PartitionGaps(log.topic, log.partition, versions, tuple(gaps))
 
 
 def _read_version_runs(evidence: Evidence, partition: Partition) -> dict[bytes, list[_Run]]:

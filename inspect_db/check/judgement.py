@@ -29,7 +29,7 @@ from inspect_db import sources
 from inspect_db.check.assessment import Assessment, Impact, Incident, Offer, Step
 from inspect_db.check.scrub_result import Scrub
 from inspect_db.compat import advice
-from inspect_db.db.database import reading
+from inspect_db.db.database import read_connection
 from inspect_db.db.record_reader import Rows
 from inspect_db.failure import Failure
 from inspect_db.schema.coverage import coverage_of
@@ -110,21 +110,21 @@ def judge(
     ``config`` and ``as_of`` do not apply to a database. Raises :class:`Failure`, also for a topic
     directory unless ``topic`` is set.
     """
-    with sources.opened(path) as source:
+    with sources.open_source(path) as source:
         if source.kind == "database":
-            with reading(source.name) as rows:
+            with read_connection(source.name) as rows:
                 stored = stored_judgement(rows)
                 if stored.holds_nothing:
                     _require_stored_log_directory(rows, stored.log_dir)
-                if stored.assessment and advice.has_old_way_out(rows):
-                    logging.getLogger("inspect_db.judging").warning(advice.OLD_WAY_OUT)
+                if stored.assessment and advice.has_outdated_steps(rows):
+                    logging.getLogger("inspect_db.judging").warning(advice.OUTDATED_STEPS_NOTE)
                 return stored
         if source.reports is not None:
             from inspect_db.sources.report_replay import replay
 
             return Judgement.of_reports(source.name, replay(source.reports).findings, as_of)
         location = source.files() if topic else source.log_directory()
-        with examined(location, config, as_of) as (_, plan):
+        with open_and_check(location, config, as_of) as (_, plan):
             return Judgement.of(plan)
 
 
@@ -132,7 +132,7 @@ def judge(
 
 
 @contextmanager
-def examined(
+def open_and_check(
     log_dir: str | Location, config: StartupConfig | None = None, as_of: int = 0
 ) -> Iterator[tuple[LogDirectory, Plan]]:
     """Open a log directory and compute its startup plan. Raises :class:`Failure`.
@@ -142,8 +142,8 @@ def examined(
     try:
         with ExitStack() as stack:
             if isinstance(log_dir, str):
-                log_dir = stack.enter_context(sources.opened(log_dir)).log_directory()
-            yield stack.enter_context(confirm.judged(log_dir, config, as_of))
+                log_dir = stack.enter_context(sources.open_source(log_dir)).log_directory()
+            yield stack.enter_context(confirm.open_and_check(log_dir, config, as_of))
     except LogDirectoryError as error:
         raise Failure.of(error) from None
 
@@ -159,7 +159,7 @@ def stored_judgement(rows: Rows) -> Judgement:
     findings = tuple(_stored_findings(rows))
     if any(map(release.later_format, findings)):
         # Earlier releases stored the advice to empty the directory.
-        findings = tuple(map(release.as_later, findings))
+        findings = tuple(map(release.with_later_advice, findings))
     steps = rows.execute("select step, name, outcome from recovery_steps order by step")
     actions: Iterable[Any] = ()
     holds_something = True
@@ -294,7 +294,7 @@ def _stored_findings(rows: Rows, condition: str = "true") -> Iterator[Finding]:
             effect=effect,
             step=step,
             message=from_name(message),
-            action=advice.current(code, action, schema),
+            action=advice.current_advice(code, action, schema),
             position=position,
             length=length,
             lost=Lost(*map(from_number_or_none, lost)) if has_loss else None,

@@ -27,7 +27,7 @@ from cursus.evidence.misplaced import first_record, topic_in
 from cursus.evidence.scan.vectorized import scan_segment
 from cursus.findings import Finding, FormatError
 from cursus.formats.metadata import checkpoints
-from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.layout import FileKind
 from cursus.replay import startup
 from cursus.replay.interfaces import (
@@ -42,7 +42,7 @@ from cursus.replay.interfaces import (
 from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
-from cursus.replay.suspects import in_doubt, involved, names
+from cursus.replay.suspects import collect_suspects, find_involved_parts, names
 
 #: The command that unpacks a file in place, by its ending.
 UNPACK: Final = {"gz": "gzip -df", "bz2": "bzip2 -df", "xz": "xz -df", "zst": "zstd -qdf --rm"}
@@ -69,7 +69,7 @@ class Rename:
 
 
 @contextmanager
-def undone(
+def with_renames_reverted(
     evidence: Evidence, plan: Plan, config: StartupConfig | None = None
 ) -> Iterator[tuple[Evidence, Plan, tuple[Rename, ...]]]:
     """Yield a view of the directory with the renames reverted, its startup plan, and the renames.
@@ -102,13 +102,13 @@ def undone(
 
 
 @contextmanager
-def rotated(evidence: Evidence, plan: Plan) -> Iterator[list[tuple[str, Evidence, Plan]]]:
+def with_rotated_logs(evidence: Evidence, plan: Plan) -> Iterator[list[tuple[str, Evidence, Plan]]]:
     """For each suffix such as ``.1``, yield a view in which those files replace their logs.
 
     logrotate's ``copytruncate`` leaves the beginning of a log in such a file, and the broker
     continues in the original. So neither is the whole log, and no rename helps.
     """
-    faulty_topics = names(involved(select_faults(plan.findings), plan))
+    faulty_topics = names(find_involved_parts(select_faults(plan.findings), plan))
     endings: dict[str, list[Rename]] = {}
     for entry in evidence.entries if faulty_topics and not evidence.in_use else ():
         folder, _, name = entry.path.rpartition("/")
@@ -141,7 +141,7 @@ def view_without(evidence: Evidence, gone: Collection[str], renames: Sequence[Re
     )
 
 
-def alone(evidence: Evidence, rename: Rename) -> Evidence:
+def view_of_one_folder(evidence: Evidence, rename: Rename) -> Evidence:
     """Return a view that has only one directory, under its original name."""
     entries = [entry for entry in (evidence.get(rename.found),) if entry is not None]
     for entry in entries:  # the list grows with each level
@@ -155,7 +155,9 @@ def _is_confirmed(rename: Rename, after: Plan) -> bool:
     # If the name is valid, a damaged offset is as likely as a rename. So nothing may stay wrong.
     valid = layout.classify(tuple(rename.found.split("/")), directory=False)
     for item in select_faults(after.findings):
-        if valid.kind is FileKind.SEGMENT_LOG and valid.topic in names(involved([item], after)):
+        if valid.kind is FileKind.SEGMENT_LOG and valid.topic in names(
+            find_involved_parts([item], after)
+        ):
             return False
         if item.code == "segment_offsets_overlap" and "/" in rename.original:
             if os.path.dirname(item.path) == os.path.dirname(rename.original):
@@ -176,9 +178,11 @@ def _is_confirmed(rename: Rename, after: Plan) -> bool:
 
 def _find_candidates(evidence: Evidence, plan: Plan, faults: Sequence[Finding]) -> Iterator[Rename]:
     """Yield the renames that could explain the ``faults``."""
-    faulty_names = names(involved(faults, plan))
+    faulty_names = names(find_involved_parts(faults, plan))
     headless = names(
-        in_doubt((item for item in faults if item.code in codes_with(Trait.HEAD_MISSING)), plan)
+        collect_suspects(
+            (item for item in faults if item.code in codes_with(Trait.HEAD_MISSING)), plan
+        )
     )
     misnamed = {item.path for item in faults if item.code == "segment_first_offset_mismatch"}
     # A compacted segment begins late. That is only wrong if the segments after it are gone.
@@ -200,7 +204,7 @@ def _find_renamed_topics(
 ) -> Iterator[Rename]:
     """Yield a rename for each directory that holds the logs of another topic."""
     foreign = names(
-        in_doubt((item for item in faults if item.code == "record_identity_mismatch"), plan)
+        collect_suspects((item for item in faults if item.code == "record_identity_mismatch"), plan)
     )
     declared = plan.manifest.by_name
     missing_topics = {name for name in declared if evidence.get(name) is None}
@@ -431,7 +435,7 @@ class _RevertedView:
         self,
         segment: SegmentRef,
         visit: Visit | None = None,
-        index: Prefix | None = None,
+        index: IndexPrefix | None = None,
         *,
         resume_from: SegmentScan | None = None,
     ) -> SegmentScan:

@@ -18,7 +18,7 @@ import click
 from cursus.cli.help_layout import Command
 from cursus.cli.target import Target, target_options, with_hint
 from inspect_db.cli.options import PATH
-from inspect_db.cli.output import say, write_json, write_rows
+from inspect_db.cli.output import print_message, write_json, write_rows
 from inspect_db.failure import Failure
 from inspect_db.recovery.checks import (
     Checks,
@@ -43,7 +43,7 @@ async def wait_for_restart(client: Client, seconds: float) -> str | None:
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
     connection = await client.connect(deadline)
-    say(f"restart the broker within {seconds:g} s, for example: systemctl restart cursus")
+    print_message(f"restart the broker within {seconds:g} s, for example: systemctl restart cursus")
     done, _ = await asyncio.wait([connection.closed], timeout=seconds)
     if not done:
         connection.abort()

@@ -14,7 +14,7 @@ from inspect_db.cli.options import (
     output_option,
     records_option,
 )
-from inspect_db.cli.output import say
+from inspect_db.cli.output import print_message
 
 if TYPE_CHECKING:
     from cursus.replay.startup_config import StartupConfig
@@ -77,31 +77,33 @@ def command(
       inspect-db build /var/lib/cursus -o broker.db
     """
     from inspect_db.check.judgement import stored_headline, stored_release
-    from inspect_db.db.database import reading
+    from inspect_db.db.database import read_connection
     from inspect_db.load import BuildOptions, build
     from inspect_db.schema.coverage import coverage_of
 
     options = BuildOptions(as_of, records, payload_bytes, hashes, config, jobs, update, force)
     result = build(log_dir, output, options)
-    with reading(output) as rows:
-        say(": ".join(stored_headline(rows, result.verdict)))
+    with read_connection(output) as rows:
+        print_message(": ".join(stored_headline(rows, result.verdict)))
         if result.verdict in {"refuses", "undetermined"}:
             if notice := stored_release(rows).notice:
-                say(notice)
+                print_message(notice)
             if coverage := coverage_of(rows):
-                say(f"note: {coverage.note}")
+                print_message(f"note: {coverage.note}")
         breakdown = _describe_records(rows, result.records)
     if result.full:
-        say(f"{output}: rebuilt from scratch, because {result.full}")
+        print_message(f"{output}: rebuilt from scratch, because {result.full}")
     records_read = counted(result.records, "record")
     bytes_read = f", {result.scanned:,} bytes of logs read" if update else ""
-    say(f"{output}: {result.verdict}, {records_read}, {counted(result.bytes, 'byte')}{bytes_read}")
+    print_message(
+        f"{output}: {result.verdict}, {records_read}, {counted(result.bytes, 'byte')}{bytes_read}"
+    )
     if breakdown:
-        say(breakdown)
+        print_message(breakdown)
     if result.changed:
         files = counted(len(result.changed), "file")
         examples = ", ".join(result.changed[:3])
-        say(
+        print_message(
             f"warning: {files} changed while being read ({examples}…), "
             "so the database mixes two moments in time; see the findings file_changed_while_reading"
         )

@@ -6,7 +6,7 @@ import click
 
 from cursus.console.progress import stage
 from inspect_db.cli.options import PATH, as_of_option
-from inspect_db.cli.output import show, write_json
+from inspect_db.cli.output import print_lines, write_json
 
 
 @click.command("diff")
@@ -39,5 +39,5 @@ def command(a: str, b: str, as_json: bool, everything: bool, as_of: int) -> int:
     if as_json:
         write_json(comparison.as_json())
     else:
-        show(comparison.page(everything=everything))
+        print_lines(comparison.page(everything=everything))
     return EXIT_CODES[comparison.result]

@@ -25,9 +25,9 @@ def command(database: str, tables: bool) -> None:
       inspect-db digest broker.db
     """
     from inspect_db.db import digest
-    from inspect_db.db.database import reading
+    from inspect_db.db.database import read_connection
 
-    with reading(database) as connection:
+    with read_connection(database) as connection:
         with stage("reading"):
             result = list(digest.table_digests(connection)) if tables else digest.digest(connection)
         if isinstance(result, str):

@@ -10,7 +10,7 @@ import click
 from cursus.console.display import safe_text, strict_json
 from cursus.layout import DECODED_KINDS, FileKind
 from inspect_db.cli.options import PATH
-from inspect_db.cli.output import say, show
+from inspect_db.cli.output import print_lines, print_message
 
 if TYPE_CHECKING:
     from cursus.findings import Finding
@@ -60,15 +60,18 @@ def command(file: str, start: int, kind: str | None, jsonl: bool, strict: bool) 
         if isinstance(item, Finding) and jsonl:
             click.echo(strict_json({"type": "finding"} | verdict.finding_json(item)))
         elif isinstance(item, Finding):
-            text = f"{item.severity}: {item.code}: {verdict_text.place(item, length=False)}: "
+            text = (
+                f"{item.severity}: {item.code}: "
+                f"{verdict_text.format_location(item, length=False)}: "
+            )
             click.echo(text + safe_text(item.message, verdict_text.MESSAGE), err=True)
         elif jsonl:
             click.echo(strict_json(item.json()))
         else:
-            show([item.line()])
+            print_lines([item.line()])
 
     file_kind = FileKind(kind) if kind else None
-    with sources.opened_file(file) as opened_file:
+    with sources.open_single_file(file) as opened_file:
         try:
             problems = dump.dump(
                 Path(opened_file.path), emit, kind=file_kind, start=start, strict=strict
@@ -76,5 +79,5 @@ def command(file: str, start: int, kind: str | None, jsonl: bool, strict: bool) 
         except dump.DumpError as error:
             raise dump.DumpError(str(error).replace(opened_file.path, opened_file.name)) from None
         if not Path(opened_file.path).stat().st_size:
-            say(f"{file} is empty")
+            print_message(f"{file} is empty")
     return 1 if strict and problems else 0

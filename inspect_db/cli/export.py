@@ -10,7 +10,7 @@ from click.core import ParameterSource
 from cursus.console.progress import stage
 from cursus.console.terminal import counted
 from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
-from inspect_db.cli.output import say
+from inspect_db.cli.output import print_message
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ def command(
         raise click.UsageError("--broker needs a name")
     fleet.require("pyarrow")
     build_flags = list_set_flags("records", "payload_bytes", "config", "as_of")
-    with sources.opened(source) as opened_source, stage("exporting"):
+    with sources.open_source(source) as opened_source, stage("exporting"):
         if build_flags and opened_source.kind == "database":
             raise click.UsageError(
                 f"a database is exported as it was built, without {build_flags[0]}"
@@ -102,9 +102,9 @@ def command(
     state: str = result.judged.verdict
     if state == "starts_clean" and result.judged.holds_nothing:
         state = "empty (no manifest and no topics)"
-    say(f"{folder}: {result.broker}, {state}, {rows}")
+    print_message(f"{folder}: {result.broker}, {state}, {rows}")
     if result.lacks:
         tables = counted(len(result.lacks), "table")
-        say(f"note: data is missing from {tables}; see the table exports")
+        print_message(f"note: data is missing from {tables}; see the table exports")
     if result.unread:
         raise Failure(f"the export is incomplete: {result.unread}")

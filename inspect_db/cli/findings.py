@@ -15,7 +15,14 @@ import click
 from cursus.console.display import safe_text
 from cursus.console.terminal import counted
 from inspect_db.cli.options import as_of_option, config_option, evidence_argument, run_startup_check
-from inspect_db.cli.output import Format, format_options, say, show, terminal_width, write_rows
+from inspect_db.cli.output import (
+    Format,
+    format_options,
+    print_lines,
+    print_message,
+    terminal_width,
+    write_rows,
+)
 
 if TYPE_CHECKING:
     from cursus.findings import Finding
@@ -49,10 +56,10 @@ def command(log_dir: tuple[str, ...], form: Format, config: StartupConfig, as_of
         write_rows(verdict.FINDING_COLUMNS, rows, form)
         return
     if terminal_width(sys.stdout) is None:
-        show(line for item in findings for line in _format_finding(item))
+        print_lines(line for item in findings for line in _format_finding(item))
     else:
-        show(_format_summary(findings))
-    say(counted(len(findings), "finding"))
+        print_lines(_format_summary(findings))
+    print_message(counted(len(findings), "finding"))
 
 
 def _format_summary(findings: Sequence[Finding]) -> Iterator[str]:
@@ -80,5 +87,5 @@ def _format_finding(item: Finding) -> Iterator[str]:
 
     step = f"step {item.step}" if item.step else "-"
     yield f"{item.severity:<8}{step:<8}{item.effect:<13}{item.code}"
-    yield " " * 8 + verdict_text.place(item, length=False)
+    yield " " * 8 + verdict_text.format_location(item, length=False)
     yield " " * 8 + safe_text(item.message, verdict_text.MESSAGE)

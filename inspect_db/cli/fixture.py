@@ -18,7 +18,7 @@ from cursus.console.display import safe_text
 from cursus.console.progress import stage
 from cursus.console.terminal import counted
 from inspect_db.cli.options import PATH, as_of_option, config_option
-from inspect_db.cli.output import say, write_json
+from inspect_db.cli.output import print_message, write_json
 
 if TYPE_CHECKING:
     from cursus.replay.startup_config import StartupConfig
@@ -98,7 +98,7 @@ def new(
     if source is not ParameterSource.DEFAULT and not reduce:
         raise click.UsageError("--time-limit needs --reduce.")
     capture.require_new(name, Path(into), log_dir)
-    with judgement.examined(log_dir, config, as_of) as (evidence, plan), stage("drafting"):
+    with judgement.open_and_check(log_dir, config, as_of) as (evidence, plan), stage("drafting"):
         folder = capture.draft(
             name,
             Path(into),
@@ -107,10 +107,12 @@ def new(
             config=config,
             reduce_for=time_limit if reduce else None,
             redact=redact,
-            tell=say,
+            tell=print_message,
         )
     click.echo(safe_text(str(folder)))
-    say('drafted; now confirm every line of case.json, and write its "title", "kind" and "why"')
+    print_message(
+        'drafted; now confirm every line of case.json, and write its "title", "kind" and "why"'
+    )
 
 
 @command.command("check")

@@ -22,7 +22,7 @@ from cursus.console.display import safe_text
 from cursus.console.terminal import counted
 from inspect_db.cli.export import folder_option, force_option, list_set_flags, payload_option
 from inspect_db.cli.options import PATH, as_of_option, config_option, records_option
-from inspect_db.cli.output import Format, format_options, say, write_json, write_rows
+from inspect_db.cli.output import Format, format_options, print_message, write_json, write_rows
 from inspect_db.fleet import require
 
 if TYPE_CHECKING:
@@ -131,15 +131,15 @@ def query(folder: str, sql: str, form: Format) -> None:
       inspect-db fleet query exports --sql "select broker, verdict from build"
     """
     require("duckdb")
-    from inspect_db.fleet.query import answered
+    from inspect_db.fleet.query import run_query
 
-    with _default_signal_handlers(), answered(folder, sql) as result:
+    with _default_signal_handlers(), run_query(folder, sql) as result:
         count = write_rows(result.columns, result.rows, form)
     sys.stdout.flush()
     for note in result.notes:
-        say(f"note: {note}")
+        print_message(f"note: {note}")
     if form == "table":
-        say(counted(count, "row"))
+        print_message(counted(count, "row"))
 
 
 @contextmanager
@@ -184,7 +184,9 @@ def _run_tasks(
     options = BuildOptions(**build_options, jobs=1)
     tasks = [board.Task(path, options, folder, force, build_flags) for path in user_paths]
     if scheduler is None:
-        results = processes.locally(tasks, jobs or min(count_cores(), 8), timeout, say)
+        results = processes.run_locally(
+            tasks, jobs or min(count_cores(), 8), timeout, print_message
+        )
     else:
         require("distributed")
         from inspect_db.fleet.cluster import on_cluster
@@ -202,7 +204,7 @@ def _run_tasks(
             click.echo(f"{status}  {safe_text(user_paths[line.source])}{reason}")
         counts = Counter(line.status for line in lines)
         totals = ", ".join(f"{count:,} {status}" for status, count in counts.items())
-        say(f"{counted(len(lines), 'source')}: {totals}")
+        print_message(f"{counted(len(lines), 'source')}: {totals}")
     return board.STATUSES[lines[0].status]
 
 

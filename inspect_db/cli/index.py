@@ -21,7 +21,7 @@ from cursus.layout import FileKind
 from cursus.replay.index_check import load_index
 from inspect_db.check import judgement
 from inspect_db.cli.options import PATH
-from inspect_db.cli.output import show, write_json
+from inspect_db.cli.output import print_lines, write_json
 from inspect_db.incident import verdict
 
 
@@ -68,19 +68,19 @@ def check(log_dir: str, as_json: bool) -> None:
         return
     for path, entries, valid, findings in reports:
         if findings:
-            show([f"{valid:,} of {entries:,} entries valid", f"  {safe_text(path)}"])
+            print_lines([f"{valid:,} of {entries:,} entries valid", f"  {safe_text(path)}"])
         for item in findings:
             where = "" if item.position is None else f"byte {item.position}: "
-            show([f"    {where}{item.code}: {safe_text(item.message)}"])
+            print_lines([f"    {where}{item.code}: {safe_text(item.message)}"])
     entries = sum(report.entries for report in reports)
     valid = sum(report.valid for report in reports)
-    show([f"{len(reports):,} indexes, {valid:,} of {entries:,} entries valid"])
+    print_lines([f"{len(reports):,} indexes, {valid:,} of {entries:,} entries valid"])
 
 
 def _check_indexes(log_dir: str) -> Iterator[_IndexReport]:
     """Check each offset index in a log directory."""
     now = timestamps.from_unix_ns(time.time_ns())
-    with judgement.examined(log_dir, as_of=now) as (evidence, plan):
+    with judgement.open_and_check(log_dir, as_of=now) as (evidence, plan):
         by_path = defaultdict(list)
         for item in plan.findings:
             by_path[item.path].append(item)

@@ -6,7 +6,7 @@ import click
 
 from cursus.console.terminal import counted
 from inspect_db.cli.options import evidence_argument
-from inspect_db.cli.output import Format, format_options, say, write_rows
+from inspect_db.cli.output import Format, format_options, print_message, write_rows
 
 
 @click.command("inventory")
@@ -28,4 +28,4 @@ def command(log_dir: tuple[str, ...], form: Format) -> None:
     rows = inventory(log_dir)
     count = write_rows(columns, ([row[name] for name in columns] for row in rows), form)
     if form == "table":
-        say(counted(count, "entry", "entries"))
+        print_message(counted(count, "entry", "entries"))

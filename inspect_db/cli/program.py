@@ -24,7 +24,7 @@ from cursus.evidence.gc_tuning import collect_rarely
 from cursus.system import require_unix
 from inspect_db.cli import completion
 from inspect_db.cli.options import FILL_FROM_HINT
-from inspect_db.cli.output import say
+from inspect_db.cli.output import print_message
 from inspect_db.failure import Failure
 
 #: The summary of each command in the help, by heading. The most common tasks come first.
@@ -129,9 +129,9 @@ def run(arguments: Sequence[str]) -> int:
     except click.UsageError as error:
         _fail(error.format_message())
         if "extra argument" in error.message and "--fill-from" in " ".join(arguments):
-            say(FILL_FROM_HINT)
+            print_message(FILL_FROM_HINT)
         if error.ctx is not None:
-            say(f"try: {error.ctx.command_path} --help")
+            print_message(f"try: {error.ctx.command_path} --help")
         return 2
     except Failure as error:
         return _fail(str(error))
@@ -157,7 +157,7 @@ def _discard_stdout() -> None:
 
 
 def _fail(text: str, code: int = 1) -> int:
-    say(f"error: {text}")
+    print_message(f"error: {text}")
     return code
 
 

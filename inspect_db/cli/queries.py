@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 from click.shell_completion import CompletionItem
 
-from inspect_db.cli.output import say, show, terminal_width, write_json
+from inspect_db.cli.output import print_lines, print_message, terminal_width, write_json
 
 if TYPE_CHECKING:
     from inspect_db.sql.catalogue import NamedQuery, Parameter
@@ -49,7 +49,7 @@ def command(name: str | None, as_json: bool) -> None:
     elif name is None:
         list_queries()
         sys.stdout.flush()
-        say("`inspect-db queries NAME` describes a query and its parameters.")
+        print_message("`inspect-db queries NAME` describes a query and its parameters.")
     else:
         describe_query(queries[0])
 
@@ -78,7 +78,7 @@ def describe_query(query: NamedQuery) -> None:
     paragraphs = ([f"{query.name}: {about}"], [query.how_to_read, *needs])
     for number, lines in enumerate((*paragraphs, [*map(_format_parameter, query.parameters)])):
         if any(lines):
-            show([""] * bool(number) + [line for line in lines if line])
+            print_lines([""] * bool(number) + [line for line in lines if line])
 
 
 def _format_parameter(item: Parameter) -> str:

@@ -9,7 +9,7 @@ from click.shell_completion import CompletionItem
 
 from cursus.console.terminal import counted
 from inspect_db.cli.options import PATH, attach_option, evidence_option, parse_parameters
-from inspect_db.cli.output import Format, format_options, say, write_reply
+from inspect_db.cli.output import Format, format_options, print_message, write_reply
 from inspect_db.cli.queries import complete_query_name
 
 
@@ -77,20 +77,20 @@ def command(
     values = parse_parameters(parameter_words)
     from inspect_db.cli.query_source import QuerySource
     from inspect_db.sql.catalogue import query_or_table
-    from inspect_db.sql.session import Question, ask, ask_each
+    from inspect_db.sql.session import AnyQuery, run_each_statement, run_query
 
     for_programs = form in {"json", "jsonl", "csv"}
-    question: Question = sql or ""
+    question: AnyQuery = sql or ""
     if name is not None:
         question = query_or_table(name, deprecated_columns=for_programs)
     with QuerySource(database, evidence, parse_parameters(attached)) as source:
         connection = source.connection(question)
         if form in {"json", "csv"}:
-            write_reply(ask(connection, question, values), form)
+            write_reply(run_query(connection, question, values), form)
             return
-        for number, reply in enumerate(ask_each(connection, question, values)):
+        for number, reply in enumerate(run_each_statement(connection, question, values)):
             if number and not for_programs:
                 click.echo()
             count = write_reply(reply, form)
             if form == "table":
-                say(counted(count, "row"))
+                print_message(counted(count, "row"))

@@ -16,12 +16,12 @@ import apsw
 
 from cursus.formats import timestamps
 from inspect_db import sources
-from inspect_db.cli.output import say
+from inspect_db.cli.output import print_message
 from inspect_db.db.database import is_database_file
 from inspect_db.failure import Failure
 from inspect_db.sources.extract import private_folder
-from inspect_db.sql.notes import MOST_PAYLOAD_BYTES, reads_payloads
-from inspect_db.sql.session import Question, questioned
+from inspect_db.sql.notes import MAX_STORED_PAYLOAD_BYTES, reads_payloads
+from inspect_db.sql.session import AnyQuery, open_for_queries
 
 
 class QuerySource(ExitStack):
@@ -38,37 +38,41 @@ class QuerySource(ExitStack):
         self._connection: apsw.Connection | None = None
         self._without_payloads = False
 
-    def connection(self, question: Question = "") -> apsw.Connection:
+    def connection(self, question: AnyQuery = "") -> apsw.Connection:
         """Return a connection that has the data for ``question``, an SQL text or named query."""
         if self._connection is None or (self._without_payloads and reads_payloads(question)):
             path = self._find_or_build(payloads=reads_payloads(question))
             readable = self._source and self._source.kind in {"directory", "topic"}
             evidence = self._evidence or (self._source if readable else None)
-            self._connection = self.enter_context(questioned(path, evidence, self._attached))
+            self._connection = self.enter_context(open_for_queries(path, evidence, self._attached))
         return self._connection
 
     def _find_or_build(self, *, payloads: bool) -> str:
         """Return the path of the database. Build a temporary one if the input is not a database."""
         input_path = self._input_path
         if is_database_file(input_path) or not (
-            os.path.exists(input_path) or sources.archive_on(input_path)
+            os.path.exists(input_path) or sources.find_enclosing_archive(input_path)
         ):
             return input_path
-        source = self._source = self._source or self.enter_context(sources.opened(input_path))
+        source = self._source = self._source or self.enter_context(sources.open_source(input_path))
         if source.kind == "database":
             return source.location.path
         from inspect_db.load import BuildError, BuildOptions, build
 
         if sys.stderr is not None and sys.stderr.isatty():
             what = "a temporary database" + " with payloads" * payloads
-            say(f"building {what}; `inspect-db build` creates a permanent one")
+            print_message(f"building {what}; `inspect-db build` creates a permanent one")
         path = os.path.join(self.enter_context(private_folder()), "temporary.db")
         now = timestamps.from_unix_ns(time.time_ns())
         try:
-            result = build(source, path, BuildOptions(now, "all", MOST_PAYLOAD_BYTES * payloads))
+            result = build(
+                source, path, BuildOptions(now, "all", MAX_STORED_PAYLOAD_BYTES * payloads)
+            )
         except BuildError as error:
             raise Failure(str(error).replace(path, "the temporary database in TMPDIR")) from None
         if result.changed:
-            say("warning: files changed while they were read, so results mix two moments in time")
+            print_message(
+                "warning: files changed while they were read, so results mix two moments in time"
+            )
         self._without_payloads = not payloads
         return path

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import click
 
 from inspect_db.cli.options import PATH
-from inspect_db.cli.output import say
+from inspect_db.cli.output import print_message
 
 if TYPE_CHECKING:
     from inspect_db.datasette.allowed_hosts import HostRules
@@ -87,16 +87,20 @@ def command(
     server.require_datasette()
     from inspect_db.datasette import allowed_hosts
 
-    rules = allowed_hosts.HostRules(frozenset(map(allowed_hosts.allowed_name, allowed)), say)
+    rules = allowed_hosts.HostRules(
+        frozenset(map(allowed_hosts.allowed_name, allowed)), print_message
+    )
     # Payloads reach other machines only if the user has asked for that.
     is_local = host in {"127.0.0.1", "::1", "localhost"} and base_url == "/"
     implicit_evidence = evidence is None and is_local and server.has_records(database)
     if implicit_evidence:
         evidence = database[0]
-    with server.database_of(database, evidence) as path:
+    with server.open_or_build(database, evidence) as path:
         server.check(path, evidence)
         if implicit_evidence:
-            say("the pages show payloads too; to hide them, serve a database of `inspect-db build`")
+            print_message(
+                "the pages show payloads too; to hide them, serve a database of `inspect-db build`"
+            )
         evidence = os.path.abspath(evidence) if evidence is not None else None
         _serve(
             path, ", ".join(database), evidence, (host, port, base_url), rules, implicit_evidence
@@ -131,9 +135,9 @@ def _serve(
     with server.listen(host, port) as listener:
         url_host = f"[{host}]" if ":" in host else host
         url = f"http://{url_host}:{listener.getsockname()[1]}{server.overview_path(datasette)}"
-        say(f"serving {display_name} at {url} (Ctrl-C ends it)")
+        print_message(f"serving {display_name} at {url} (Ctrl-C ends it)")
         if evidence is None and (option := server.evidence_option(name)):
-            say("To see payloads, start it again with this option:")
+            print_message("To see payloads, start it again with this option:")
             click.echo(f"  {option}", err=True)  # not wrapped, so that it can be copied
         config = uvicorn.Config(
             application, log_level="warning", lifespan="on", server_header=False

@@ -16,15 +16,15 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from cursus.console.display import safe_text
-from cursus.formats.user_text import typed_lines
+from cursus.formats.user_text import read_user_lines
 from inspect_db.cli.options import PATH, attach_option, evidence_option, parse_parameters
-from inspect_db.cli.output import Format, say, show, show_list, write_reply
+from inspect_db.cli.output import Format, print_lines, print_message, show_list, write_reply
 from inspect_db.cli.queries import describe_query, list_queries
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
     from inspect_db.cli.query_source import QuerySource
-    from inspect_db.sql.session import Question
+    from inspect_db.sql.session import AnyQuery
 
 _COMMANDS: Final = {
     ".tables": "List the tables and views.",
@@ -77,7 +77,7 @@ def command(database: str, attached: tuple[str, ...], evidence: str | None) -> i
         if not sys.stdin.isatty():
             shell.run(_read_piped_lines())
             return int(shell.failed)
-        show(line.format(safe_text(database)) for line in _GREETING)
+        print_lines(line.format(safe_text(database)) for line in _GREETING)
         shell.run(_read_terminal_lines(shell))
     return 0
 
@@ -136,17 +136,17 @@ class Shell:
             else:
                 self._run_query(text, {})
         except (QueryError, click.UsageError) as error:
-            say(f"error: {error}{_typography_hint(text)}")
+            print_message(f"error: {error}{_typography_hint(text)}")
             self.failed = True
         except KeyboardInterrupt:
             if not sys.stdin.isatty():
                 raise
-            say("interrupted")
+            print_message("interrupted")
 
-    def _run_query(self, question: Question, values: Mapping[str, str]) -> None:
-        from inspect_db.sql.session import ask
+    def _run_query(self, question: AnyQuery, values: Mapping[str, str]) -> None:
+        from inspect_db.sql.session import run_query
 
-        reply = ask(self._source.connection(question), question, values, typed=False)
+        reply = run_query(self._source.connection(question), question, values, typed=False)
         write_reply(reply, self._form, whole=".wide")
 
     def _run_command(self, line: str) -> None:
@@ -158,7 +158,7 @@ class Shell:
             case (".tables",):
                 show_list((item.name, item.comment) for item in schema_objects().values())
             case ".schema", table if table in schema_objects():
-                show([schema_objects()[table].comment, ""])
+                print_lines([schema_objects()[table].comment, ""])
                 show_list(schema_objects()[table].columns.items())
             case (".queries",):
                 list_queries()
@@ -178,7 +178,7 @@ class Shell:
                 )
             case (".wide",):
                 self._form = "table" if self._form == "wide" else "wide"
-                say("all columns" if self._form == "wide" else "only what fits")
+                print_message("all columns" if self._form == "wide" else "only what fits")
             case (".help",):
                 show_list(_COMMANDS.items())
             case ".schema", *_:
@@ -200,7 +200,9 @@ def _parse_query_parameters(text: str, known: Sequence[str]) -> dict[str, str]:
             words.append(text[start : match.start()])
             start = match.start(2)
         else:
-            say(f"note: there is no parameter {match[2][:80]}, so it is part of the previous value")
+            print_message(
+                f"note: there is no parameter {match[2][:80]}, so it is part of the previous value"
+            )
     return parse_parameters([word.lstrip() for word in (*words, text[start:]) if word])
 
 
@@ -232,7 +234,7 @@ def _read_piped_lines() -> Iterator[str]:
         yield from (line.rstrip("\n") for line in sys.stdin)
         return
     try:
-        yield from typed_lines(sys.stdin.buffer)
+        yield from read_user_lines(sys.stdin.buffer)
     except ValueError as error:
         raise Failure(f"standard input: {error}") from None
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from inspect_db.cli import options
-from inspect_db.cli.output import show, write_json
+from inspect_db.cli.output import print_lines, write_json
 from inspect_db.failure import Failure
 
 if TYPE_CHECKING:
@@ -77,10 +77,10 @@ def command(
     if fill_from and len(log_dir) > 1:
         raise Failure(f"got {len(log_dir)} paths instead of one LOG_DIR. {options.FILL_FROM_HINT}")
     meta = click.get_current_context().meta
-    with sources.opened(log_dir) as source:
+    with sources.open_source(log_dir) as source:
         if source.kind == "database":
             options.reject_check_options()
-        result = verdict.assessed(
+        result = verdict.check_and_assess(
             source,
             config,
             as_of,
@@ -95,7 +95,7 @@ def command(
             if isinstance(line, Command):
                 click.echo(line)
             else:
-                show([line])
+                print_lines([line])
     status = verdict.EXIT_CODES[result.verdict]
     if strict and result.data_may_be_missing:
         return max(status, verdict.EXIT_CODES["starts_with_damage"])

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from inspect_db.cli.options import PATH, config_option, output_option, records_option
-from inspect_db.cli.output import say
+from inspect_db.cli.output import print_message
 
 if TYPE_CHECKING:
     from cursus.replay.startup_config import StartupConfig
@@ -59,4 +59,4 @@ def command(
     try:
         watch(log_dir, output, options, print_change, lambda: time.sleep(interval))
     except (KeyboardInterrupt, SystemExit):
-        say(f"{os.path.basename(output)} stays as it is")
+        print_message(f"{os.path.basename(output)} stays as it is")

@@ -17,13 +17,13 @@ _DEFAULT_ADVICE: Final = (
     "Follow the recovery steps that `inspect-db verdict` prints for the whole log directory."
 )
 
-OLD_WAY_OUT: Final = (
+OUTDATED_STEPS_NOTE: Final = (
     "note: version 0.3.0 built this database, and its recovery steps are out of date. Keep the "
     "directory as it is, and run `inspect-db verdict` of this release on it."
 )
 
 
-def current(code: str, stored_advice: str, schema_version: int) -> str:
+def current_advice(code: str, stored_advice: str, schema_version: int) -> str:
     """Return the advice to show for a finding: the stored text, unless it is outdated."""
     if schema_version >= 6:
         # Only the advice for older storage has changed since version 0.3.0.
@@ -35,7 +35,7 @@ def current(code: str, stored_advice: str, schema_version: int) -> str:
     return FINDINGS[code].action if code in FINDINGS else _DEFAULT_ADVICE
 
 
-def has_old_way_out(rows: Rows) -> bool:
+def has_outdated_steps(rows: Rows) -> bool:
     """Return whether the database has the unsafe recovery steps of version 0.3.0.
 
     Those steps empty the directory before they restore anything.

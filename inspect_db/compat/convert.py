@@ -21,7 +21,7 @@ from typing import Final
 import apsw
 
 from inspect_db.schema import script
-from inspect_db.schema.coverage import coverage_of, journal_lack, lacking
+from inspect_db.schema.coverage import coverage_of, missing_evidence_message, why_no_staged_records
 from inspect_db.schema.partial import replace_with_failing_view, restrict
 
 
@@ -78,7 +78,7 @@ def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
         try:
             copy.execute(f"select * from {name} limit 0")
         except apsw.SQLError as error:
-            if lacking(error) is None:
+            if missing_evidence_message(error) is None:
                 raise
     for name in our_views:
         copy.execute(f"drop view {name}")
@@ -99,7 +99,7 @@ def convert(copy: apsw.Connection, current: apsw.Connection) -> None:
     if coverage := coverage_of(copy):
         # The tables that partial evidence could not fill were recreated above, as empty tables.
         restrict(copy, replace(coverage, tables=coverage.tables | filled_tables))
-    elif message := journal_lack(copy):
+    elif message := why_no_staged_records(copy):
         replace_with_failing_view(copy, "staged_records", message)
     copy.pragma("analysis_limit", 1000)
     copy.execute("analyze")

@@ -25,7 +25,7 @@ _OPTIONAL_COLUMNS: Final = {
 }
 
 
-def runnable(stored: apsw.Connection, sql: str) -> tuple[str | None, list[str]]:
+def adapt_to_stored_schema(stored: apsw.Connection, sql: str) -> tuple[str | None, list[str]]:
     """Return a form of ``sql`` that runs on ``stored``, and the columns that are null in it.
 
     The statement is ``None`` if no such form exists.

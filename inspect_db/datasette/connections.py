@@ -39,12 +39,12 @@ from inspect_db.datasette.metadata import LABELS
 from inspect_db.datasette.urls import QUERY_PREFIX
 from inspect_db.db.database import DatabaseFileError, read_only_uri, readable_path
 from inspect_db.schema import hidden_tables
-from inspect_db.schema.coverage import lacking
+from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.checks import with_nearest_columns
 from inspect_db.sql.lexer import column_keys
-from inspect_db.sql.parameters import Adapted
-from inspect_db.sql.search import SEARCHES, Found
+from inspect_db.sql.parameters import AdaptedStatement
+from inspect_db.sql.search import SEARCHES, SearchResult
 
 #: Maximum size in bytes of the values in one response. This is enough for 100 payloads of 64 KiB.
 MAX_RESPONSE_BYTES: Final = 8 << 20
@@ -217,7 +217,7 @@ def _as_text(row: Any) -> Any:
     return CustomRow(row.keys(), dict(zip(row.keys(), texts, strict=True)))
 
 
-def _restore_column_names(statement: Adapted, results: Results, *, keyed: bool) -> Results:
+def _restore_column_names(statement: AdaptedStatement, results: Results, *, keyed: bool) -> Results:
     """Give the columns their original names, which adapting the statement can have changed.
 
     If the rows become JSON objects, they are ``keyed``, and each column needs its own name.
@@ -293,7 +293,7 @@ class _Job:
         except MemoryError:
             raise sqlite3.OperationalError("The query needs too much memory.") from None
         except Exception as error:
-            connection.refusal = connection.refusal or lacking(error)
+            connection.refusal = connection.refusal or missing_evidence_message(error)
             if connection.refusal is None:
                 raise
         finally:
@@ -458,7 +458,9 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         object_shapes = {"objects", "object", "array", *[""] * hasattr(self.ds, "allowed")}
         keyed = request is not None and request.shape in object_shapes
 
-        def run(connection: sqlite3.Connection, statement: Adapted, values: Any) -> Results:
+        def run(
+            connection: sqlite3.Connection, statement: AdaptedStatement, values: Any
+        ) -> Results:
             # Close the cursor here. Otherwise, the garbage collector could close the cursor in
             # another thread, and that thread would have to wait for the next query of this
             # connection.
@@ -472,7 +474,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
                     statement, Results(rows, truncated, cursor.description), keyed=keyed
                 )
 
-        def wrap_search_result(connection: sqlite3.Connection, result: Found) -> Results:
+        def wrap_search_result(connection: sqlite3.Connection, result: SearchResult) -> Results:
             # Datasette expects the rows of sqlite3, which take their names from a cursor.
             names = ", ".join(f'null as "{column}"' for column in result.columns)
             with closing(connection.execute(f"select {names}")) as cursor:
@@ -496,7 +498,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
 
         def run_query(connection: sqlite3.Connection) -> Results:
             if request is None or request.pool == "page":
-                return run(connection, Adapted(sql, {}), {} if params is None else params)
+                return run(connection, AdaptedStatement(sql, {}), {} if params is None else params)
             if is_main_query and isinstance(params, dict):
                 result = queries.prepare_named(
                     connection,
@@ -509,7 +511,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
                     seconds=milliseconds / 1000,
                     evidence=may_read_files,
                 )
-                if isinstance(result, Found):
+                if isinstance(result, SearchResult):
                     return wrap_search_result(connection, result)
                 if result is not None:
                     return run(connection, *result)

@@ -28,13 +28,13 @@ from inspect_db.db.database import READABLE_VERSIONS
 from inspect_db.db.record_reader import EvidenceReader, ReadRefused
 from inspect_db.failure import Failure
 from inspect_db.sql import functions
-from inspect_db.sql.catalogue import QueryError, integer, moment
+from inspect_db.sql.catalogue import QueryError, parse_integer_parameter, parse_time_parameter
 from inspect_db.values import SqlValue
 
 #: Name of the plugin in Datasette. It is the name of the Python distribution.
 PLUGIN: Final = "cursus-storage"
 #: Maximum size of a value in bytes. The inventory of a large directory can be tens of MiB in size.
-MAX_VALUE: Final = 64 << 20
+MAX_VALUE_BYTES: Final = 64 << 20
 #: Operations that are allowed, because they only read data.
 _ALLOWED: Final = {
     sqlite3.SQLITE_SELECT,
@@ -114,7 +114,7 @@ def prepare_connection(connection: Any, datasette: Any, name: str) -> None:
     _register_function(connection, "cursus_number", parse_form_number, 2)
     connection.execute("pragma query_only = 1")
     connection.setlimit(sqlite3.SQLITE_LIMIT_ATTACHED, 0)
-    connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, MAX_VALUE)
+    connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)
     connection.set_authorizer(_authorize)
 
 
@@ -131,7 +131,7 @@ def reader_of(datasette: Any, name: str) -> EvidenceReader | None:
     if evidence is None:
         return None
     try:
-        return EvidenceReader(sources.kept(evidence).files())
+        return EvidenceReader(sources.open_cached_source(evidence).files())
     except Failure:
         return EvidenceReader(evidence)  # pages still work, and each read reports the problem
 
@@ -181,9 +181,9 @@ def parse_form_name(text: Any) -> SqlValue:
 
 def parse_form_time(text: Any) -> SqlValue:
     """Convert a time to its stored form. Empty text becomes null. Raises :class:`QueryError`."""
-    return moment("a parameter", str(text)) if text not in {None, ""} else None
+    return parse_time_parameter("a parameter", str(text)) if text not in {None, ""} else None
 
 
 def parse_form_number(text: Any, default: Any) -> SqlValue:
     """Convert text to a number, and empty text to ``default``. Raises :class:`QueryError`."""
-    return integer("a parameter", str(text)) if text not in {None, ""} else default
+    return parse_integer_parameter("a parameter", str(text)) if text not in {None, ""} else default

@@ -92,7 +92,7 @@ def parse_time(value: Any) -> datetime | None:
         return None
 
 
-def when(value: Any, *, seconds: bool = False) -> Any:
+def format_time(value: Any, *, seconds: bool = False) -> Any:
     """Format a time in UTC, as in 15 Sep 2026, 04:27. The exact time appears on hover."""
     time = parse_time(value)
     if time is None:
@@ -183,7 +183,7 @@ def render_payload(item: Mapping[str, Any], form: str) -> Markup:
     if form == "hex" or (form not in {"text", "json"} and (binary or not text.strip(_HIGH_BYTES))):
         shown = escape(data.hex(" "))
     elif form == "json" and not omitted:
-        shown = Markup("\n").join(lines(text))
+        shown = Markup("\n").join(split_payload_lines(text))
     else:
         shown = escape(safe_text(text))
     more = (
@@ -253,7 +253,7 @@ def format_change(value: Any) -> Any:
     return f"{value:+,}" if isinstance(value, int) and value else value
 
 
-def lines(text: str) -> Iterator[Markup]:
+def split_payload_lines(text: str) -> Iterator[Markup]:
     """Split a payload into lines. JSON is indented, and a long payload is truncated."""
     pretty = _pretty(text)
     shown = pretty if pretty is not None else text
@@ -302,7 +302,7 @@ FILTERS: Final[dict[str, Callable[..., Any]]] = {
     "figure": format_number,
     "size": format_bytes,
     "amount": format_size,
-    "when": when,
+    "when": format_time,
     "duration": format_duration,
     "count": format_count,
     "times": format_times,
@@ -321,7 +321,7 @@ FILTERS: Final[dict[str, Callable[..., Any]]] = {
     "short": truncate,
     "words": as_words,
     "change": format_change,
-    "lines": lines,
+    "lines": split_payload_lines,
     "field_hex": field_hex,
     "dump": hex_dump,
     "moment": format_file_time,

@@ -25,9 +25,9 @@ from urllib.parse import quote
 import apsw
 
 from inspect_db.check.judgement import stored_headline
-from inspect_db.compat.unconverted import NEEDS_PACKAGE, runnable
+from inspect_db.compat.unconverted import NEEDS_PACKAGE, adapt_to_stored_schema
 from inspect_db.datasette.urls import PageUrls, query_name
-from inspect_db.db.database import SCHEMA_VERSION, as_stored, reading
+from inspect_db.db.database import SCHEMA_VERSION, connect_as_stored, read_connection
 from inspect_db.pages.table_list import MAIN_TABLES
 from inspect_db.schema import RECORD_VIEWS, hidden_tables, schema_objects
 from inspect_db.schema.coverage import Coverage, coverage_of
@@ -137,7 +137,7 @@ def build_metadata_file(path: str) -> dict[str, Any]:
     Raises :class:`Failure`.
     """
     name = Path(path).stem
-    with reading(path) as rows:
+    with read_connection(path) as rows:
         (row,) = rows.execute("select records, payload_bytes, schema_version, verdict from build")
         records, payload_bytes, version, verdict = map(str, row)
         word, sentence = stored_headline(rows, verdict)
@@ -148,7 +148,7 @@ def build_metadata_file(path: str) -> dict[str, Any]:
             version=int(version),
             coverage=coverage_of(rows),
         )
-        with as_stored(rows) as stored:
+        with connect_as_stored(rows) as stored:
             for entry in canned.values():
                 entry["description_html"] += f"<p>{_NO_NOTES}</p>"
                 if stored is not rows:
@@ -181,7 +181,7 @@ def _fit_to_older_schema(entry: dict[str, Any], stored: apsw.Connection) -> None
 
     Without the plugin, Datasette reads the file itself, and not the copy in the current schema.
     """
-    sql, empty = runnable(stored, entry["sql"])
+    sql, empty = adapt_to_stored_schema(stored, entry["sql"])
     entry["sql"] = sql or message_sql(NEEDS_PACKAGE)
     if empty:
         entry["description_html"] += (

@@ -22,12 +22,12 @@ from cursus.console.display import safe_text, strict_json
 from inspect_db.datasette import metadata
 from inspect_db.datasette.csv_files import Send
 from inspect_db.datasette.urls import QUERY_PREFIX
-from inspect_db.db.database import reading
+from inspect_db.db.database import read_connection
 from inspect_db.schema import Rows
 from inspect_db.schema.coverage import coverage_of, statement_refusal
 from inspect_db.sql import checks, functions, limit_notes, notes, search
 from inspect_db.sql.catalogue import NamedQuery, QueryError, deprecated_queries, named_queries
-from inspect_db.sql.parameters import Adapted, prepared
+from inspect_db.sql.parameters import AdaptedStatement, prepared
 from inspect_db.values import SqlValue
 
 _TRUNCATED: Final = "only the first {:,} rows are included. `inspect-db query` prints all rows."
@@ -64,7 +64,7 @@ def prepare_named(
     max_rows: int | None,
     seconds: float,
     evidence: bool,
-) -> tuple[Adapted, Mapping[str, Any]] | search.Found | None:
+) -> tuple[AdaptedStatement, Mapping[str, Any]] | search.SearchResult | None:
     """Return the statement and values for a named query, or ``None`` if ``sql`` is something else.
 
     A search is run at once, and its result is returned instead. It has at most ``max_rows`` rows,
@@ -80,10 +80,12 @@ def prepare_named(
     if not table.startswith(QUERY_PREFIX) or not variants:
         return None
     reader = functions.reader_of(rows) if evidence else None
-    if (problem := checks.lack(rows, variants[0])) and sql == metadata.message_sql(problem):
-        if checks.lack(rows, search.with_evidence(variants[0], reader)):
+    if (problem := checks.why_unanswerable(rows, variants[0])) and sql == metadata.message_sql(
+        problem
+    ):
+        if checks.why_unanswerable(rows, search.with_evidence(variants[0], reader)):
             remarks.named, remarks.missing_data = True, problem
-            return Adapted(sql, {}), {}
+            return AdaptedStatement(sql, {}), {}
         sql = metadata.form_sql(variants[0])
     # The configuration of Datasette can give the same name to another query.
     query = next((variant for variant in variants if sql == metadata.form_sql(variant)), None)
@@ -96,10 +98,10 @@ def prepare_named(
     ]
     if blank and not export:  # the user has only opened the form
         remarks.notes.append(f"enter {' and '.join(blank)} to run the query.")
-        return Adapted(f"select * from ({query.sql}\n) limit 0", {}), _nulls(query)
+        return AdaptedStatement(f"select * from ({query.sql}\n) limit 0", {}), _nulls(query)
     remarks.executed = query, parameters
     if search.is_search(query, parameters):
-        result = search.answer(
+        result = search.run_search(
             rows,
             reader,
             query,
@@ -110,10 +112,10 @@ def prepare_named(
         )
         remarks.notes += result.notes
         return result
-    query, values, check_notes = checks.checked(rows, query, parameters, escaped=True)
+    query, values, check_notes = checks.validate_query(rows, query, parameters, escaped=True)
     remarks.notes += [*check_notes, *notes.on_query(rows, query, values)]
     remarks.values = values
-    return Adapted(query.sql, {}), values
+    return AdaptedStatement(query.sql, {}), values
 
 
 def further_notes(
@@ -148,7 +150,7 @@ def _run_limit_check(
     except sqlite3.OperationalError as error:
         if error.args != ("interrupted",):
             raise
-        return (notes.Cut("there was no time to check whether the result is complete."),)
+        return (notes.IncompleteNote("there was no time to check whether the result is complete."),)
 
 
 def _find_journal_notes(
@@ -189,13 +191,15 @@ def _filled_fields(
     return parameters
 
 
-def prepare_statement(rows: Rows, sql: str, values: Any, *, typed: bool) -> tuple[Adapted, Any]:
+def prepare_statement(
+    rows: Rows, sql: str, values: Any, *, typed: bool
+) -> tuple[AdaptedStatement, Any]:
     """Prepare a statement that is not a named query, and convert its values."""
     if isinstance(values, Mapping) and (values or typed):
         adapted, values = prepared(rows, sql, dict(values.items()), typed=typed)
         unique_notes = dict.fromkeys((*adapted.notes, *notes.on_escapes(sql, values)))
         return replace(adapted, notes=tuple(unique_notes)), values
-    return Adapted(sql, {}), {} if values is None else values
+    return AdaptedStatement(sql, {}), {} if values is None else values
 
 
 def require_known(rows: Rows, path: str, sql: str) -> None:
@@ -205,7 +209,7 @@ def require_known(rows: Rows, path: str, sql: str) -> None:
     The statement must have passed the authorizer, because it is compiled again without one.
     """
     if _is_ours(rows) and coverage_of(rows) is not None:
-        with reading(path) as connection:
+        with read_connection(path) as connection:
             if refusal := statement_refusal(connection, sql):
                 raise QueryError(refusal)
 
@@ -257,7 +261,7 @@ def _incomplete_file_name(remarks: Remarks) -> str | None:
     """The name of a CSV file that lacks rows."""
     if remarks.truncated_at is not None:
         return f"incomplete-first-{remarks.truncated_at}-rows.csv"
-    if remarks.executed and any(isinstance(note, notes.Cut) for note in remarks.notes):
+    if remarks.executed and any(isinstance(note, notes.IncompleteNote) for note in remarks.notes):
         return f"incomplete-{remarks.executed[0].name}.csv"
     return None
 

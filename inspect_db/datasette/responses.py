@@ -36,7 +36,7 @@ from inspect_db.pages import JsonObject, is_manifest_missing, partial_note
 from inspect_db.pages.legacy_keys import add_old_keys
 from inspect_db.pages.pagination import ListOptions, ParameterError
 from inspect_db.pages.suggestions import find_similar_names
-from inspect_db.schema.coverage import lacking
+from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.values import DIGITS, SqlName, from_name
 
 HEADERS: Final = {
@@ -280,7 +280,7 @@ def create_handler(
         except ParameterError as error:
             return error_response(datasette, request.path, str(error), 400, urls)
         except sqlite3.Error as error:
-            if missing_data := lacking(error):
+            if missing_data := missing_evidence_message(error):
                 return error_response(datasette, request.path, missing_data, 404, urls)
             late = str(error) == "interrupted"
             message = "this took too long and was ended" if late else f"SQLite says: {error}"

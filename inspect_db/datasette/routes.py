@@ -109,7 +109,7 @@ def _search(page: Page) -> Any:
 
 
 def _timeline(page: Page) -> Any:
-    if problem := checks.lack(page.rows, named_queries()["timeline"]):
+    if problem := checks.why_unanswerable(page.rows, named_queries()["timeline"]):
         raise PageNotFound(problem)
     parameters = {field: page.query[field] for field in events.FIELDS if field in page.query}
     # Programs read every event, and so does a user who filters by one kind.
@@ -183,7 +183,7 @@ def _read_inventory_report(page: Page, *, records: bool = True) -> bytes:
     """The output of ``manifest inspect``. Without ``records``, it may lack the consumer records."""
     text, error = page.rows.execute("select inventory, inventory_error from build").fetchone()
     try:
-        text = reference_inventory(page.rows, most=databases.MAX_VALUE) if records else text
+        text = reference_inventory(page.rows, most=databases.MAX_VALUE_BYTES) if records else text
     except Failure as failure:
         raise PageNotFound(str(failure)) from None
     if text is None:
@@ -227,7 +227,7 @@ def _groups(page: Page) -> Any:
 
 def _group(page: Page) -> Any:
     name = page.name("group", "group")
-    document = groups.group(page.rows, name)
+    document = groups.describe_group(page.rows, name)
     if document is None:
         raise page.unknown_name_error("group", name, page.urls.group)
     axis = offset_chart.choose_default_axis(document["timeline"])

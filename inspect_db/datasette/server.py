@@ -22,7 +22,7 @@ from cursus.replay.partial import REPORTS
 from cursus.system import UNIX
 from inspect_db import sources
 from inspect_db.bootstrap.steps import quote
-from inspect_db.db.database import built_from, open_database, reading
+from inspect_db.db.database import open_database, read_connection, read_source_path
 from inspect_db.db.record_reader import open_directory
 from inspect_db.failure import Failure
 
@@ -38,16 +38,16 @@ def check(database: str, evidence: str | None) -> None:
     """Check that the database and the log directory can be opened. Raises :class:`Failure`."""
     open_database(database).close()
     if evidence is not None:
-        open_directory(sources.kept(evidence).files(), walk=False).close()
+        open_directory(sources.open_cached_source(evidence).files(), walk=False).close()
 
 
 def has_records(paths: Sequence[str]) -> bool:
     """Is this a single source whose records can be read? Raises :class:`Failure`."""
-    return len(paths) == 1 and sources.kept(paths[0]).kind in {"directory", "topic"}
+    return len(paths) == 1 and sources.open_cached_source(paths[0]).kind in {"directory", "topic"}
 
 
 @contextmanager
-def database_of(paths: Sequence[str], evidence: str | None) -> Iterator[str]:
+def open_or_build(paths: Sequence[str], evidence: str | None) -> Iterator[str]:
     """Yield the path of the database to serve. Raises :class:`Failure`.
 
     If ``paths`` is not a database, a temporary one is built, and deleted when the block ends.
@@ -55,9 +55,9 @@ def database_of(paths: Sequence[str], evidence: str | None) -> Iterator[str]:
     with ExitStack() as until_end:
         with ExitStack() as until_built:
             if list(paths) == [evidence]:
-                source = sources.kept(paths[0])  # unpack an archive only once
+                source = sources.open_cached_source(paths[0])  # unpack an archive only once
             else:
-                source = until_built.enter_context(sources.opened(paths))
+                source = until_built.enter_context(sources.open_source(paths))
             path = paths[0] if source.kind == "database" else _build_temporary(source, until_end)
         yield path
 
@@ -79,10 +79,10 @@ def _build_temporary(source: sources.Source, stack: ExitStack) -> str:
 
 def evidence_option(database: str) -> str | None:
     """The option that shows the payloads of a database, if its evidence is on this machine."""
-    log_dir = built_from(database) if UNIX else None
-    if log_dir is None or not (os.path.isdir(log_dir) or sources.archive_on(log_dir)):
+    log_dir = read_source_path(database) if UNIX else None
+    if log_dir is None or not (os.path.isdir(log_dir) or sources.find_enclosing_archive(log_dir)):
         return None
-    with reading(database) as rows:
+    with read_connection(database) as rows:
         of_reports = rows.execute("select 1 from findings where code = ?", (REPORTS,)).fetchall()
     return None if of_reports else f"--evidence {quote(log_dir)}"
 

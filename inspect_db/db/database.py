@@ -24,7 +24,7 @@ from inspect_db.compat import copies
 from inspect_db.compat.convert import convert
 from inspect_db.failure import Failure
 from inspect_db.schema import empty_database
-from inspect_db.sources import archive_on
+from inspect_db.sources import find_enclosing_archive
 from inspect_db.values import from_name
 
 #: ``pragma application_id`` of every database ("CURS").
@@ -117,7 +117,7 @@ def _write_converted(path: str, target: str) -> None:
 
 
 @contextmanager
-def as_stored(connection: apsw.Connection) -> Iterator[apsw.Connection]:
+def connect_as_stored(connection: apsw.Connection) -> Iterator[apsw.Connection]:
     """Yield a connection to the database as it is on disk, not to its converted copy."""
     try:
         original = copies.original_of(connection.filename)
@@ -137,7 +137,7 @@ def _require_readable_version(path: str) -> int:
     if os.path.isdir(path):
         raise DatabaseFileError(f"{path} is a directory; `inspect-db build` makes a database of it")
     if not is_database_file(path):
-        hint = "; that command makes one of an archive" if archive_on(path) else ""
+        hint = "; that command makes one of an archive" if find_enclosing_archive(path) else ""
         raise DatabaseFileError(f"{path} is not a database made by `inspect-db build`{hint}")
     try:
         with closing(_connect(path)) as connection:
@@ -148,7 +148,7 @@ def _require_readable_version(path: str) -> int:
             f"inspect-db build LOG_DIR -o {shell.quote(path)}"
         ) from None
     if version not in READABLE_VERSIONS:
-        log_dir = built_from(path) or "LOG_DIR"
+        log_dir = read_source_path(path) or "LOG_DIR"
         older = ", ".join(map(str, READABLE_VERSIONS[:-1]))
         raise DatabaseFileError(
             f"{path} has schema version {version}, this release reads {SCHEMA_VERSION} "
@@ -172,7 +172,7 @@ def _connect(path: str) -> apsw.Connection:
     return connection
 
 
-def built_from(path: str) -> str | None:
+def read_source_path(path: str) -> str | None:
     """The log directory from which a database of any version was built, or ``None`` if unknown."""
     if not is_database_file(path):
         return None
@@ -186,7 +186,7 @@ def built_from(path: str) -> str | None:
 
 
 @contextmanager
-def reading(path: str) -> Iterator[apsw.Connection]:
+def read_connection(path: str) -> Iterator[apsw.Connection]:
     """Open a database for reading. SQLite errors are raised as :class:`Failure`."""
     with closing(open_database(path)) as connection:
         try:

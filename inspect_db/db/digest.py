@@ -24,10 +24,10 @@ import apsw
 
 from cursus.catalogue import Trait, codes_with
 from cursus.console.progress import tick
-from inspect_db.db.database import as_stored
+from inspect_db.db.database import connect_as_stored
 from inspect_db.schema import PACKED_TABLES, parse_description, schema_objects
 from inspect_db.schema.columns import NOT_IN_DIGEST
-from inspect_db.schema.coverage import lacking
+from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.values import SqlValue
 
 #: Tables that describe the build or draw conclusions, instead of describing the log directory.
@@ -45,12 +45,14 @@ _CONDITIONS: Final = {
 
 def table_digests(connection: apsw.Connection) -> Iterator[tuple[str, int, str]]:
     """The name, number of rows and digest of each table, sorted by name."""
-    with as_stored(connection) as stored:
+    with connect_as_stored(connection) as stored:
         for table, columns in sorted(_covered_tables(stored).items()):
             try:
                 yield (table, *_digest_table(stored, table, columns))
             except apsw.SQLError as error:
-                if lacking(error) is None:  # otherwise, the evidence had nothing for this view
+                if (
+                    missing_evidence_message(error) is None
+                ):  # otherwise, the evidence had nothing for this view
                     raise
 
 

@@ -76,7 +76,7 @@ class EvidenceReader:
 
     def open(self, path: str) -> EvidenceFile:
         """Open a file below the directory. Raises :class:`ReadRefused`."""
-        if self._directory is not None and not self._directory.stands_at(self.log_dir):
+        if self._directory is not None and not self._directory.is_still_at(self.log_dir):
             self.close()
         try:
             if self._directory is None:

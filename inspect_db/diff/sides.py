@@ -19,7 +19,7 @@ from cursus.replay.partial import INCREMENTAL, ONE_TOPIC, REPORTS
 from cursus.replay.release import Release
 from inspect_db import sources
 from inspect_db.check.judgement import judge, stored_judgement
-from inspect_db.db.database import reading
+from inspect_db.db.database import read_connection
 from inspect_db.db.record_reader import open_directory
 from inspect_db.load import BuildOptions, build
 from inspect_db.schema.coverage import coverage_of
@@ -143,8 +143,8 @@ class Pair:
 def open_pair(first: str, second: str, as_of: int) -> Iterator[Pair]:
     """Open two sources. Temporary databases are removed at the end. Raises ``Failure``."""
     with ExitStack() as stack:
-        opened_sources = {"A": stack.enter_context(sources.opened(first))}
-        opened_sources["B"] = stack.enter_context(sources.opened(second))
+        opened_sources = {"A": stack.enter_context(sources.open_source(first))}
+        opened_sources["B"] = stack.enter_context(sources.open_source(second))
         # The records of two directories are compared in their files. A database can only be
         # compared with the same rows of the other side.
         options = BuildOptions(as_of, records="none")
@@ -152,7 +152,9 @@ def open_pair(first: str, second: str, as_of: int) -> Iterator[Pair]:
         for label, source in opened_sources.items():
             if source.kind == "database":
                 judge(source, topic=True)  # refuses a database of the wrong directory
-                side = Side(label, source.name, stack.enter_context(reading(source.name)), None)
+                side = Side(
+                    label, source.name, stack.enter_context(read_connection(source.name)), None
+                )
                 options = replace(options, records=side.records, payload_bytes=side.payload_bytes)
                 sides[label] = side
         for label in sorted(opened_sources.keys() - sides.keys()):
@@ -162,5 +164,7 @@ def open_pair(first: str, second: str, as_of: int) -> Iterator[Pair]:
             directory = None
             if source.kind != "reports":
                 directory = stack.enter_context(open_directory(source.files()))
-            sides[label] = Side(label, source.name, stack.enter_context(reading(path)), directory)
+            sides[label] = Side(
+                label, source.name, stack.enter_context(read_connection(path)), directory
+            )
         yield Pair(sides["A"], sides["B"])

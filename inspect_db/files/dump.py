@@ -33,7 +33,7 @@ from cursus.formats import timestamps
 from cursus.formats.consumer_offsets import later_records as later_consumer_records
 from cursus.formats.consumer_offsets import records as consumer_metadata
 from cursus.formats.json import canonical as canonical_json
-from cursus.formats.json.schema import written
+from cursus.formats.json.schema import to_json_object
 from cursus.formats.metadata import aggregate_files, checkpoints, later_manifest, later_snapshots
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.journal import Transaction
@@ -86,7 +86,7 @@ class Row:
             "type": self.type,
             "reachable": self.reachable,
         }
-        return head | {name: plain(value) for name, value in self.values.items()}
+        return head | {name: to_json_value(value) for name, value in self.values.items()}
 
     def line(self) -> str:
         """Return the line that a terminal shows for this row. Empty and zero values are omitted."""
@@ -103,7 +103,7 @@ class Row:
 _ALWAYS_SHOWN: Final = {"offset", "partition", "value", "version", "epoch"}
 
 
-def plain(value: Any) -> Any:
+def to_json_value(value: Any) -> Any:
     """Convert a value to types that JSON supports."""
     if isinstance(value, bytes):
         try:
@@ -113,9 +113,9 @@ def plain(value: Any) -> Any:
     if isinstance(value, canonical_json.Number):
         return str(value)
     if isinstance(value, Mapping):
-        return {str(name): plain(item) for name, item in value.items()}
+        return {str(name): to_json_value(item) for name, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [plain(item) for item in value]
+        return [to_json_value(item) for item in value]
     return value
 
 
@@ -126,7 +126,7 @@ def _format_value(value: Any) -> str:
     if isinstance(value, str):
         return safe_text(value, _MAX_SHOWN_BYTES)
     if isinstance(value, (Mapping, list, tuple)):
-        text = canonical_json.compact(plain(value)).decode("utf-8", "surrogateescape")
+        text = canonical_json.compact(to_json_value(value)).decode("utf-8", "surrogateescape")
         return safe_text(text, 400)
     return str(value)
 
@@ -331,7 +331,7 @@ def _later_consumer_values(stored: Record) -> dict[str, Any]:
         record = later_consumer_records.decode(stored.payload)
     except FormatError:
         return {}
-    problem = later_consumer_records.broken_rule(record, stored.key)
+    problem = later_consumer_records.find_violated_rule(record, stored.key)
     return {"consumer": json.loads(stored.payload), "consumer_problem": problem}
 
 
@@ -444,7 +444,7 @@ def _dump_manifest(data: bytes, path: Path, emit: Emit) -> None:
     else:
         topics = [(item, {}) for item in topic_manifest.decode(data).definitions]
     for item, additions in topics:
-        policy = written(item.policy, topic_manifest.POLICY)
+        policy = to_json_object(item.policy, topic_manifest.POLICY)
         values = {
             "name": item.name,
             "revision": item.revision,

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from cursus.evidence.directory import LogDirectory
 from cursus.layout import INTERNAL_TOPIC, FileKind, file_class
 from inspect_db import sources
-from inspect_db.db.database import reading
+from inspect_db.db.database import read_connection
 from inspect_db.db.record_reader import Rows, open_directory
 from inspect_db.failure import Failure
 from inspect_db.values import DIGITS, from_name, from_number, from_number_or_none
@@ -34,9 +34,9 @@ def inventory(path: sources.Named | sources.Source) -> list[dict[str, Any]]:
 
     JSON reports list only segments, and not their modes.
     """
-    with sources.opened(path) as source:
+    with sources.open_source(path) as source:
         if source.kind == "database":
-            with reading(source.name) as rows:
+            with read_connection(source.name) as rows:
                 return list(stored_entries(rows))
         if source.reports is not None:
             return _reported_entries(source.reports)
@@ -117,9 +117,11 @@ def reference_inventory(rows: Rows, *, most: int | None = None) -> bytes | None:
             f"the inventory is too large, because {INTERNAL_TOPIC} has more than {most >> 20} MiB; "
             "`cursus-storage manifest inspect` prints it"
         )
-    from inspect_db.load.tables.stored_inventory import completed  # imports the whole loader
+    from inspect_db.load.tables.stored_inventory import (
+        add_consumer_records,  # imports the whole loader
+    )
 
     try:
-        return completed(rows, document)
+        return add_consumer_records(rows, document)
     except (ValueError, TypeError, AttributeError, LookupError) as error:
         raise Failure(f"the stored inventory is damaged ({error})") from None

@@ -82,7 +82,7 @@ def worst_first(lines: Iterable[Line]) -> list[Line]:
 def examine(task: Task) -> Line:
     """Run a task in this process. Every error becomes a line with the status ``unreadable``."""
     try:
-        with sources.opened(task.source) as source:
+        with sources.open_source(task.source) as source:
             exported = None
             if task.folder is None:
                 judgement = judge(source, task.options.config, task.options.as_of, topic=True)

@@ -32,7 +32,7 @@ from cursus.system import sync_to_disk
 from cursus.user_files import sync_folder
 from inspect_db import sources
 from inspect_db.check.judgement import Judgement, judge
-from inspect_db.db.database import reading
+from inspect_db.db.database import read_connection
 from inspect_db.failure import Failure
 from inspect_db.load import BuildOptions, build
 from inspect_db.sources.extract import private_folder
@@ -80,7 +80,7 @@ def export(
     from inspect_db.fleet import tables
 
     with ExitStack() as stack:
-        source = stack.enter_context(sources.opened(named))
+        source = stack.enter_context(sources.open_source(named))
         if source.kind != "reports":
             require_outside(folder, source.within or source.name)
         prepare(folder)
@@ -96,7 +96,7 @@ def export(
         staging = os.path.join(folder, f".writing-{key}-{secrets.token_hex(4)}")
         os.mkdir(staging)
         stack.callback(shutil.rmtree, staging, ignore_errors=True)
-        with reading(database) as connection:
+        with read_connection(database) as connection:
             gaps = gaps_of(connection)
             table_summaries = tables.write(
                 connection, name, gaps, lambda table: os.path.join(staging, table)

@@ -33,7 +33,7 @@ _GRACE: Final = 5
 _idle: Final[list[Child]] = []
 
 
-def locally(
+def run_locally(
     tasks: Sequence[Task], jobs: int, timeout: float, warn: Callable[[str], None] = lambda _: None
 ) -> Generator[Line, None, None]:
     """Run the tasks, and yield each line when it is ready. ``timeout`` is in seconds per task.

@@ -39,7 +39,7 @@ class QueryResult:
 
 
 @contextmanager
-def answered(folder: str, sql: str) -> Iterator[QueryResult]:
+def run_query(folder: str, sql: str) -> Iterator[QueryResult]:
     """Run ``sql``. The rows can be read until the block ends. Raises :class:`Failure`."""
     folder = os.path.realpath(folder)
     with published(folder) as tables, private_folder() as spill, _glob_safe_path(folder) as folder:

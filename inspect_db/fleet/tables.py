@@ -22,7 +22,7 @@ from cursus.console.progress import tick
 from cursus.console.terminal import counted
 from inspect_db.schema import SchemaObject, empty_database, schema_objects
 from inspect_db.schema.columns import TEXTS, kind
-from inspect_db.schema.coverage import coverage_of, lacking
+from inspect_db.schema.coverage import coverage_of, missing_evidence_message
 from inspect_db.sql.gaps import Gap, summary
 
 #: The table that lists the exported tables of each broker, and what they lack.
@@ -94,7 +94,7 @@ def write(
             batches = _convert_rows(table, broker, columns, rows, slice_rows, overflows)
             count = _write_file(path_of(table), schemas()[table], batches)
         except apsw.SQLError as error:  # a view can fail after its first rows
-            if lacking(error) is None:
+            if missing_evidence_message(error) is None:
                 raise
             count = _write_file(path_of(table), schemas()[table], ())
             lacks = [f"all rows: built {f'from {coverage.evidence}' if coverage else _EARLIER}"]

@@ -21,7 +21,7 @@ from cursus.console.terminal import counted
 from cursus.formats.recovery import replace_record
 from cursus.host import access
 from cursus.host.access import WRITE, WRITE_IN, Account
-from cursus.host.room import Room, mib
+from cursus.host.room import DiskSpace, format_mib
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.plan import Plan
@@ -59,7 +59,7 @@ def check_host(
     """Yield what to fix before a broker starts. ``settings`` are from its file ``config``."""
     try:
         root = os.path.realpath(evidence.log_dir)
-        disk, room = os.statvfs(root), Room.at(root)
+        disk, room = os.statvfs(root), DiskSpace.at(root)
     except OSError:
         return
     if disk.f_flag & os.ST_RDONLY:
@@ -151,7 +151,9 @@ def _offer_unfinished_replace(
             yield Offer("unfinished_replace", text, record.command(evidence.log_dir, config))
 
 
-def _describe_shortage(disk: os.statvfs_result, room: Room, reserve: int) -> tuple[str, str] | None:
+def _describe_shortage(
+    disk: os.statvfs_result, room: DiskSpace, reserve: int
+) -> tuple[str, str] | None:
     """Return a sentence about a full disk and the ``df`` option that shows it, or ``None``."""
     if not room.holds(_LEAST_BYTES):
         return f"{_FULL}: it has {counted(room.free, 'byte')} free.", "-h"
@@ -166,7 +168,7 @@ def _offer_free_space(
     root: str,
     fact: str,
     option: str,
-    room: Room,
+    room: DiskSpace,
     evidence: Evidence,
     plan: Plan,
     settings: Mapping[str, Any],
@@ -178,7 +180,7 @@ def _offer_free_space(
     if 2 * size < room.total - room.free:
         advice = "Free space first, or enlarge the disk. Do not delete any file of the broker."
         return Offer("space", f"{fact} {advice}", df_command)
-    text = f"{fact} The broker's own data takes {mib(size)} of {mib(room.total)}."
+    text = f"{fact} The broker's own data takes {format_mib(size)} of {format_mib(room.total)}."
     if fact.startswith(_NEARLY_FULL) and (topic := _find_largest_deleting(evidence, plan)):
         text += (
             f" To delete the oldest records of {topic}, including unread ones, lower its "

@@ -22,10 +22,10 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import keeps_head
 from cursus.replay.plan import Partition
 from inspect_db.incident.journal_commits import Commits
-from inspect_db.salvage import Directory
+from inspect_db.salvage import DirectorySalvage
 from inspect_db.salvage.log import Log
 
-_MARKER_PRODUCERS: Final = control_record.PRODUCERS.decode()
+_MARKER_PRODUCERS: Final = control_record.PRODUCER_PREFIX.decode()
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,9 @@ class Loss:
         return Count(sure, sure + unsure)
 
 
-def loss_of(directory: Directory, key: PartitionKey, commits: Commits, *, stale: bool) -> Loss:
+def loss_of(
+    directory: DirectorySalvage, key: PartitionKey, commits: Commits, *, stale: bool
+) -> Loss:
     """Count the loss of a partition. ``stale`` means that it may be older than the other files."""
     log, loss = directory.log(key), Loss(key)
     checked = directory.plan.partitions.get(key)
@@ -163,7 +165,7 @@ def _can_expire(log: Log) -> bool:
     return not keeps_head(log.definition, internal=log.files.internal)
 
 
-def _find_first_unexpired(directory: Directory, log: Log) -> int:
+def _find_first_unexpired(directory: DirectorySalvage, log: Log) -> int:
     """The offset below which retention has removed the records, as far as other files show it.
 
     A log that still has its first segment shows this itself. Of a lost one, an index can be left.

@@ -25,7 +25,7 @@ from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import loss_of
 from inspect_db.incident.replacement import RERUN_FOR_COMMAND
 from inspect_db.incident.way_out import CommandContext
-from inspect_db.salvage import Copy, Directory
+from inspect_db.salvage import Backup, DirectorySalvage
 from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.from_copies import newest_first
 from inspect_db.salvage.leftovers import Leftover
@@ -57,7 +57,11 @@ _ADVICE_FOR_PRECEDING: Final = (
 
 
 def list_offers(
-    directory: Directory, context: CommandContext, *, restored: bool, installed: Copy | None = None
+    directory: DirectorySalvage,
+    context: CommandContext,
+    *,
+    restored: bool,
+    installed: Backup | None = None,
 ) -> Iterator[Offer]:
     """Yield the optional steps, starting with those for the newest backup.
 
@@ -66,7 +70,7 @@ def list_offers(
     """
     if installed:  # the other backups matter only for what this one lacks
         others = [copy for copy in directory.copies if copy is not installed]
-        installed_directory = Directory(
+        installed_directory = DirectorySalvage(
             installed.evidence, installed.plan, others, settings=context.settings
         )
         all_leftovers = installed_directory.leftovers(filled=False)
@@ -96,7 +100,9 @@ def list_offers(
             )
 
 
-def _offer_unproven_positions(directory: Directory, context: CommandContext) -> Iterator[Offer]:
+def _offer_unproven_positions(
+    directory: DirectorySalvage, context: CommandContext
+) -> Iterator[Offer]:
     """Offer to move groups to commits that may be from an earlier epoch of their topic."""
     if not (groups := directory.earlier.unproven):
         return
@@ -123,7 +129,9 @@ def _offer_unproven_positions(directory: Directory, context: CommandContext) -> 
     )
 
 
-def _count_taken(directory: Directory, copy: Copy, leftovers: Sequence[Leftover]) -> dict[str, int]:
+def _count_taken(
+    directory: DirectorySalvage, copy: Backup, leftovers: Sequence[Leftover]
+) -> dict[str, int]:
     """Count the records of each topic that a recovery would take from the backup."""
     taken = {item.topic: item.records or 0 for item in leftovers if item.kind == "more_records"}
     for item in directory.leftovers(filled=True) if taken else ():
@@ -140,7 +148,7 @@ def _is_taken(item: Leftover, taken: Mapping[str, int]) -> bool:
 
 
 def _offer_recovery(
-    directory: Directory, copy: Copy, taken: Mapping[str, int], context: CommandContext
+    directory: DirectorySalvage, copy: Backup, taken: Mapping[str, int], context: CommandContext
 ) -> Offer:
     """Offer a recovery that brings back records from before the start of a log.
 
@@ -176,7 +184,7 @@ def _is_of_another_history(comparison: Comparison, plan: Plan) -> bool:
 
 
 def _offer_whole_salvage(
-    copy: Copy, leftovers: Sequence[Leftover], context: CommandContext, number: int
+    copy: Backup, leftovers: Sequence[Leftover], context: CommandContext, number: int
 ) -> Offer:
     """Offer to save all records of a backup, which is the ``number``-th on the command line."""
     text = (

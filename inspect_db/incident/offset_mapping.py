@@ -18,11 +18,11 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.plan import Partition
 from inspect_db.incident.impact import GroupPosition
 from inspect_db.incident.losses import Loss, loss_of
-from inspect_db.salvage import Directory, blocks, extents
+from inspect_db.salvage import DirectorySalvage, blocks, extents
 
 
 def new_offsets(
-    salvage: Directory, readers: Sequence[GroupPosition], losses: Mapping[PartitionKey, Loss]
+    salvage: DirectorySalvage, readers: Sequence[GroupPosition], losses: Mapping[PartitionKey, Loss]
 ) -> Iterator[int]:
     """Yield the new value of each committed offset. ``losses`` has the damaged partitions."""
     committed: dict[PartitionKey, list[int]] = defaultdict(list)
@@ -37,7 +37,7 @@ def new_offsets(
             yield from _map_by_salvage(salvage, key, committed[key], losses.get(key))
 
 
-def _is_simple_log(salvage: Directory, partition: Partition) -> bool:
+def _is_simple_log(salvage: DirectorySalvage, partition: Partition) -> bool:
     """Is each offset a record to restore or a commit marker? Then the log is not read again."""
     log, index = partition.log, partition.transactions
     decided = all(
@@ -60,7 +60,7 @@ def _map_in_simple_log(partition: Partition, offset: int) -> int:
 
 
 def _map_by_salvage(
-    salvage: Directory, key: PartitionKey, offsets: Sequence[int], loss: Loss | None
+    salvage: DirectorySalvage, key: PartitionKey, offsets: Sequence[int], loss: Loss | None
 ) -> Iterator[int]:
     """Yield the new offsets in a partition by counting the records that a salvage would save."""
     log = salvage.log(key)

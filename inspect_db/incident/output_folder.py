@@ -15,13 +15,13 @@ from typing import Any, Final
 
 from cursus.evidence.fs.identity import is_inside
 from cursus.host import access, mounts
-from cursus.host.room import Room, mib
+from cursus.host.room import DiskSpace, format_mib
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Evidence
 from inspect_db.bootstrap import cutover
 
 #: Reports, directories and partly filled blocks need some space, however small the files are.
-LEAST: Final = 1 << 20
+MIN_FREE_BYTES: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ def size_of(evidence: Evidence, topic: str | None = None) -> int:
     return sum(it.size for it in files if it.kind is not FileKind.SEGMENT_INDEX)
 
 
-def of_recovery(evidence: Evidence) -> Need:
+def estimate_recovery(evidence: Evidence) -> Need:
     """Estimate the space for a recovery, and for the copy that ``cursus replace`` then makes.
 
     That command copies the old files to the archive, or else the new ones to the log directory.
@@ -54,7 +54,7 @@ def of_recovery(evidence: Evidence) -> Need:
     return Need(cutover.recovery_size(evidence.entries) + size_of(evidence), reserve=True)
 
 
-def usual(log_dir: str) -> Iterator[str]:
+def list_candidates(log_dir: str) -> Iterator[str]:
     """Yield the candidate directories, the better one first."""
     with suppress(OSError):  # the working directory may have been deleted
         yield os.getcwd()
@@ -74,15 +74,15 @@ def choose(
     Nothing is written inside the backups in ``copies``. ``above_first`` prefers the parent of the
     log directory.
     """
-    folders, reasons = list(dict.fromkeys(usual(log_dir))), []
-    wanted = need.written + need.moved + need.reserve * Room(0, 0).reserve(settings)
+    folders, reasons = list(dict.fromkeys(list_candidates(log_dir))), []
+    wanted = need.written + need.moved + need.reserve * DiskSpace(0, 0).reserve(settings)
     for folder in reversed(folders) if above_first else folders:
         try:
-            if not (reason := unfit(folder, log_dir, copies)):
-                room, size = Room.at(folder), need.written
+            if not (reason := why_unsuitable(folder, log_dir, copies)):
+                room, size = DiskSpace.at(folder), need.written
                 size += 0 if can_rename(log_dir, folder) else need.moved
                 size += need.reserve * room.reserve(settings)
-                if room.holds(size and max(size, LEAST)):
+                if room.holds(size and max(size, MIN_FREE_BYTES)):
                     return folder
                 reason, wanted = "has too little free space", max(wanted, size)
         except OSError as error:
@@ -91,12 +91,13 @@ def choose(
     reserve = ", including the minimum free space of the broker that a recovery runs" * need.reserve
     raise NoPlace(
         "Change to a directory on persistent storage that this account can write and that has "
-        f"{mib(max(wanted, LEAST))} free{reserve}. In a container, that is a second volume. "
+        f"{format_mib(max(wanted, MIN_FREE_BYTES))} free{reserve}. "
+        f"In a container, that is a second volume. "
         f"There is no place for new files now: {', and '.join(reasons)}."
     )
 
 
-def unfit(folder: str, log_dir: str, copies: Sequence[str] = ()) -> str | None:
+def why_unsuitable(folder: str, log_dir: str, copies: Sequence[str] = ()) -> str | None:
     """Say why ``folder`` cannot take files, whatever their size. The text follows its name."""
     if is_inside(folder, log_dir):
         return "is in the log directory"

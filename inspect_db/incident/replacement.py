@@ -24,9 +24,9 @@ from inspect_db.check.assessment import Assessment, Impact, Incident, Offer, Ste
 from inspect_db.incident import impact, output_folder
 from inspect_db.incident.losses import UNKNOWN, Count
 from inspect_db.incident.way_out import CommandContext
-from inspect_db.salvage import Copy, Directory
+from inspect_db.salvage import Backup, DirectorySalvage
 from inspect_db.salvage.comparison import Comparison
-from inspect_db.salvage.expiry import expiry
+from inspect_db.salvage.expiry import find_expiry
 from inspect_db.salvage.from_copies import newest_first
 from inspect_db.salvage.leftovers import Leftover
 from inspect_db.sources.file_types import file_type
@@ -49,7 +49,9 @@ def can_replace(comparison: Comparison, context: CommandContext) -> bool:
     return usable and comparison.has_all_of_the_directory()
 
 
-def fill_empty(directory: Directory, context: CommandContext) -> tuple[Copy, Assessment] | None:
+def fill_empty(
+    directory: DirectorySalvage, context: CommandContext
+) -> tuple[Backup, Assessment] | None:
     """Return the newest backup and the assessment that installs it, if the directory is empty."""
     if not (directory.plan.holds_nothing and directory.named) or directory.plan.in_use:
         return None
@@ -89,7 +91,7 @@ def fill_empty(directory: Directory, context: CommandContext) -> tuple[Copy, Ass
 
 
 def offer_replacement(
-    directory: Directory,
+    directory: DirectorySalvage,
     comparison: Comparison,
     leftovers: Sequence[Leftover],
     context: CommandContext,
@@ -139,18 +141,18 @@ def _describe_records(leftovers: Sequence[Leftover]) -> str:
     return f"{records} of {listed(sorted({item.topic for item in leftovers}))}"
 
 
-def _has_stale_checksums(copy: Copy) -> bool:
+def _has_stale_checksums(copy: Backup) -> bool:
     return any(item.code == "backup_checksum_mismatch" for item in copy.plan.findings)
 
 
-def _inside_archive(copy: Copy) -> str:
+def _inside_archive(copy: Backup) -> str:
     """Return the backup's path inside its archive, with the leading slash."""
     archive = copy.source.archive if copy.source else None
     return copy.name.removeprefix(archive) if archive else ""
 
 
 def _build_commands(
-    directory: Directory, copy: Copy, context: CommandContext, *, execute: bool
+    directory: DirectorySalvage, copy: Backup, context: CommandContext, *, execute: bool
 ) -> tuple[str | None, str]:
     """Return the command that unpacks the backup (if needed), and the one that installs it.
 
@@ -186,7 +188,7 @@ def _describe_risk(plan: Plan, comparison: Comparison, context: CommandContext) 
         key[0]
         for key, item in copy.plan.partitions.items()
         if item.log.record_count
-        and expiry(copy, key, theirs.get(key[0]), context.settings, start=None, size=0).kept
+        and find_expiry(copy, key, theirs.get(key[0]), context.settings, start=None, size=0).kept
         > item.log.log_start
     }
     return f"retention may delete records of {listed(sorted(expiring))}" if expiring else None

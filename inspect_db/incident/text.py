@@ -60,7 +60,7 @@ _PER_OTHER_FILES: Final = "missing according to other files"
 _NAME_WIDTH: Final = 60
 
 
-def subject(item: Impact) -> str:
+def format_subject(item: Impact) -> str:
     """Return the partition, group or aggregate that a figure is about, without escaping it."""
     where = item.topic if item.partition is None else f"{item.topic}/{item.partition}"
     if item.aggregate is not None:
@@ -70,7 +70,7 @@ def subject(item: Impact) -> str:
     return where or _DEFAULT_SUBJECTS.get(item.measure, "any partition")
 
 
-def what(item: Impact) -> str:
+def format_measure(item: Impact) -> str:
     """Return the label that says what a figure counts."""
     if (item.measure, item.precision) == ("possibly_missing", "at_least"):
         return f"records {_PER_OTHER_FILES}"
@@ -115,7 +115,7 @@ def is_harmless(assessment: Assessment) -> bool:
     return bool(kinds) and not assessment.impact and not kinds & uncounted
 
 
-def figure(item: Impact) -> str:
+def format_figure(item: Impact) -> str:
     """Format a number with its precision, such as ``at most 1,020``."""
     if item.records is None:
         return "unknown"
@@ -152,7 +152,7 @@ def format_assessment(
         if sum(item.measure in _TOTALS for item in assessment.impact) > 1:
             yield f"  {format_totals(assessment.impact)}"
         yield from _format_table(
-            assessment.impact if everything else foremost(assessment.impact, ROWS)
+            assessment.impact if everything else pick_largest_impacts(assessment.impact, ROWS)
         )
         if not everything and len(assessment.impact) > ROWS:
             yield f"  … and {len(assessment.impact) - ROWS:,} more (--all shows them)"
@@ -228,7 +228,7 @@ def format_reminder(offers: Sequence[Offer]) -> str:
     return " ".join(sentences)
 
 
-def answer(assessment: Assessment) -> str:
+def summarize_impact(assessment: Assessment) -> str:
     """Return the impact in one line, for the end of a long report."""
     number = _find_offsets_step(assessment)
     if is_harmless(assessment) and not number:
@@ -250,7 +250,7 @@ def _find_offsets_step(assessment: Assessment) -> int | None:
     return next((number for number, step in enumerate(assessment.way_out, 1) if step.without), None)
 
 
-def foremost(rows: Sequence[Impact], count: int) -> list[Impact]:
+def pick_largest_impacts(rows: Sequence[Impact], count: int) -> list[Impact]:
     """Pick ``count`` rows, taking the largest of each measure in turn so that none is hidden."""
     ranks, count_by_measure = {}, dict.fromkeys(MEASURES, 0)
     for index in sorted(range(len(rows)), key=lambda index: -(rows[index].records or 0)):
@@ -261,7 +261,14 @@ def foremost(rows: Sequence[Impact], count: int) -> list[Impact]:
 
 
 def _format_table(rows: Sequence[Impact]) -> Iterator[str]:
-    cells = [(safe_text(subject(item), 2 * _NAME_WIDTH), what(item), figure(item)) for item in rows]
+    cells = [
+        (
+            safe_text(format_subject(item), 2 * _NAME_WIDTH),
+            format_measure(item),
+            format_figure(item),
+        )
+        for item in rows
+    ]
     left, middle, right = (max(display_width(row[column]) for row in cells) for column in range(3))
     for name, measure, number in cells:
         yield f"  {padded(name, min(left, _NAME_WIDTH))}  {measure:<{middle}}  {number:>{right}}"

@@ -50,7 +50,7 @@ from cursus.replay.plan import Plan
 from cursus.replay.release import Release
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.check.assessment import Assessment, Impact, Incident, Offer
-from inspect_db.check.judgement import Judgement, examined, judge
+from inspect_db.check.judgement import Judgement, judge, open_and_check
 from inspect_db.check.scrub_result import Scrub, describe_difference, describe_loss
 from inspect_db.failure import Failure
 from inspect_db.incident import causes, conflicts, host_checks, retention, text
@@ -76,7 +76,7 @@ _UNRESOLVED_DIFFERENCE_ADVICE: Final = (
 UNEXPLAINED: Final = "the verdict has no explanation"
 
 
-def assessed(
+def check_and_assess(
     source: Source,
     config: StartupConfig | None = None,
     as_of: int = 0,
@@ -93,7 +93,7 @@ def assessed(
         if fill_from:
             raise Failure(f"--fill-from needs a log directory or an archive, not {source.name}")
         return judge(source, config, as_of)
-    with examined(source.log_directory(), config, as_of) as (evidence, plan):
+    with open_and_check(source.log_directory(), config, as_of) as (evidence, plan):
         if is_incremental(plan):
             return Judgement.of(plan)  # files are missing from the archive, not from the broker
         result, offers, behind_backup, scrub = _assess_safely(
@@ -283,7 +283,7 @@ def page(judged: Judgement, *, everything: bool = False) -> Iterator[str]:
     if not fits_one_screen(lines):
         yield ""
         headline = verdict_text.format_headline(judged, may_lack=judged.data_may_be_missing)
-        impact = text.answer(result) if result else ""
+        impact = text.summarize_impact(result) if result else ""
         yield f"{headline.partition(':')[0]}. {impact}" if impact else headline
         if reminder := text.format_reminder(judged.offers):
             yield reminder
@@ -333,7 +333,7 @@ def _format_report(judged: Judgement, *, everything: bool) -> Iterator[str]:
             yield _REFERRAL.sub(r"\1 recovery steps above", line) if result.way_out else line
     else:
         incident_texts = " ".join(item.text for item in result.incidents)
-        for line in verdict_text.briefly(judged):
+        for line in verdict_text.summarize_findings(judged):
             code, _, where = line.partition(" in ")
             yield code if where and ", " not in code and f" {where}:" in incident_texts else line
 

@@ -67,10 +67,10 @@ class CommandContext:
         """Return an unused path that ends with ``ending``, in the directory for new files."""
         return new_paths(os.path.realpath(self.log_dir), self.choose_directory(need), [ending])[0]
 
-    def choose_recovery_paths(self, evidence: Evidence) -> cutover.Beside:
+    def choose_recovery_paths(self, evidence: Evidence) -> cutover.RecoveryPaths:
         """Choose unused paths for a recovery. Raises :class:`output_folder.NoPlace`."""
-        return cutover.Beside.unused(
-            self.new_path("recovered", output_folder.of_recovery(evidence))
+        return cutover.RecoveryPaths.unused(
+            self.new_path("recovered", output_folder.estimate_recovery(evidence))
         )
 
 
@@ -342,7 +342,7 @@ def steps_without_space(error: output_folder.NoPlace) -> tuple[Step, ...]:
 
 def recover(
     context: CommandContext,
-    paths: cutover.Beside,
+    paths: cutover.RecoveryPaths,
     unknown_topics: Sequence[str],
     backup_warnings: Iterable[str],
     uncompacted: Sequence[access_risks.Risk],
@@ -356,7 +356,7 @@ def recover(
     from backups, and ``uncompacted`` lists the topics that lose their ``compact`` policy.
     """
     text = "Build a recovered directory."
-    text += "".join(f" {warning}." for warning in access_risks.warnings(uncompacted))
+    text += "".join(f" {warning}." for warning in access_risks.risk_warnings(uncompacted))
     if unknown_topics:
         text += (
             f" The settings of {listed(unknown_topics)} are unknown. The default settings give "
@@ -410,7 +410,7 @@ def finish_replace(context: CommandContext, guard: Finding) -> Iterator[Step]:
         "log_dir", context.log_dir, archive, None if source is None else str(source)
     )
     finish = Step("Finish the replacement.", record.command(context.log_dir, context.config))
-    paths = cutover.Beside(str(source))
+    paths = cutover.RecoveryPaths(str(source))
     if source is None or _is_file(paths.report) is False:
         yield from (STOP, finish, START, START_APPLICATIONS)
     else:
@@ -422,7 +422,7 @@ def finish_replace(context: CommandContext, guard: Finding) -> Iterator[Step]:
         )
 
 
-def _list_offset_steps(context: CommandContext, paths: cutover.Beside) -> Iterator[Step]:
+def _list_offset_steps(context: CommandContext, paths: cutover.RecoveryPaths) -> Iterator[Step]:
     """Yield a step for each file of consumer offsets that a finished recovery has written."""
     dated_files = []
     short_topics: Sequence[str] = ()

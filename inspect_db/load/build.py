@@ -21,13 +21,13 @@ from typing import Final, NoReturn
 
 import apsw
 
-from cursus.evidence.confirm import Looks, until_certain
+from cursus.evidence.confirm import CheckAttempts, retry_until_confirmed
 from cursus.evidence.directory import LogDirectoryError
 from cursus.evidence.fs.identity import is_inside
 from cursus.system import sync_to_disk
 from cursus.user_files import sync_folder
 from inspect_db import sources
-from inspect_db.db.database import NO_TEMPORARY_SPACE, built_from, is_database_file
+from inspect_db.db.database import NO_TEMPORARY_SPACE, is_database_file, read_source_path
 from inspect_db.failure import Failure
 from inspect_db.load.from_reports import fill_from_reports
 from inspect_db.load.options import BuildError, BuildOptions, BuildResult, Progress
@@ -48,14 +48,15 @@ def build(
 ) -> BuildResult:
     """Build a database of ``log_dir`` at ``destination``. Raises :class:`BuildError`.
 
-    ``log_dir`` is any evidence that :func:`inspect_db.sources.opened` accepts. If the build fails
-    or is interrupted, an older database at ``destination`` is unchanged, and no new files remain.
+    ``log_dir`` is any evidence that :func:`inspect_db.sources.open_source` accepts. If the build
+    fails or is interrupted, an older database at ``destination`` is unchanged, and no new files
+    remain.
     """
     target = os.path.abspath(destination)
     _check_target_path(target)
     with ExitStack() as stack:
         try:
-            source = stack.enter_context(sources.opened(log_dir))
+            source = stack.enter_context(sources.open_source(log_dir))
         except Failure as error:
             raise BuildError(str(error)) from None
         if source.kind == "database":
@@ -76,13 +77,13 @@ def _build(
     try:
         _remove_abandoned(target)
 
-        def attempt(looks: Looks) -> BuildResult:
+        def attempt(looks: CheckAttempts) -> BuildResult:
             _remove_unfinished(unfinished)
             if source.reports is not None:
                 return fill_from_reports(source.reports, source.name, target, unfinished, options)
             return fill(source.location, target, unfinished, options, progress, looks)
 
-        result = until_certain(attempt)
+        result = retry_until_confirmed(attempt)
         if source.kind != "directory":
             _restrict_to_coverage(unfinished)
             result = replace(result, bytes=os.path.getsize(unfinished))
@@ -159,7 +160,7 @@ def _check_origin(log_dir: str, target: str) -> None:
 
     This applies to databases of every version.
     """
-    origin = built_from(target)
+    origin = read_source_path(target)
     if origin is not None and os.path.realpath(origin) != os.path.realpath(log_dir):
         raise BuildError(
             f"{target} is a database of {origin}, not of {os.path.abspath(log_dir)}; "

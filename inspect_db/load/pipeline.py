@@ -23,7 +23,7 @@ import apsw
 from msgspec import structs
 
 from cursus.console.progress import stage, tick
-from cursus.evidence.confirm import Looks, settled
+from cursus.evidence.confirm import CheckAttempts, confirmed_plan
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.fs.location import Location
 from cursus.evidence.scan.vectorized import DEFAULT
@@ -102,7 +102,7 @@ def fill(
     unfinished: str,
     options: BuildOptions,
     progress: Progress | None,
-    looks: Looks,
+    looks: CheckAttempts,
 ) -> BuildResult:
     """Build a database of ``log_dir`` in the file ``unfinished``.
 
@@ -143,7 +143,7 @@ class _BuildAttempt:
     unfinished: str
     options: BuildOptions
     progress: Progress | None
-    looks: Looks
+    looks: CheckAttempts
     _bytes_scanned: int = 0
     _bytes_to_scan: int = 0
 
@@ -198,7 +198,7 @@ class _BuildAttempt:
         connection.execute("begin")
         scan_results = segments.scans(file_survey.segments)
         plan = judge(evidence, file_survey, scan_results, options.config, options.as_of)
-        plan = settled(plan, evidence, self.looks)
+        plan = confirmed_plan(plan, evidence, self.looks)
         load_files(writer, evidence, work.contents, hashes=options.hashes)
         consumers = replay_all(file_survey, segments, plan.consumers)
         load_plan(writer, evidence, plan, consumers, segments, options, work.outdated)

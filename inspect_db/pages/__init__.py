@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 from inspect_db.compat import advice
 from inspect_db.db.record_reader import Rows
 from inspect_db.schema.columns import NUMBERS, kind
-from inspect_db.schema.coverage import coverage_of, lacking
+from inspect_db.schema.coverage import coverage_of, missing_evidence_message
 from inspect_db.values import DIGITS, from_name, from_number
 
 #: Each list on a page shows at most this number of items. The linked table shows all items.
@@ -54,7 +54,7 @@ def fetch_all(
     if items and {"code", "action"} <= set(columns):
         schema = fetch_int(rows, "select schema_version from build")
         for item in items:
-            item["action"] = advice.current(item["code"], item["action"], schema)
+            item["action"] = advice.current_advice(item["code"], item["action"], schema)
     return items
 
 
@@ -77,7 +77,7 @@ def if_known(read: Callable[[], _T]) -> _T | None:
     try:
         return read()
     except Exception as error:  # sqlite3 and apsw have no common error class
-        if lacking(error) is None:
+        if missing_evidence_message(error) is None:
             raise
         return None
 

@@ -24,7 +24,7 @@ from inspect_db.pages.event_scan import TIME_DTYPE, Chunk, EventLocation, Scan, 
 from inspect_db.pages.histogram import Histogram
 from inspect_db.pages.pagination import PAGE_SIZE
 from inspect_db.sql import checks, limit_notes, notes
-from inspect_db.sql.catalogue import moment, named_queries
+from inspect_db.sql.catalogue import named_queries, parse_time_parameter
 from inspect_db.values import time_text
 
 #: The parameters of the query that the user can set.
@@ -94,12 +94,12 @@ def build_timeline(
     rows: Rows, parameters: Mapping[str, str], options: TimelineOptions
 ) -> JsonObject:
     """Return a page of events, and the histogram of all events. Raises :class:`QueryError`."""
-    query, values, page_notes = checks.checked(
+    query, values, page_notes = checks.validate_query(
         rows, named_queries()["timeline"], _assume_utc(parameters), escaped=True
     )
     if values["until"] is not None:
         values["until"] = _end_of_period(_assume_utc(parameters)["until"])
-    start = None if options.start is None else str(moment("start", options.start))
+    start = None if options.start is None else str(parse_time_parameter("start", options.start))
     newest, limit = values["order"] == "newest", options.skip + PAGE_SIZE + 1
     scan, histogram = Scan(rows, values, files=options.files), Histogram()
     folded = [chunk for chunk in scan.chunks if options.fold and chunk.routine]
@@ -152,7 +152,7 @@ def _end_of_period(text: str) -> str | None:
     clock = _CLOCK.search(text)
     seconds = 86_400 if clock is None else 1 if clock[1] else 60
     nanoseconds = 0 if clock and clock[2] else seconds * timestamps.SECOND - 1
-    return time_text(timestamps.parse_typed(text) + nanoseconds)
+    return time_text(timestamps.parse_user_time(text) + nanoseconds)
 
 
 def _read_chunks(

@@ -85,7 +85,7 @@ GROUPS: Final = Listing(
 )
 
 
-def group(rows: Rows, name: SqlName) -> JsonObject | None:
+def describe_group(rows: Rows, name: SqlName) -> JsonObject | None:
     """The JSON document that describes a group.
 
     The result is ``None`` if the database does not contain the group.

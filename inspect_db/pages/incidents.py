@@ -75,13 +75,13 @@ def describe_assessment(rows: Rows, stored: Assessment | None) -> JsonObject:
             incident["place"] = _find_location(rows, incident["text"])
         document["impact"] = [
             msgspec.structs.asdict(item)
-            | {"subject": text.subject(item), "what": text.what(item)}
-            | {"figure": text.figure(item), "about": _list_known_subjects(rows, item)}
-            for item in text.foremost(stored.impact, text.ROWS)
+            | {"subject": text.format_subject(item), "what": text.format_measure(item)}
+            | {"figure": text.format_figure(item), "about": _list_known_subjects(rows, item)}
+            for item in text.pick_largest_impacts(stored.impact, text.ROWS)
         ]
     return document | {
         "impact_total": None if stored is None else len(stored.impact),
-        "impact_summary": None if stored is None else text.answer(stored) or None,
+        "impact_summary": None if stored is None else text.summarize_impact(stored) or None,
     }
 
 

@@ -47,7 +47,7 @@ def list_missed_records(rows: Rows, group: SqlName) -> JsonObject:
     those from its earlier epochs. If ``min_step`` is above 1, smaller steps were not searched.
     """
     query, values = named_queries()["never_received"], {"group": group}
-    if checks.lack(rows, query):
+    if checks.why_unanswerable(rows, query):
         unknown = dict.fromkeys(("never_received", "undecided", "unassigned", "forward_steps"))
         return unknown | {"min_step": 1, "notes": []}
     ranges = fetch_all(rows, query.sql, values)

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from inspect_db.check.judgement import stored_assessment, stored_headline, stored_release
-from inspect_db.compat.advice import has_old_way_out
+from inspect_db.compat.advice import has_outdated_steps
 from inspect_db.db.record_reader import Rows
 from inspect_db.pages import (
     FINDING_COLUMNS,
@@ -68,7 +68,7 @@ def build_overview(rows: Rows) -> JsonObject:
             if_known(lambda: incidents.list_damaged_logs(rows))
             or dict.fromkeys(("damaged_logs", "damaged_logs_total"))
         ),
-        "way_out_is_outdated": assessment is not None and has_old_way_out(rows),
+        "way_out_is_outdated": assessment is not None and has_outdated_steps(rows),
         "steps": findings.summarize_steps(rows),
         "first_cause": _first_cause(rows),
         **findings.group_findings(rows),
@@ -103,7 +103,7 @@ def build_overview(rows: Rows) -> JsonObject:
 def has_recovery_steps(rows: Rows) -> bool:
     """Does the overview show recovery steps?"""
     assessment = stored_assessment(rows)
-    return bool(assessment and assessment.way_out) and not has_old_way_out(rows)
+    return bool(assessment and assessment.way_out) and not has_outdated_steps(rows)
 
 
 def log_bytes(rows: Rows) -> int | None:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from cursus.formats import record as codec
-from cursus.formats.record_fields import FIELDS, FORMS
+from cursus.formats.record_fields import FIELD_ENCODINGS, FIELDS
 from cursus.formats.segment.later_records import LAYOUTS
 from cursus.formats.segment.older_records import A
 
@@ -59,7 +59,7 @@ def fields_of(frame: bytes, *, unversioned: bool = False) -> Iterator[Field]:
     for name in names:
         if unversioned and position == end:
             return  # the last fields are optional
-        width, prefix, signed = FORMS[name]
+        width, prefix, signed = FIELD_ENCODINGS[name]
         if position + width > end:
             yield from _remaining_bytes(f"{name}, cut off", position, end, frame)
             return

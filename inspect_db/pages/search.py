@@ -25,7 +25,7 @@ from inspect_db.pages import (
     payloads,
     staged_records,
 )
-from inspect_db.schema.coverage import journal_lack
+from inspect_db.schema.coverage import why_no_staged_records
 from inspect_db.sql import limit_notes
 from inspect_db.sql import search as searching
 from inspect_db.sql.catalogue import QueryError, named_queries
@@ -67,7 +67,7 @@ def search_records(
     """
     deadline = time.monotonic() + seconds
     hits: dict[str, dict[tuple[object, ...], JsonObject]] = {section: {} for section in _SECTIONS}
-    journal_problem = journal_lack(rows) if text else None
+    journal_problem = why_no_staged_records(rows) if text else None
     notes, complete = [journal_problem] if journal_problem else [], not journal_problem
     orphans = _find_orphans(rows)
     for query, parameter, share in _QUERIES if text else ():
@@ -76,7 +76,7 @@ def search_records(
         subject = f"{'Keys' if parameter == 'key' else 'Payloads'} in the "
         subject += "journal" if query == _JOURNAL else "logs"
         try:
-            result = searching.answer(
+            result = searching.run_search(
                 rows,
                 reader,
                 named_queries()[query],
@@ -122,7 +122,7 @@ def search_records(
     return document | {"has_evidence": reader is not None, "not_searched": _NOT_SEARCHED}
 
 
-def _decode_rows(result: searching.Found) -> Iterator[JsonObject]:
+def _decode_rows(result: searching.SearchResult) -> Iterator[JsonObject]:
     for row in result.rows:
         yield {
             key: decode_stored(key, value) for key, value in zip(result.columns, row, strict=True)

@@ -15,7 +15,7 @@ from cursus.formats.metadata import journal as journal
 from cursus.replay.checks.journal_scan import VERSIONS
 from inspect_db.db.record_reader import DEFAULT_LIMIT, EvidenceReader, ReadRefused, Rows, read
 from inspect_db.pages import LIST_LIMIT, JsonObject, fetch_all, fetch_int, fetch_one, payloads
-from inspect_db.schema.coverage import journal_lack
+from inspect_db.schema.coverage import why_no_staged_records
 from inspect_db.values import SqlName
 
 #: Maximum number of bytes of the journal that are decoded for one list.
@@ -32,7 +32,7 @@ def list_staged_records(
     rows: Rows, reader: EvidenceReader | None, transactional_id: SqlName
 ) -> JsonObject:
     """The newest staged records of a transactional ID, or the ``reason`` why they are unknown."""
-    if problem := journal_lack(rows):
+    if problem := why_no_staged_records(rows):
         return {"reason": problem}
     if fetch_int(rows, "select records <> 'all' from build"):
         return {"reason": _NO_RECORDS}

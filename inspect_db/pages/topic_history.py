@@ -32,7 +32,7 @@ _MAX_TOPICS: Final = 3
 def read_history(rows: Rows, topic: SqlName) -> JsonObject:
     """The latest events of a topic, and the groups that ended last. Both are oldest first."""
     query, values = named_queries()["topic_history"], {"topic": topic}
-    if checks.lack(rows, query):
+    if checks.why_unanswerable(rows, query):
         return {"history": None, "ended_groups": None, "notes": []}
     items = fetch_all(rows, query.sql, values)
     events = [item for item in items if item["group_name"] is None]
@@ -58,7 +58,9 @@ def find_loss_causes(rows: Rows, group: SqlName, losses: list[JsonObject]) -> li
     query = named_queries()["topic_history"]
     topics = dict.fromkeys(item["topic"] for item in losses if item["cause"] in _DELIBERATE)
     by_epoch: dict[tuple[str, int], str] = {}
-    for topic in [] if not topics or checks.lack(rows, query) else list(topics)[:_MAX_TOPICS]:
+    for topic in (
+        [] if not topics or checks.why_unanswerable(rows, query) else list(topics)[:_MAX_TOPICS]
+    ):
         items = fetch_all(rows, query.sql, {"topic": name(topic)})
         events = {item["at"]: item["event"] for item in items if item["group_name"] is None}
         for item in items:

@@ -21,7 +21,7 @@ from cursus.evidence.inventory import InventoryError
 from cursus.formats.recovery import checksum_list
 from cursus.formats.segment.offset_index import ENTRY_BYTES
 from cursus.host.access import owner_of
-from cursus.host.attributes import Attributes, Direct
+from cursus.host.attributes import Attributes, DirectChanges
 from cursus.host.threads import for_each_file
 from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Entry
@@ -158,7 +158,7 @@ def give_to_broker(log_dir: str, source: str | None, name: str) -> Iterator[str]
 
     ``name`` is the name that the directory will have.
     """
-    attributes: Attributes[str] = Attributes(Direct(), owner_of(source) if source else None)
+    attributes: Attributes[str] = Attributes(DirectChanges(), owner_of(source) if source else None)
     attributes.set_mode(log_dir, 0o700)  # this only finds out whether a share has kept the mode
     attributes.give_tree(log_dir)
     return attributes.warnings(name)

@@ -18,13 +18,13 @@ from msgspec import structs
 
 from cursus.client import Client
 from cursus.client.network.address import Address, dial
-from cursus.client.network.connection import Link
+from cursus.client.network.connection import BrokerConnection
 from cursus.host.threads import call_in_thread
 from cursus.server.child_launcher import (
     PROCESS_LIMIT,
     PrivateChild,
     describe_start_error,
-    encode_order,
+    encode_start_request,
 )
 from inspect_db.failure import Failure
 from inspect_db.recovery.work_dir import StagingDirectory
@@ -118,10 +118,12 @@ class PrivateBroker:
             self._problem = describe_start_error(error)
             raise self.failure("did not start") from None
         self._next_child = None
-        child.line.setblocking(False)
-        order = encode_order(settings=self._settings, principal=self.principal, token=self._token)
+        child.control_socket.setblocking(False)
+        order = encode_start_request(
+            settings=self._settings, principal=self.principal, token=self._token
+        )
         with suppress(ConnectionError):
-            await asyncio.get_running_loop().sock_sendall(child.line, order)
+            await asyncio.get_running_loop().sock_sendall(child.control_socket, order)
         while child.ports is None and await self._read_output():
             pass
         if child.ports is None or self._problem is not None:
@@ -134,8 +136,8 @@ class PrivateBroker:
         assert self._child is not None
         output = b""
         with suppress(ConnectionError):
-            output = await asyncio.get_running_loop().sock_recv(self._child.line, 1 << 16)
-        is_running = self._child.hear(output)
+            output = await asyncio.get_running_loop().sock_recv(self._child.control_socket, 1 << 16)
+        is_running = self._child.feed(output)
         self._problem = self._problem or self._child.problem
         return is_running and self._problem is None
 
@@ -175,7 +177,7 @@ class PrivateBroker:
     def failure(self, what: str | None = None) -> Failure:
         """An error with the broker's problem, or else with the last line that it has printed."""
         what = what or ("cannot continue" if self._problem else "has ended")
-        last_words = self._child.last_words if self._child else ""
+        last_words = self._child.last_stderr_line if self._child else ""
         cause = self._problem or last_words or "it may have run out of memory"
         if "can't start new thread" in cause:
             cause = PROCESS_LIMIT
@@ -191,7 +193,7 @@ class PrivateBroker:
         failures = 0
 
         async def dial_current_port(
-            address: Address, link: Callable[[], Link], seconds: float
+            address: Address, link: Callable[[], BrokerConnection], seconds: float
         ) -> None:
             nonlocal failures
             if self._ports is None:

@@ -16,13 +16,13 @@ from cursus import layout
 from cursus.evidence.directory import LogDirectory, LogDirectoryError
 from cursus.evidence.fs.identity import is_inside
 from cursus.formats.recovery.expectations import Expectations
-from cursus.host.room import Room, mib
+from cursus.host.room import DiskSpace, format_mib
 from cursus.layout import FileClass
 from cursus.replay.interfaces import Entry
 from cursus.replay.survey import guard
 from cursus.settings.table import DEFAULTS
 from inspect_db import sources
-from inspect_db.bootstrap.cutover import Beside, recovery_size
+from inspect_db.bootstrap.cutover import RecoveryPaths, recovery_size
 from inspect_db.failure import Failure
 from inspect_db.recovery.private_broker import INHERITED_SETTINGS
 
@@ -36,7 +36,7 @@ class RecoveryRequest:
     """
 
     source: str
-    beside: Beside
+    beside: RecoveryPaths
     fill_from: Sequence[str] = ()
     config: str | None = None
     settings: Mapping[str, Any] = field(default_factory=dict)
@@ -51,7 +51,7 @@ class RecoveryRequest:
     def require_separate_paths(self) -> None:
         """Raise :class:`Failure` if an output path overlaps the source or a backup."""
         for input_path in (self.source, *self.fill_from):
-            evidence = Path(sources.archive_on(input_path) or input_path).resolve()
+            evidence = Path(sources.find_enclosing_archive(input_path) or input_path).resolve()
             for path in (*self.beside.made, self.beside.unfinished):
                 require_outside(path, str(evidence))
                 if is_inside(evidence, path):
@@ -72,11 +72,12 @@ class RecoveryRequest:
     def require_free_space(self, size: int) -> None:
         """Raise :class:`Failure` unless ``size`` bytes fit besides the minimum free space."""
         parent, limits = os.path.dirname(self.beside.new_dir), self.limits
-        room = Room.at(parent)
+        room = DiskSpace.at(parent)
         if not room.holds(size + (reserve := room.reserve(limits))):
             raise Failure(
-                f"{parent} has {mib(room.free)} free, but the recovery needs about {mib(size)}, "
-                f"and it runs a broker there, which keeps {mib(reserve)} free "
+                f"{parent} has {format_mib(room.free)} free, but the recovery "
+                f"needs about {format_mib(size)}, "
+                f"and it runs a broker there, which keeps {format_mib(reserve)} free "
                 "(storage_min_free_bytes and storage_min_free_percent). Free some space, or choose "
                 "another disk with -o"
             )
@@ -95,8 +96,8 @@ def estimate_size(source: sources.Source) -> int:
 
 def _list_file_states(input_path: str) -> Iterator[tuple[str, int, int, int]]:
     """The name, size and times of an archive, or of each file of a directory."""
-    if (archive := sources.archive_on(input_path)) is None:
-        with sources.opened(input_path) as source:
+    if (archive := sources.find_enclosing_archive(input_path)) is None:
+        with sources.open_source(input_path) as source:
             if (archive := source.archive) is None:
                 yield from (
                     (it.path, it.size, it.mtime_ns, it.ctime_ns) for it in _list_files(source)

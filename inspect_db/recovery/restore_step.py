@@ -19,7 +19,7 @@ from cursus.console.progress import stage, tick
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.formats.recovery.expectations import Expectations, ExpectedGroup, ExpectedTopic
 from cursus.host.threads import call_in_thread
-from cursus.restore.topics import accessible, admitting, settings_of
+from cursus.restore.topics import settings_of, temporary_access, with_access_for
 from inspect_db.failure import Failure
 from inspect_db.recovery import checks
 from inspect_db.recovery.private_broker import PrivateBroker
@@ -77,7 +77,7 @@ async def _restore_and_check(
     plan.notes = [text for text in plan.notes if broker.principal not in text]
     final = [topic.wanted for topic in plan.topics]
     for topic in plan.topics:
-        topic.wanted = admitting(topic.wanted, broker.principal)
+        topic.wanted = with_access_for(topic.wanted, broker.principal)
     with _show_progress("restoring", salvage, 2) as advance:
         await restore.execute(client, plan, advance)
     with stage("checking the new broker"), broker.prespawn():
@@ -97,7 +97,7 @@ async def _check(
     await checks.check_definitions(results, client, interim)
     for topic, definition in zip(plan.topics, final, strict=True):
         if topic.wanted != definition:
-            async with accessible(client, definition):
+            async with temporary_access(client, definition):
                 topic.wanted = definition
 
     async def check_pages() -> None:

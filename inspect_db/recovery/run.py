@@ -63,7 +63,7 @@ def recover(request: RecoveryRequest) -> RecoveryReport:
             with open_staging(paths):
                 pass  # the earlier run was killed before it had removed the directory
         return recovery
-    with sources.opened(request.source) as source:
+    with sources.open_source(request.source) as source:
         require_outside(paths.new_dir, source.within or source.name)
         size = estimate_size(source)
         with open_staging(paths) as staging:
@@ -80,7 +80,7 @@ def recover(request: RecoveryRequest) -> RecoveryReport:
     return recovery
 
 
-def _load_earlier_report(paths: cutover.Beside, digest: str) -> RecoveryReport:
+def _load_earlier_report(paths: cutover.RecoveryPaths, digest: str) -> RecoveryReport:
     """Return the report of an earlier run of this request, if its output is unchanged."""
     new_dir = paths.new_dir
     try:
@@ -175,7 +175,7 @@ def _build(
         it.wanted for it in restore_plan.topics if it.wanted.name not in defined_topics
     )
     unknown, expected, repeat = sorted(item.topic for item in guessed), None, None
-    policies = access_risks.policies(item.wanted for item in restore_plan.topics)
+    policies = access_risks.policies_by_topic(item.wanted for item in restore_plan.topics)
     risks = report.risks(policies, {access_risks.EXPECTATIONS: from_file.policies})
     if risky_topics := {item.topic for item in risks}:
         expected = paths.expected
@@ -225,7 +225,7 @@ def _list_logins(
 ) -> dict[str, tuple[str, ...]]:
     """Return who may read each protected topic. Only they can restore its consumer offsets."""
     topics = sorted({item.topic for item in (*(restore_plan.positions or ()), *restore_plan.dated)})
-    readers = {topic: access_risks.readers(policies[topic]) for topic in topics}
+    readers = {topic: access_risks.allowed_readers(policies[topic]) for topic in topics}
     return {topic: names for topic, names in readers.items() if names is not None}
 
 
@@ -246,7 +246,7 @@ def _is_in_use(source: sources.Source) -> bool:
 
 def _format_rerun_command(request: RecoveryRequest, expect: str | None) -> str:
     """The command for another recovery, which needs another name."""
-    new_dir = cutover.Beside.unused(f"{request.beside.new_dir}-again").new_dir
+    new_dir = cutover.RecoveryPaths.unused(f"{request.beside.new_dir}-again").new_dir
     return cutover.recover_command(
         request.source, new_dir, fill_from=request.fill_from, config=request.config, expect=expect
     )
@@ -310,7 +310,7 @@ def _list_steps(
     )
     # Only a finished recovery knows the logins.
     login_warning = (
-        f" These topics need a login: {safe_text(access_risks.about_logins(logins))}."
+        f" These topics need a login: {safe_text(access_risks.describe_logins(logins))}."
         * bool(logins)
     )
     for step in steps:

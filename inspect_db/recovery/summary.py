@@ -12,7 +12,7 @@ from typing import Final
 from cursus.console.display import safe_text
 from cursus.console.terminal import Command, counted, fits_one_screen
 from cursus.formats.metadata import access_risks
-from inspect_db.bootstrap.cutover import BUILT, STOP, Beside
+from inspect_db.bootstrap.cutover import BUILT, STOP, RecoveryPaths
 from inspect_db.check.assessment import Step, split_sentences
 from inspect_db.recovery.result import Missing, RecoveryReport
 
@@ -50,7 +50,7 @@ def _list_access_warnings(result: RecoveryReport) -> Iterator[str]:
     risks = result.access or [
         access_risks.Risk(name, "unknown_settings", name in result.open_topics) for name in unknown
     ]
-    return (f"{safe_text(text)}." for text in access_risks.warnings(risks))
+    return (f"{safe_text(text)}." for text in access_risks.risk_warnings(risks))
 
 
 def _choose_headline(result: RecoveryReport) -> str:
@@ -97,7 +97,7 @@ def _format_lines(
     yield from (f"Note: {safe_text(text)}." for text in result.notes[:max_notes])
     rest = len(result.notes[max_notes:])
     more = f" with {counted(rest, 'more note' if max_notes else 'note')}" if rest else ""
-    report = relative(Beside(result.new_dir).report)
+    report = relative(RecoveryPaths(result.new_dir).report)
     yield f"Report{more}: {report}. Salvaged records: {relative(result.salvage)}."
     yield from _format_steps(result.steps)
 

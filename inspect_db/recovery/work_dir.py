@@ -29,10 +29,10 @@ from typing import Final
 
 from cursus import layout
 from cursus.host.access import Account
-from cursus.host.attributes import Attributes, Direct
+from cursus.host.attributes import Attributes, DirectChanges
 from cursus.system import sync_to_disk
 from cursus.user_files import sync_folder
-from inspect_db.bootstrap.cutover import Beside
+from inspect_db.bootstrap.cutover import RecoveryPaths
 from inspect_db.failure import Failure
 
 _LOCK, _NAMING, _BROKER_LOG = "recover.lock", "naming", "broker.log"
@@ -45,7 +45,7 @@ _LOCK_SECONDS: Final = 5.0
 class StagingDirectory:
     """The locked staging directory. ``lock`` is the descriptor that holds the lock."""
 
-    def __init__(self, paths: Beside, lock: int) -> None:
+    def __init__(self, paths: RecoveryPaths, lock: int) -> None:
         self._paths, self.lock = paths, lock
         self._folder = paths.unfinished
         self._outputs = [os.path.join(self._folder, name) for name in _OUTPUTS]
@@ -73,7 +73,9 @@ class StagingDirectory:
 
         That account restores the consumer offsets, and its ``cursus replace`` reads the report.
         """
-        attributes: Attributes[str] = Attributes(Direct(), Account.of(os.lstat(self.log_dir)))
+        attributes: Attributes[str] = Attributes(
+            DirectChanges(), Account.of(os.lstat(self.log_dir))
+        )
         attributes.give_tree(self.salvage)
         attributes.give(self.screen)
         attributes.give(self.report)
@@ -99,7 +101,7 @@ def name_taken_error(path: str, why: str = "") -> Failure:
 
 
 @contextmanager
-def open_staging(paths: Beside) -> Iterator[StagingDirectory]:
+def open_staging(paths: RecoveryPaths) -> Iterator[StagingDirectory]:
     """Create the directory, or take over that of a killed run. It is removed at the end."""
     lock = _acquire_lock(paths.unfinished)
     try:

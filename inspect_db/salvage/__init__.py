@@ -13,18 +13,18 @@ Source: docs/spec/runbook.md, "Clean bootstrap", step 4; docs/spec/segments.md, 
 """
 
 from cursus.formats.recovery.salvage_report import Filled, Gap, Reason, Report, Salvaged
-from inspect_db.salvage.copies import Copy, opened_copies
-from inspect_db.salvage.directory import Directory, salvage, salvage_with_report
+from inspect_db.salvage.copies import Backup, open_backups
+from inspect_db.salvage.directory import DirectorySalvage, salvage, salvage_with_report
 
 __all__ = [
-    "Copy",
-    "Directory",
+    "Backup",
+    "DirectorySalvage",
     "Filled",
     "Gap",
     "Reason",
     "Report",
     "Salvaged",
-    "opened_copies",
+    "open_backups",
     "salvage",
     "salvage_with_report",
 ]

@@ -26,7 +26,7 @@ from cursus.replay.plan import Plan
 from inspect_db.check.scrub_result import Scrub
 from inspect_db.salvage import extents
 from inspect_db.salvage.comparison import Comparison, find_first_difference, find_nearest_offsets
-from inspect_db.salvage.expiry import Expiry, expiry
+from inspect_db.salvage.expiry import Expiry, find_expiry
 from inspect_db.salvage.extents import Extents
 from inspect_db.salvage.frames import split_into_records
 from inspect_db.salvage.log import Log
@@ -56,7 +56,7 @@ def fill_gaps(
         comparisons, key=lambda it: not all(map(it.copy.evidence.get, markers))
     ):
         if backup_partition := comparison.copy.plan.partitions.get(log.key):
-            limits = expiry(
+            limits = find_expiry(
                 comparison.copy, log.key, log.definition, settings, start=start, size=size
             )
             if not removed and has_lost_head(log.plan, log.key, comparison, limits):

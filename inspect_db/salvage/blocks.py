@@ -21,7 +21,7 @@ from cursus.formats.record import MAGIC, MIN_RECORD_BYTES, Record
 from cursus.formats.recovery import jsonl
 from cursus.formats.segment import older_records
 from cursus.formats.segment.columns import (
-    SLACK,
+    PADDING_BYTES,
     RecordColumns,
     decode_frames,
     decode_older,
@@ -63,7 +63,7 @@ def decode_columns(segment: Segment, row: Extent) -> RecordColumns | None:
         if (decoded := older_records.decode(first, topic, partition, layouts)) is None:
             return None
         layout, prefix, min_frame_bytes = decoded[0], prefix[4:], older_records.MIN_OLDER_BYTES
-    buffer += bytes(SLACK)
+    buffer += bytes(PADDING_BYTES)
     data, mean_frame_bytes = np.frombuffer(buffer, np.uint8), row.length // row.size
     walked = walk(
         buffer,

@@ -22,15 +22,15 @@ from cursus.replay.plan import Plan
 from cursus.replay.record_counts import find_foreign_folders
 from cursus.replay.survey import guard
 from inspect_db import sources
-from inspect_db.check.judgement import examined
-from inspect_db.check.renames import Rename, alone, rotated
+from inspect_db.check.judgement import open_and_check
+from inspect_db.check.renames import Rename, view_of_one_folder, with_rotated_logs
 from inspect_db.failure import Failure
 from inspect_db.salvage.definitions import declared_topics
 from inspect_db.salvage.log import Log
 
 
 @dataclass(frozen=True)
-class Copy:
+class Backup:
     """A backup of the log directory, or of one of its topics. ``name`` is its absolute path.
 
     ``evidence`` reads its files, and ``plan`` is the result of the startup check on them. A backup
@@ -77,25 +77,25 @@ class Copy:
 
 
 @contextmanager
-def opened_copies(
+def open_backups(
     paths: Sequence[str], evidence: Evidence, plan: Plan
-) -> Iterator[tuple[Copy, ...]]:
+) -> Iterator[tuple[Backup, ...]]:
     """Open rotated files, the backups at ``paths``, and copied topic directories.
 
     Raises :class:`Failure`.
     """
     with ExitStack() as stack:
-        backups = [Copy(*item) for item in stack.enter_context(rotated(evidence, plan))]
+        backups = [Backup(*item) for item in stack.enter_context(with_rotated_logs(evidence, plan))]
         for path in dict.fromkeys(paths):
-            source = stack.enter_context(sources.opened(path))
+            source = stack.enter_context(sources.open_source(path))
             backups.append(
-                Copy(source.name, *stack.enter_context(examined(source.files())), source)
+                Backup(source.name, *stack.enter_context(open_and_check(source.files())), source)
             )
             reject_interrupted_replace(source.name, backups[-1].plan)
-        yield (*backups, *copied_folders(evidence, plan))
+        yield (*backups, *find_copied_topics(evidence, plan))
 
 
-def copied_folders(evidence: Evidence, plan: Plan) -> Iterator[Copy]:
+def find_copied_topics(evidence: Evidence, plan: Plan) -> Iterator[Backup]:
     """The undeclared directories whose records name another topic, as after ``cp -a a a.bak``.
 
     Each is read without the directory's manifest, which would pass for a proof about the copy.
@@ -117,11 +117,13 @@ def copied_folders(evidence: Evidence, plan: Plan) -> Iterator[Copy]:
         has_original = topic in plan.topics.topics and topic not in topic_by_folder
         if not layout.is_topic_name(topic) or (declared is None and not has_original):
             continue
-        view = alone(evidence, Rename(folder, topic))
+        view = view_of_one_folder(evidence, Rename(folder, topic))
         view_plan = startup.plan(view, None, plan.as_of)
         # A damaged name in a few records does not make a copy.
         if all(it.detail.get("found_topic") != folder for it in view_plan.findings):
-            yield Copy(os.path.join(evidence.log_dir, folder), view, view_plan, None, folder, topic)
+            yield Backup(
+                os.path.join(evidence.log_dir, folder), view, view_plan, None, folder, topic
+            )
 
 
 def reject_interrupted_replace(name: str, plan: Plan) -> None:

@@ -19,7 +19,7 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.losses import keeps_head
 from cursus.settings.table import DEFAULTS
-from inspect_db.salvage.copies import Copy
+from inspect_db.salvage.copies import Backup
 
 _HOUR_NS: Final = 3600 * 1_000_000_000
 
@@ -48,8 +48,8 @@ class _RetentionLimits(NamedTuple):
     known: bool
 
 
-def expiry(
-    copy: Copy,
+def find_expiry(
+    copy: Backup,
     key: PartitionKey,
     definition: TopicDefinition | None,
     settings: Mapping[str, Any] | None,
@@ -118,6 +118,6 @@ def _strictest(limits: Iterable[int]) -> int:
     return min((limit for limit in limits if limit > 0), default=0)
 
 
-def _is_older(copy: Copy, path: str, hours: int) -> bool:
+def _is_older(copy: Backup, path: str, hours: int) -> bool:
     entry = copy.evidence.get(path)
     return bool(hours and entry and time.time_ns() - entry.mtime_ns > hours * _HOUR_NS)

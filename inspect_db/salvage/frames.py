@@ -306,7 +306,7 @@ class Segment:
 
     def _repair_older(self, window: Window, start: int, stop: int) -> None:
         """Take an older record that fills a hole. Only its neighbours show where it ends."""
-        prefix = older_records.address(self._topic, self.ref.partition)
+        prefix = older_records.older_record_prefix(self._topic, self.ref.partition)
         if not 4 + len(prefix) < stop - start <= 4 + MAX_RECORD_BYTES:
             return
         if window.probe(start + 4, len(prefix)) != prefix:

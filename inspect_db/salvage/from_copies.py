@@ -25,14 +25,14 @@ from cursus.replay.checks.journal_commits import epoch_of_commit
 from cursus.replay.plan import Plan
 from inspect_db.salvage import definitions
 from inspect_db.salvage.comparison import Comparison
-from inspect_db.salvage.copies import Copy
+from inspect_db.salvage.copies import Backup
 
 
 class BackupDefinition(NamedTuple):
     """The settings of a topic, and where they come from."""
 
     definition: TopicDefinition
-    copy: Copy
+    copy: Backup
 
 
 def find_newer_definitions(
@@ -68,7 +68,7 @@ def find_newer_definitions(
             yield topic, BackupDefinition(replace(definition, partitions=count), best)
 
 
-def _pick_substitute(candidates: Sequence[Comparison], topic: str) -> Copy | None:
+def _pick_substitute(candidates: Sequence[Comparison], topic: str) -> Backup | None:
     """The backup with the latest settings of a topic that has lost its own.
 
     ``candidates`` are the backups with this topic, the newest first. Even the settings of an
@@ -85,7 +85,7 @@ def _pick_substitute(candidates: Sequence[Comparison], topic: str) -> Copy | Non
     return best
 
 
-def _revision(copy: Copy, topic: str) -> int:
+def _revision(copy: Backup, topic: str) -> int:
     return copy.plan.manifest.by_name[topic].revision
 
 
@@ -113,7 +113,7 @@ def unknown_groups(
     own: Sequence[SavedGroup],
     topics: Collection[str],
     comparisons: Sequence[Comparison],
-) -> Iterator[tuple[Copy, SavedGroup]]:
+) -> Iterator[tuple[Backup, SavedGroup]]:
     """The groups that read one of ``topics`` in a backup, unless a deletion is known."""
     seen = {DEFAULT_GROUP, *(item.group for item in own)}
     # A tombstone after damage is not replayed.

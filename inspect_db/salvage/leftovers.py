@@ -16,7 +16,7 @@ from cursus.formats.recovery.salvage_report import SavedGroup
 from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.record_counts import readable_records
 from inspect_db.salvage.comparison import Comparison
-from inspect_db.salvage.copies import Copy
+from inspect_db.salvage.copies import Backup
 
 Kind = Literal["absent", "truncated", "other_history", "more_records", "settings", "group"]
 _KINDS: Final[dict[str, Kind]] = {"truncated": "truncated", "same": "more_records"}
@@ -40,7 +40,7 @@ class Leftover:
     """
 
     kind: Kind
-    copy: Copy
+    copy: Backup
     topic: str
     text: str
     deliberate: bool
@@ -92,7 +92,7 @@ def describe_topic(
         yield Leftover(kind, copy, topic, text, deliberate, count, None, expired, precedes)
 
 
-def _continues_backup(newer: Comparison, older: Copy, topic: str) -> bool:
+def _continues_backup(newer: Comparison, older: Backup, topic: str) -> bool:
     """Is a topic of ``newer`` the directory's log, and does it continue that of ``older``?"""
     if newer.copy is older or topic not in newer.keys or newer.relation(topic) != "same":
         return False
@@ -107,12 +107,12 @@ def _continues_backup(newer: Comparison, older: Copy, topic: str) -> bool:
     return behind and link.relation(topic) == "same" and link.shares_records(topic)
 
 
-def describe_settings(copy: Copy, topic: str) -> Leftover:
+def describe_settings(copy: Backup, topic: str) -> Leftover:
     """Describe topic settings with a higher revision than those of the directory."""
     return Leftover("settings", copy, topic, f'newer settings of "{topic}"', deliberate=False)
 
 
-def describe_group(copy: Copy, group: SavedGroup) -> Leftover:
+def describe_group(copy: Backup, group: SavedGroup) -> Leftover:
     """Describe a group of which the directory knows nothing, not even a deletion."""
     text = f'the group "{group.group}", which the directory lacks'
     return Leftover("group", copy, group.topic, text, deliberate=False, group=group.group)

@@ -30,9 +30,9 @@ from cursus.replay.changes.storage_state import PartitionKey
 from cursus.replay.interfaces import Entry, Evidence
 from cursus.replay.losses import select_faults
 from cursus.replay.plan import Plan
-from cursus.replay.suspects import in_doubt, names
+from cursus.replay.suspects import collect_suspects, names
 from inspect_db.salvage import extents
-from inspect_db.salvage.copies import Copy
+from inspect_db.salvage.copies import Backup
 from inspect_db.salvage.extents import Extents
 from inspect_db.salvage.log import Log
 
@@ -130,7 +130,7 @@ def compare_orphan(
     evidence: Evidence,
     plan: Plan,
     folder: str,
-    copy: Copy | None,
+    copy: Backup | None,
     live_log: Callable[[PartitionKey], Log] | None = None,
 ) -> Orphan:
     """Read a directory and the live log. Raises ``Failure`` or ``OSError`` if a file changes.
@@ -138,7 +138,7 @@ def compare_orphan(
     ``copy`` is the directory under the name in its records, or ``None`` if that is its own name.
     ``live_log`` can add the records that a salvage takes from copies.
     """
-    orphan_view = copy or Copy(folder, evidence, plan)
+    orphan_view = copy or Backup(folder, evidence, plan)
     topic = orphan_view.topic or folder
     storage = plan.topics.topics.get(topic)
     is_served = copy is not None and storage is not None and storage.state == "live"
@@ -220,7 +220,7 @@ def _find_caveat(plan: Plan, folder: str, topic: str) -> str | None:
         return f'The topic "{topic}" has no directory, so this one was probably renamed.'
     if storage.state != "live":
         return f'A truncation of "{topic}" is unfinished.'
-    if topic in names(in_doubt(select_faults(plan.findings), plan)):
+    if topic in names(collect_suspects(select_faults(plan.findings), plan)):
         return f'The live log of "{topic}" is damaged or incomplete.'
     return None
 

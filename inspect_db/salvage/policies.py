@@ -59,7 +59,9 @@ def by_source(
 
 def with_risks(report: Report, sources: Mapping[str, access_risks.Policies]) -> Report:
     """Add the access risks to a report, and the policies needed to check other settings later."""
-    saved = access_risks.policies(item.definition for item in report.topics if item.definition)
+    saved = access_risks.policies_by_topic(
+        item.definition for item in report.topics if item.definition
+    )
     topics = [item.topic for item in report.topics]
     # Also for a topic that has left no file, because an ``expected.json`` can create it.
     differing = {
@@ -106,5 +108,5 @@ def remaining_policy(entry: Mapping[str, Any]) -> Policy:
 def _read_policies(evidence: Evidence, plan: Plan) -> dict[str, Policy]:
     """Return the policies that a manifest still shows, even if it is damaged."""
     if (declared := declared_topics(evidence, plan)) is not None:
-        return access_risks.policies(declared.values())
+        return access_risks.policies_by_topic(declared.values())
     return {name: remaining_policy(entry) for name, entry in written_topics(evidence)[0].items()}

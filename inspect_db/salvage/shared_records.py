@@ -24,7 +24,12 @@ from cursus.console.progress import tick
 from cursus.evidence.scan.frame_boundaries import walk
 from cursus.formats.record import Record
 from cursus.formats.recovery.salvage_report import RESTORE_PRODUCER
-from cursus.formats.segment.columns import SLACK, RecordColumns, decode_frames, record_prefix
+from cursus.formats.segment.columns import (
+    PADDING_BYTES,
+    RecordColumns,
+    decode_frames,
+    record_prefix,
+)
 from cursus.layout import MAX_OFFSET
 from cursus.replay.interfaces import Evidence, SegmentScan
 from cursus.replay.plan import Partition
@@ -239,7 +244,7 @@ def _read_intact_chunks(side: Side, scan: SegmentScan) -> Generator[RecordChunk,
     while start < scan.end_position:
         with side.evidence.open(ref.path) as source:
             data = source.pread(min(_WINDOW_BYTES, scan.end_position - start), start)
-        buffer = bytearray(data) + bytes(SLACK)
+        buffer = bytearray(data) + bytes(PADDING_BYTES)
         array = np.frombuffer(buffer, np.uint8)
         walked = walk(buffer, array, len(data), record_prefix=prefix, frame_bytes=mean_frame_bytes)
         if not len(starts := walked.starts):

@@ -210,7 +210,9 @@ class Decisions:
         """The records and markers that a broker would append at ``end`` to finish its commits."""
         for key, records in self._staged_unseen.items():
             if self._states[key] == "committing" and (records or key not in self._marked):
-                producer = control_record.producer(key[0].decode("utf-8", "surrogateescape"))
+                producer = control_record.marker_producer_id(
+                    key[0].decode("utf-8", "surrogateescape")
+                )
                 # Unlike ``control_marker.commit``, this also works for an epoch above 32 bits.
                 marker = Record(
                     producer_id=producer.encode("utf-8", "surrogateescape"),

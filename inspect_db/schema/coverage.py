@@ -190,7 +190,7 @@ def coverage_of(rows: Rows, schema: str = "main") -> Coverage | None:
     return None if row is None else Coverage.of(row[0], json.loads(row[1]))
 
 
-def journal_lack(rows: Rows, schema: str = "main") -> str | None:
+def why_no_staged_records(rows: Rows, schema: str = "main") -> str | None:
     """Why the table ``staged_records`` cannot be read, or ``None`` if it can."""
     if coverage := coverage_of(rows, schema):
         return coverage.lacks("the records of the transaction journal")
@@ -232,7 +232,7 @@ def statement_refusal(connection: apsw.Connection, sql: str) -> str | None:
     return next(iter(refusals), None)
 
 
-def lacking(error: Exception) -> str | None:
+def missing_evidence_message(error: Exception) -> str | None:
     """Return the message of the failing view that caused an SQLite error, or ``None``."""
     match = _VIEW_MESSAGE.search(str(error))
     return match[1] if match else None

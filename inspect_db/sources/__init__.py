@@ -1,6 +1,6 @@
 """Open a path that the user names, and recognise which kind of evidence it is.
 
-Every command that reads evidence calls :func:`opened`, and gets a :class:`Source` of one kind:
+Every command that reads evidence calls :func:`open_source`, and gets a :class:`Source` of one kind:
 
 =================  ======================================================================
 ``directory``      a log directory, on disk or at any depth of a tar or zip archive
@@ -14,7 +14,7 @@ such paths, and never the private directory into which the archive is unpacked.
 
 ``archives`` reads archives, ``extract`` writes their members, ``folders`` finds the evidence in a
 directory, ``archive_origin`` says how it was archived, and ``reports`` decodes reports.
-docs/evidence.md describes the rules for users.
+docs/database.md describes the rules for users.
 """
 
 from __future__ import annotations
@@ -38,7 +38,15 @@ from inspect_db.sources import folders, split_archives
 from inspect_db.sources.file_types import ARCHIVES, file_type
 from inspect_db.sources.source import PLAIN_TAR, Candidate, Source
 
-__all__ = ["PLAIN_TAR", "Named", "Source", "archive_on", "kept", "opened", "opened_file"]
+__all__ = [
+    "PLAIN_TAR",
+    "Named",
+    "Source",
+    "find_enclosing_archive",
+    "open_cached_source",
+    "open_single_file",
+    "open_source",
+]
 
 #: One path, or the paths of several reports.
 Named = str | Sequence[str]
@@ -49,7 +57,7 @@ _SAVE_IT: Final = "Save the data to a file (COMMAND > FILE), and name that file"
 
 
 @contextmanager
-def opened(named: Named | Source) -> Iterator[Source]:
+def open_source(named: Named | Source) -> Iterator[Source]:
     """Open and recognise the evidence, and remove any unpacked copy at the end.
 
     A :class:`Source` that is already open is passed through. Raises :class:`Failure`.
@@ -83,7 +91,7 @@ def opened(named: Named | Source) -> Iterator[Source]:
 
 
 @contextmanager
-def opened_file(named: str) -> Iterator[Location]:
+def open_single_file(named: str) -> Iterator[Location]:
     """Find one file, which may be inside an archive. Raises :class:`Failure`."""
     _refuse_pipe(named)
     with ExitStack() as stack:
@@ -96,7 +104,7 @@ def opened_file(named: str) -> Iterator[Location]:
         yield place.location if place.archive else Location(named, named)
 
 
-def archive_on(named: str) -> str | None:
+def find_enclosing_archive(named: str) -> str | None:
     """Return the archive that a path names or leads into, or ``None``. Nothing is unpacked."""
     path = _existing_prefix(_absolute(named))
     return path if _is_archive(path) else None
@@ -108,11 +116,11 @@ _exit_stack: Final = ExitStack()
 atexit.register(_exit_stack.close)
 
 
-def kept(named: str) -> Source:
-    """Like :func:`opened`, for a server: an archive is unpacked once, and removed at exit."""
+def open_cached_source(named: str) -> Source:
+    """Like :func:`open_source`, for a server: an archive is unpacked once, and removed at exit."""
     with _cache_lock:
         source = _cached_sources.get(key := _absolute(named)) or _exit_stack.enter_context(
-            opened(named)
+            open_source(named)
         )
         if source.archive is not None:
             _cached_sources[key] = source

@@ -27,7 +27,7 @@ from cursus.evidence.fs.files import open_file
 from cursus.evidence.fs.location import Location
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json import user_json
-from cursus.formats.user_text import decode_typed, encoding_of
+from cursus.formats.user_text import decode_user_text, detect_encoding
 from inspect_db.failure import Failure
 from inspect_db.sources.file_types import file_type
 
@@ -196,7 +196,7 @@ def is_report(file: Location) -> bool:
     try:
         with open_file(file.path) as source:
             head = source.pread(1024, 0)
-        text = head.decode(encoding_of(head), "replace")
+        text = head.decode(detect_encoding(head), "replace")
         if name in NAMES:
             return bool(text.strip("\ufeff \r\n"))
         match = _BEGINNING.match(text)
@@ -212,7 +212,7 @@ def explain_unread(file: Location) -> str | None:
     try:
         with open_file(file.path) as source:
             head = source.pread(1024, 0)
-        text = head.decode(encoding_of(head), "replace").strip("\ufeff \r\n")
+        text = head.decode(detect_encoding(head), "replace").strip("\ufeff \r\n")
         if text[:1] in {"", "{"} or _ANYWHERE.search(text):
             _read_document(file)
             return f"{file.name}: it does not begin like a report. Name the file itself"
@@ -272,7 +272,7 @@ def read_reports(files: Sequence[Location]) -> Reports:
 
 
 def _format_inventory(inventory: _Document) -> bytes:
-    compact = canonical_json.quickly(inventory)
+    compact = canonical_json.try_compact_fast(inventory)
     assert compact is not None  # the types admit neither surrogates nor larger numbers
     return msgspec.json.format(compact, indent=2) + b"\n"
 
@@ -281,13 +281,13 @@ def _decode_document(data: bytes) -> _Document:
     if len(data) <= _EXPLAINED_BYTES:
         return user_json.decode(data, _Document, _DESCRIPTION)
     try:
-        return msgspec.json.decode(decode_typed(data), type=_Document)
+        return msgspec.json.decode(decode_user_text(data), type=_Document)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise ValueError(f"not {_DESCRIPTION}: {error}") from None
 
 
 def _ends_inside_character(data: bytes) -> bool:
-    decoder = codecs.getincrementaldecoder(encoding_of(data))("ignore")
+    decoder = codecs.getincrementaldecoder(detect_encoding(data))("ignore")
     # The last few characters are enough. Those of UTF-16 and UTF-32 are aligned.
     decoder.decode(data[max(len(data) // 4 - 2, 0) * 4 :])
     return bool(decoder.getstate()[0])

@@ -175,23 +175,23 @@ def _convert_parameter(parameter: Parameter, text: SqlName | None) -> SqlValue:
     what = f"parameter {parameter.name}"
     match parameter.kind:
         case "integer":
-            return integer(what, from_name(text))
+            return parse_integer_parameter(what, from_name(text))
         case "time":
-            return moment(what, from_name(text))
+            return parse_time_parameter(what, from_name(text))
         case _:
             return name(text)
 
 
-def moment(what: str, text: str) -> SqlValue:
+def parse_time_parameter(what: str, text: str) -> SqlValue:
     """Convert a time from text to its stored form. Raises :class:`QueryError`."""
     try:
-        return time_text(timestamps.parse_typed(text))
+        return time_text(timestamps.parse_user_time(text))
     except ValueError:
-        example = timestamps.TYPED_EXAMPLE
+        example = timestamps.USER_TIME_EXAMPLE
         raise QueryError(f"{what} needs a time like {example}, not {text[:40]!r}") from None
 
 
-def integer(what: str, text: str) -> SqlValue:
+def parse_integer_parameter(what: str, text: str) -> SqlValue:
     """Convert a number from text to its stored form. Raises :class:`QueryError`."""
     if not (text.isascii() and text.isdigit()) or len(text) > DIGITS:
         raise QueryError(f"{what} needs a number, not {text[:40]!r}")

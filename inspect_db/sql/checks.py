@@ -51,7 +51,7 @@ CHOICES: Final = {
 }
 
 
-def checked(
+def validate_query(
     rows: Rows, query: NamedQuery, arguments: Mapping[str, SqlName], *, escaped: bool = False
 ) -> tuple[NamedQuery, dict[str, SqlValue], list[str]]:
     """Return the query to run, the values of its parameters, and notes. Raises :class:`QueryError`.
@@ -64,7 +64,7 @@ def checked(
         item.name in arguments for item in {*deprecated.parameters} - {*query.parameters}
     ):
         query = deprecated
-    if message := lack(rows, query):
+    if message := why_unanswerable(rows, query):
         raise QueryError(message)
     values = query.bind(arguments)
     notes = []
@@ -119,7 +119,7 @@ def _valid_values_sql(rows: Rows, parameter: str) -> str:
     return f"with known(name) as ({names}) select name from known"
 
 
-def lack(rows: Rows, query: NamedQuery, schema: str = "main") -> str | None:
+def why_unanswerable(rows: Rows, query: NamedQuery, schema: str = "main") -> str | None:
     """Return why a database cannot run a query with any parameters, or ``None`` if it can."""
     coverage = coverage_of(rows, schema)
     if coverage and (refusal := coverage.refusal(query.name)):

@@ -24,7 +24,7 @@ from inspect_db.schema.coverage import coverage_of
 from inspect_db.sql import gaps, notes
 from inspect_db.sql.catalogue import NamedQuery, named_queries
 from inspect_db.sql.lexer import tables_of, words_of
-from inspect_db.sql.notes import Cut
+from inspect_db.sql.notes import IncompleteNote
 from inspect_db.values import SIGNED_MAX, SqlValue, from_name
 
 Values = Mapping[str, SqlValue]
@@ -125,7 +125,7 @@ def on_limit(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
             messages.append(
                 f"the database lists only the {total:,} largest of {records:,} records."
             )
-    return tuple(map(Cut, messages))
+    return tuple(map(IncompleteNote, messages))
 
 
 def on_gaps(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
@@ -152,7 +152,7 @@ def on_gaps(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
                 f"because of a problem in the log directory: {gaps.summary(relevant_gaps)}. "
                 "See the query findings_by_code."
             )
-    return tuple(map(Cut, messages))
+    return tuple(map(IncompleteNote, messages))
 
 
 def on_compaction(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
@@ -160,7 +160,7 @@ def on_compaction(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, .
     if values.get("kind") in {"transaction", "abort"}:
         return ()
     note = notes.missing_commits(rows, query, values)
-    return (Cut(note),) if note else ()
+    return (IncompleteNote(note),) if note else ()
 
 
 def on_rewritten_journal(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
@@ -175,7 +175,7 @@ def on_rewritten_journal(rows: Rows, query: NamedQuery, values: Values) -> tuple
         f"the journal no longer has the earlier states of {listed(names)}, usually because "
         "compaction has removed them."
     )
-    return (Cut(note),) if names else ()
+    return (IncompleteNote(note),) if names else ()
 
 
 def on_unsearched(rows: Rows, query: NamedQuery, _: Values) -> tuple[str, ...]:
@@ -210,7 +210,7 @@ def on_unassigned(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, .
         + f"Other groups that do not read all partitions: {listed(others)}. " * bool(others)
         + "See the query never_received."
     )
-    return (Cut(note),)
+    return (IncompleteNote(note),)
 
 
 def on_uncommitted(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
@@ -273,7 +273,7 @@ def on_lost_partitions(rows: Rows, query: NamedQuery, values: Values) -> tuple[s
         "whose place is no_log, because their logs are lost. There, 0 does not mean that all "
         "records were read."
     )
-    return (Cut(note),)
+    return (IncompleteNote(note),)
 
 
 def on_older_losses(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:

@@ -21,7 +21,7 @@ from typing import Final
 from cursus.console.display import cell_text, unescaped
 from inspect_db.schema import Rows, schema_objects
 from inspect_db.schema.columns import kind
-from inspect_db.schema.coverage import lacking
+from inspect_db.schema.coverage import missing_evidence_message
 from inspect_db.sql.catalogue import QueryError
 from inspect_db.sql.lexer import tables_of
 from inspect_db.sql.python_values import CollectionText, NumberText
@@ -92,7 +92,7 @@ def _contains(rows: Rows, lookups: Iterable[str], value: SqlName) -> bool:
                 return True
         except Exception as error:  # of apsw or sqlite3
             # The statement itself reports a table that is absent or has no evidence.
-            if not (lacking(error) or "no such" in str(error)):
+            if not (missing_evidence_message(error) or "no such" in str(error)):
                 raise
     return False
 

@@ -18,7 +18,7 @@ from cursus.layout import INTERNAL_TOPIC, persisted_partition
 from cursus.replay.finding_limits import listed
 from inspect_db.db.record_reader import DEFAULT_LIMIT
 from inspect_db.schema import RECORD_VIEWS, Rows
-from inspect_db.schema.coverage import coverage_of, journal_lack
+from inspect_db.schema.coverage import coverage_of, why_no_staged_records
 from inspect_db.sql.catalogue import NamedQuery, Table
 from inspect_db.sql.functions import FUNCTIONS
 from inspect_db.sql.lexer import tables_of, tokens_of, words_of
@@ -60,7 +60,7 @@ having min(epoch) > 1 and coalesce(:since < min(written_at), true)
 order by group_name
 """
 #: The largest value of ``--payload-bytes``.
-MOST_PAYLOAD_BYTES: Final = 1 << 20
+MAX_STORED_PAYLOAD_BYTES: Final = 1 << 20
 #: A statement can be much cheaper than a count of all records, so its note counts only this many.
 _MAX_COUNTED: Final = 10_000
 #: One row for each payload of more than ``:size`` bytes, outside the topic ``:omitted``.
@@ -132,7 +132,7 @@ where class = 'foreign' and type <> 'directory' and size > 0
 """
 
 
-class Cut(str):
+class IncompleteNote(str):
     """A note which says that a limit or a known loss has made the result incomplete."""
 
     __slots__ = ()
@@ -146,7 +146,7 @@ def on_query(rows: Rows, query: NamedQuery, values: Mapping[str, SqlValue]) -> t
 
 
 def _has_older_frames(rows: Rows) -> bool:
-    return coverage_of(rows) is None and journal_lack(rows) is not None
+    return coverage_of(rows) is None and why_no_staged_records(rows) is not None
 
 
 def on_search(rows: Rows, table: str, condition: str) -> str | None:
@@ -166,7 +166,9 @@ def on_losses(rows: Rows, topic: SqlValue = None) -> tuple[str, ...]:
         return ()
     offsets = counted(lost.total(), "missing or damaged offset")
     return (
-        Cut(f"the search cannot cover {offsets} in {listed(list(lost))}. See the table damage."),
+        IncompleteNote(
+            f"the search cannot cover {offsets} in {listed(list(lost))}. See the table damage."
+        ),
     )
 
 
@@ -213,7 +215,7 @@ def on_unread_folders(rows: Rows, topic: SqlValue = None) -> tuple[str, ...]:
         + " The query other_files lists all their files."
         * several
     )
-    return (Cut(note),)
+    return (IncompleteNote(note),)
 
 
 def on_older_losses(rows: Rows, group: SqlValue = None) -> tuple[str, ...]:
@@ -229,7 +231,7 @@ def on_older_losses(rows: Rows, group: SqlValue = None) -> tuple[str, ...]:
         f"{'s' * (len(names) > 1)} {listed(names)} lost by restarting in a new epoch. The "
         "query offset_history has the commits. For all rows, build it again from the log directory."
     )
-    return (Cut(note),)
+    return (IncompleteNote(note),)
 
 
 def _read_schema_version(rows: Rows) -> int:
@@ -404,8 +406,8 @@ def _on_payloads(
         return None
     if verb == "searched":
         advice = "To search the files instead, add --evidence LOG_DIR."
-    elif stored_bytes < MOST_PAYLOAD_BYTES:
-        advice = f"Build it again with --payload-bytes {MOST_PAYLOAD_BYTES}."
+    elif stored_bytes < MAX_STORED_PAYLOAD_BYTES:
+        advice = f"Build it again with --payload-bytes {MAX_STORED_PAYLOAD_BYTES}."
     elif view == _STAGED:
         advice = "`inspect-db dump` prints the whole journal."
     else:

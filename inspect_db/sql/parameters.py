@@ -31,11 +31,11 @@ from dataclasses import dataclass, replace
 from decimal import Decimal
 from typing import Any, Final, Literal
 
-from cursus.formats.timestamps import TYPED_EXAMPLE
+from cursus.formats.timestamps import USER_TIME_EXAMPLE
 from inspect_db.schema import Rows
 from inspect_db.schema.columns import NUMBERS, Kind, kind
 from inspect_db.sql import name_lookup
-from inspect_db.sql.catalogue import QueryError, moment
+from inspect_db.sql.catalogue import QueryError, parse_time_parameter
 from inspect_db.sql.lexer import literals_of, tokens_of, words_of
 from inspect_db.sql.python_values import NumberText, as_number
 from inspect_db.values import DIGITS, SIGNED_MAX, number
@@ -83,7 +83,7 @@ _MAX_LOOKAROUND: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Adapted:
+class AdaptedStatement:
     """A rewritten statement. ``originals`` maps each new part to the text that it replaces."""
 
     sql: str
@@ -107,7 +107,7 @@ def require_values(sql: str, arguments: Mapping[str, object]) -> None:
 
 def prepared(
     rows: Rows, sql: str, arguments: Mapping[str, Any], *, typed: bool
-) -> tuple[Adapted, dict[str, Any]]:
+) -> tuple[AdaptedStatement, dict[str, Any]]:
     """Resolve pasted values and rewrite the statement for them. Return both.
 
     ``typed`` is true if a user has entered the values as text, and false if a program has passed
@@ -182,7 +182,9 @@ def _padded_words(sql: str) -> tuple[list[str], dict[str, int]]:
     return words, {words[index + 1]: index - 1 for index, word in enumerate(words) if word == "as"}
 
 
-def adapt_statement(sql: str, arguments: Mapping[str, Any], *, typed: bool = True) -> Adapted:
+def adapt_statement(
+    sql: str, arguments: Mapping[str, Any], *, typed: bool = True
+) -> AdaptedStatement:
     """Rewrite a statement so that each use of a parameter has the right type.
 
     ``typed`` is true if a user has entered the values as text, and false if a program has passed
@@ -208,7 +210,7 @@ def adapt_statement(sql: str, arguments: Mapping[str, Any], *, typed: bool = Tru
             except QueryError:
                 # 0 or a word can stand for "no limit", so the statement still runs.
                 notes[token[0]] = _NOT_A_TIME_NOTE.format(
-                    token[0][1:], str(value)[:40], TYPED_EXAMPLE
+                    token[0][1:], str(value)[:40], USER_TIME_EXAMPLE
                 )
                 operand_kind = None
         # The key of json_each() can be a number, and so can an alias that is compared by size.
@@ -231,7 +233,7 @@ def adapt_statement(sql: str, arguments: Mapping[str, Any], *, typed: bool = Tru
         parts += [sql[copied:start], marked]
         originals[marked] = originals[new] = sql[start : token.end()]
         copied = token.end()
-    return Adapted("".join(parts) + sql[copied:], originals, tuple(notes.values()))
+    return AdaptedStatement("".join(parts) + sql[copied:], originals, tuple(notes.values()))
 
 
 def _conversion_sql(
@@ -260,7 +262,7 @@ def _time_literal(parameter: str, text: str) -> str:
     """An SQL literal that compares correctly with stored times. Raises :class:`QueryError`."""
     if _START_OF_TIME.fullmatch(text.strip()):
         return f"'{text.strip().replace(' ', 'T')}'"
-    return f"'{moment(f'parameter {parameter[1:]}', text)!s}'"
+    return f"'{parse_time_parameter(f'parameter {parameter[1:]}', text)!s}'"
 
 
 def _numeric_sql(parameter: str, text: str) -> str:

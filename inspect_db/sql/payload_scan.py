@@ -256,12 +256,12 @@ def _payload_bounds(excerpt: Excerpt, positions: list[int]) -> list[tuple[int, i
     """Where the payloads begin and end, up to the first record of another format."""
     import numpy as np
 
-    from cursus.formats.segment.columns import MAGICS, SLACK, decode_frames
+    from cursus.formats.segment.columns import MAGICS, PADDING_BYTES, decode_frames
 
     first = _frame_body(excerpt, positions[0])
     if first[:4] not in MAGICS:
         return []
-    data = np.frombuffer(excerpt.data + bytes(SLACK), np.uint8)
+    data = np.frombuffer(excerpt.data + bytes(PADDING_BYTES), np.uint8)
     position = np.array(positions, np.int64)
     start = position - excerpt.position
     # The length of a record that damaged bytes follow is wrong here, so the columns end before it.

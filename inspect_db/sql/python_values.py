@@ -16,7 +16,7 @@ from decimal import Decimal
 from typing import Any, Final, Self
 from uuid import UUID
 
-from inspect_db.sql.catalogue import QueryError, moment
+from inspect_db.sql.catalogue import QueryError, parse_time_parameter
 from inspect_db.values import SIGNED_MAX, SqlName, number
 
 #: The keys with which `inspect-db dump`, `cursus consume` and Datasette write bytes as JSON.
@@ -65,7 +65,7 @@ def for_statement(key: str, value: Any) -> Any:
     """The stored form of a value for free SQL. A ``Decimal`` stays, as it can also be a key."""
     value = to_builtin(key, value)
     if isinstance(value, TimeText):
-        return moment(f"parameter {key}", value)
+        return parse_time_parameter(f"parameter {key}", value)
     return number(value) if isinstance(value, int) and value > SIGNED_MAX else value
 
 

@@ -31,7 +31,7 @@ from cursus.console.terminal import counted
 from inspect_db.db.database import NO_TEMPORARY_SPACE
 from inspect_db.db.record_reader import EvidenceReader, Rows
 from inspect_db.schema import schema_objects
-from inspect_db.schema.coverage import coverage_of, journal_lack
+from inspect_db.schema.coverage import coverage_of, why_no_staged_records
 from inspect_db.sql import checks, name_lookup, notes
 from inspect_db.sql.catalogue import NamedQuery, QueryError, named_queries
 from inspect_db.sql.lexer import words_of
@@ -56,7 +56,7 @@ _POSITIONS_PER_STATEMENT: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class SearchResult:
     """The result of a search. ``stopped`` is true if a limit has ended the search.
 
     ``gaps`` are those of the ``notes`` that say what was not searched.
@@ -79,7 +79,7 @@ def with_evidence(query: NamedQuery, reader: EvidenceReader | None) -> NamedQuer
     return replace(query, needs=("records",)) if reader and query.name in SEARCHES else query
 
 
-def answer(
+def run_search(
     rows: Rows,
     reader: EvidenceReader | None,
     query: NamedQuery,
@@ -89,7 +89,7 @@ def answer(
     seconds: float = math.inf,
     escaped: bool = False,
     only: str = "true",
-) -> Found:
+) -> SearchResult:
     """Check and run a search by key or text, without the note on the journal.
 
     The search ends after ``most`` rows or about ``seconds``. It skips the records that do not meet
@@ -97,16 +97,16 @@ def answer(
     """
     started, row_limit = time.monotonic(), math.inf if most is None else most
     if not is_search(query, arguments):
-        query, values, messages = checks.checked(rows, query, arguments, escaped=escaped)
+        query, values, messages = checks.validate_query(rows, query, arguments, escaped=escaped)
         messages += notes.on_query(rows, query, values)
         chunks = ChunkReader(rows, None, LOGS if query.name in _LOG_QUERIES else JOURNAL, only)
         result_rows, stop = _run_by_chunks(chunks, query, values, row_limit, started + seconds)
-        return Found(
+        return SearchResult(
             _result_columns(query), iter(result_rows), (*stop, *messages), bool(stop), stop
         )
     text = arguments["text"]
     # Bytes are taken as they are. What the text means depends on the payloads in the files.
-    _, values, messages = checks.checked(
+    _, values, messages = checks.validate_query(
         rows, with_evidence(query, reader), {**arguments, "text": b""}, escaped=escaped
     )
     chunks = ChunkReader(rows, reader, SEARCHES[query.name], only)
@@ -120,7 +120,9 @@ def answer(
         result = search.result(values)
     gaps = tuple(search.notes())
     messages += [*gaps, *notes.on_query(rows, query, values)]
-    return Found(_result_columns(query), result, tuple(messages), bool(search.stop_note), gaps)
+    return SearchResult(
+        _result_columns(query), result, tuple(messages), bool(search.stop_note), gaps
+    )
 
 
 def _run_by_chunks(
@@ -360,7 +362,7 @@ def on_logs(
     if "topic" not in given:
         return note(rows, None)
     topic = {"topic": given["topic"]}
-    _, values, _ = checks.checked(rows, named_queries()["damage"], topic, escaped=escaped)
+    _, values, _ = checks.validate_query(rows, named_queries()["damage"], topic, escaped=escaped)
     return note(rows, values["topic"])
 
 
@@ -377,7 +379,7 @@ def on_journal(
     # A partial database has no journal, and every result says so.
     if query.name not in _LOG_QUERIES or coverage_of(rows):
         return ()
-    if problem := journal_lack(rows):
+    if problem := why_no_staged_records(rows):
         return (problem,)
     staged = named_queries()["journal_records"]
     # The logs have such a value, so it is not refused, even if the journal lacks it.
@@ -388,12 +390,12 @@ def on_journal(
     arguments = {
         item.name: arguments[item.name] for item in staged.parameters if item.name in arguments
     }
-    if problem := checks.lack(rows, staged):
+    if problem := checks.why_unanswerable(rows, staged):
         frames = rows.execute("select 1 from journal_frames limit 1").fetchall()
         return (f"records that are only in the journal are not counted. {problem}",) * len(frames)
     if not rows.execute("select 1 from staged_records where not in_log limit 1").fetchall():
         return ()
-    result = answer(
+    result = run_search(
         rows, reader, staged, arguments, seconds=seconds, escaped=escaped, only="not in_log"
     )
     outcomes = Counter(map(itemgetter(result.columns.index("outcome")), result.rows))

@@ -1,7 +1,8 @@
 """Open a database for queries, run them, and collect the notes on their results.
 
-The command, the shell and Python programs only call :func:`ask`. Datasette has its own connections,
-so :mod:`inspect_db.datasette.queries` calls the same checks, conversion of parameters and notes.
+The command, the shell and Python programs only call :func:`run_query`. Datasette has its own
+connections, so :mod:`inspect_db.datasette.queries` calls the same checks, conversion of parameters
+and notes.
 """
 
 from __future__ import annotations
@@ -19,24 +20,24 @@ from inspect_db import sources
 from inspect_db.db.database import (
     NO_TEMPORARY_SPACE,
     DatabaseFileError,
+    read_connection,
     read_only_uri,
     readable_path,
-    reading,
 )
 from inspect_db.db.record_reader import EvidenceReader, open_directory
 from inspect_db.schema import schema_objects
-from inspect_db.schema.coverage import lacking, statement_refusal
+from inspect_db.schema.coverage import missing_evidence_message, statement_refusal
 from inspect_db.sql import checks, functions, limit_notes, notes, parameters, search
 from inspect_db.sql.catalogue import NamedQuery, QueryError, Table, named_queries
 from inspect_db.sql.lexer import split_statements, tables_of, words_of
 from inspect_db.values import SqlName, SqlValue, from_name
 
 #: A named query, a table, or SQL.
-Question = NamedQuery | Table | str
+AnyQuery = NamedQuery | Table | str
 
 
 @contextmanager
-def questioned(
+def open_for_queries(
     path: str, log_dir: str | sources.Source | None, attached: Mapping[str, str] | None = None
 ) -> Iterator[apsw.Connection]:
     """Open a read-only connection to a database and the ``attached`` databases.
@@ -44,7 +45,7 @@ def questioned(
     SQL statements cannot attach other files. ``payload()`` and similar functions read records below
     ``log_dir``. Without ``log_dir``, they raise an error. Raises :class:`Failure`.
     """
-    with reading(path) as connection, _open_reader(log_dir) as reader:
+    with read_connection(path) as connection, _open_reader(log_dir) as reader:
         functions.register(connection, reader, connection.create_scalar_function)
         for schema, other in (attached or {}).items():
             attach(connection, schema, other)
@@ -59,7 +60,7 @@ def _open_reader(log_dir: str | sources.Source | None) -> Iterator[EvidenceReade
     if log_dir is None:
         yield None
         return
-    with sources.opened(log_dir) as source:
+    with sources.open_source(log_dir) as source:
         open_directory(source.files(), walk=False).close()
         with closing(EvidenceReader(source.files())) as reader:
             yield reader
@@ -71,7 +72,7 @@ def _deny_attach(operation: int, *_: object) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Reply:
+class QueryResult:
     """The result of a query. Reading its ``rows`` can raise :class:`QueryError`.
 
     ``answer`` names the most important columns, which a narrow terminal must not omit.
@@ -83,19 +84,19 @@ class Reply:
     answer: tuple[str, ...] = ()
 
 
-def ask(
+def run_query(
     connection: apsw.Connection,
-    query: Question,
+    query: AnyQuery,
     arguments: Mapping[str, Any],
     *,
     typed: bool = True,
-) -> Reply:
+) -> QueryResult:
     """Check a named query or SQL, and run it. Raises :class:`QueryError`.
 
     ``typed`` is true if a user has entered the values as text, and false if a program passed them.
     Several statements have one result only if all their rows have the same columns.
     """
-    results = list(ask_each(connection, query, arguments, typed=typed))
+    results = list(run_each_statement(connection, query, arguments, typed=typed))
     if len(results) == 1:
         return results[0]
     with_rows = [
@@ -108,21 +109,21 @@ def ask(
             f"{len(with_rows)} statements return rows with different columns, but this form of "
             "output can hold only one result; run each statement separately"
         )
-    return Reply(
+    return QueryResult(
         (with_rows or results)[-1].columns,
         chain.from_iterable(result.rows for result in with_rows),
         tuple(dict.fromkeys(note for result in results for note in result.notes)),
     )
 
 
-def ask_each(
+def run_each_statement(
     connection: apsw.Connection,
-    query: Question,
+    query: AnyQuery,
     arguments: Mapping[str, Any],
     *,
     typed: bool = True,
-) -> Iterator[Reply]:
-    """Like :func:`ask`, but yield a result for each statement that has one, and at least one."""
+) -> Iterator[QueryResult]:
+    """Like :func:`run_query`, but yield the result of each statement, and at least one."""
     try:
         if isinstance(query, NamedQuery):
             yield _run_named_query(connection, query, arguments)
@@ -152,12 +153,12 @@ def ask_each(
 
 def _run_named_query(
     connection: apsw.Connection, query: NamedQuery, arguments: Mapping[str, Any]
-) -> Reply:
+) -> QueryResult:
     reader = functions.reader_of(connection)
     values: dict[str, SqlValue] = {}
     if search.is_search(query, arguments):
-        search_result = search.answer(connection, reader, query, arguments)
-        result = Reply(
+        search_result = search.run_search(connection, reader, query, arguments)
+        result = QueryResult(
             search_result.columns,
             _translate_errors(search_result.rows),
             search_result.notes,
@@ -168,7 +169,7 @@ def _run_named_query(
             connection, search.with_evidence(query, reader), arguments
         )
         messages += notes.on_query(connection, query, values)
-        result = Reply(*execute(connection, query.sql, values), tuple(messages), query.answer)
+        result = QueryResult(*execute(connection, query.sql, values), tuple(messages), query.answer)
     extra_notes = search.on_journal(connection, reader, query, arguments)
     for note in search.ON_LOGS:
         extra_notes += search.on_logs(connection, note, query, arguments)
@@ -179,7 +180,7 @@ def _run_named_query(
 
 def _run_statement(
     connection: apsw.Connection, sql: str, arguments: Mapping[str, Any], typed: bool
-) -> Reply:
+) -> QueryResult:
     if refusal := statement_refusal(connection, sql):
         raise QueryError(refusal)
     adapted, values = parameters.prepared(connection, sql, arguments, typed=typed)
@@ -192,10 +193,12 @@ def _run_statement(
     messages += notes.on_committed(connection, sql)
     same_named_queries = (named_queries().get(table) for _, table in tables_of(words_of(sql)))
     key_columns = tuple(column for query in same_named_queries if query for column in query.answer)
-    return Reply(adapted.named(columns), rows, tuple(dict.fromkeys(messages)), key_columns)
+    return QueryResult(adapted.named(columns), rows, tuple(dict.fromkeys(messages)), key_columns)
 
 
-def _read_table(connection: apsw.Connection, table: Table, arguments: Mapping[str, Any]) -> Reply:
+def _read_table(
+    connection: apsw.Connection, table: Table, arguments: Mapping[str, Any]
+) -> QueryResult:
     result = _run_statement(connection, table.sql(arguments), arguments, typed=True)
     if table.deprecated_columns:
         return result
@@ -217,10 +220,10 @@ def _prepare_query(
     connection: apsw.Connection, query: NamedQuery, arguments: Mapping[str, SqlName]
 ) -> tuple[NamedQuery, dict[str, SqlValue], list[str]]:
     """Check a query. Its other databases remain attached, because the rows are read later."""
-    query, values, messages = checks.checked(connection, query, arguments)
+    query, values, messages = checks.validate_query(connection, query, arguments)
     for item in query.databases:
         attach(connection, item.name, from_name(arguments[item.name]))
-        if message := checks.lack(connection, query, item.name):
+        if message := checks.why_unanswerable(connection, query, item.name):
             raise QueryError(f"{item.name}: {message}")
     return query, values, messages
 
@@ -276,4 +279,4 @@ def _translate_errors(rows: Iterator[tuple[SqlValue, ...]]) -> Iterator[tuple[Sq
 def _to_query_error(error: Exception) -> QueryError:
     if isinstance(error, apsw.FullError):  # temporary files have filled the disk
         return QueryError(NO_TEMPORARY_SPACE)
-    return QueryError(lacking(error) or str(error))
+    return QueryError(missing_evidence_message(error) or str(error))

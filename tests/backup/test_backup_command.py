@@ -28,9 +28,9 @@ from cursus.backup.sources import source_of
 from cursus.backup.staging import back_up
 from cursus.cli import storage
 from cursus.client.sync import Client, Consumer, Producer
-from cursus.evidence.confirm import judged
-from cursus.host.room import Room
-from cursus.replay.verdict_text import briefly
+from cursus.evidence.confirm import open_and_check
+from cursus.host.room import DiskSpace
+from cursus.replay.verdict_text import summarize_findings
 from cursus.server import backup_endpoint
 from cursus.storage.disk.cut import CutLostError
 from cursus.storage.disk.locks import StorageLockedError, lock_log_directory
@@ -112,7 +112,7 @@ def test_a_backup_is_checked_served_and_backed_up_again(broker, tmp_path, capsys
             old.st_mode,
         )
     assert (first / INDEX).stat().st_blocks * 512 < (first / INDEX).stat().st_size // 10
-    with judged(str(first)) as (_, plan):
+    with open_and_check(str(first)) as (_, plan):
         assert (plan.verdict, [item.code for item in plan.findings]) == ("starts_clean", [])
     with BrokerProcess(first) as restored:
         send(restored, "rides", range(100, 110))
@@ -120,7 +120,7 @@ def test_a_backup_is_checked_served_and_backed_up_again(broker, tmp_path, capsys
         back_up(str(first), str(second))
         restored.kill(signal.SIGTERM)
     assert validate(second, capsys) == ""
-    with judged(str(first)) as (_, plan):
+    with open_and_check(str(first)) as (_, plan):
         notes = [(item.code, item.severity) for item in plan.findings]
         assert (plan.verdict, notes) == ("starts_clean", [("backup_checksum_mismatch", "info")])
     (first / layout.CHECKSUM_LIST).unlink()  # the advice of this note
@@ -149,9 +149,9 @@ def cut_the_list(copy: Path) -> None:
 def test_a_changed_backup_fails_the_validation_but_starts(copy, spoil, said, capsys) -> None:
     spoil(copy)
     assert said in validate(copy, capsys)
-    with judged(str(copy)) as (_, plan):
+    with open_and_check(str(copy)) as (_, plan):
         assert plan.verdict == "starts_clean"
-        assert "info    backup_checksum_mismatch" in "".join(briefly(plan))
+        assert "info    backup_checksum_mismatch" in "".join(summarize_findings(plan))
 
 
 @pytest.mark.slow
@@ -438,7 +438,7 @@ def test_a_kept_file_needs_no_temporary_folder(tmp_path, monkeypatch) -> None:
 def test_a_backup_leaves_the_broker_its_reserve(tmp_path, monkeypatch) -> None:
     mib, free = 1 << 20, []
     monkeypatch.setattr(
-        Room, "at", lambda _: Room(free.pop(0) if free[1:] else free[0], 1000 * mib)
+        DiskSpace, "at", lambda _: DiskSpace(free.pop(0) if free[1:] else free[0], 1000 * mib)
     )
 
     def attempt(name: str, *readings: int) -> tuple[str, ...]:
@@ -572,7 +572,7 @@ def test_a_list_means_what_it_means_to_sha256sum(copy, lists, sound) -> None:
     def agree() -> bool:
         check = ["sha256sum", "--status", "-c", layout.CHECKSUM_LIST]
         accepted = subprocess.run(check, cwd=copy, capture_output=True, check=False).returncode == 0
-        with judged(str(copy)) as (_, plan):
+        with open_and_check(str(copy)) as (_, plan):
             assert accepted != ("backup_checksum_mismatch" in {it.code for it in plan.findings})
         return accepted
 

@@ -12,7 +12,7 @@ from cursus.broker.runtime import Runtime
 from cursus.formats.record import Record
 from cursus.storage.disk.cut import Cut, CutLostError, Cuts
 from cursus.storage.disk.durable import real_file_system
-from cursus.storage.disk.executor import inline_door
+from cursus.storage.disk.executor import inline_executor
 
 
 def test_a_cut_waits_for_a_running_write_and_for_a_running_step(tmp_path: Path) -> None:
@@ -23,7 +23,7 @@ def test_a_cut_waits_for_a_running_write_and_for_a_running_step(tmp_path: Path) 
             if holding:
                 held.append((job, done))
             else:
-                loop.call_soon(inline_door, job, done)
+                loop.call_soon(inline_executor, job, done)
 
         async def turns() -> None:
             for _ in range(50):
@@ -41,11 +41,11 @@ def test_a_cut_waits_for_a_running_write_and_for_a_running_step(tmp_path: Path) 
             holding = False
             write, *others = held
             for job in others:
-                inline_door(*job)
+                inline_executor(*job)
             await step
             await turns()
             waited = not cutting.done()
-            inline_door(*write)
+            inline_executor(*write)
             await cutting
             assert waited
             return {path: status.size for path, status in cut.listing().items()}
@@ -58,7 +58,7 @@ def test_a_cut_waits_for_a_running_write_and_for_a_running_step(tmp_path: Path) 
 @pytest.mark.parametrize("moment", ["waiting", "being read", "copied"])
 def test_a_file_that_is_shortened_in_place_is_kept_or_loses_the_cut(tmp_path, moment) -> None:
     (tmp_path / "keys").write_bytes(b"old content")
-    cuts, cut = Cuts(real_file_system(), inline_door), Cut(real_file_system(), str(tmp_path), 0)
+    cuts, cut = Cuts(real_file_system(), inline_executor), Cut(real_file_system(), str(tmp_path), 0)
     cuts.begin(cut)
     cut.listing()
     if moment != "waiting":
@@ -71,7 +71,7 @@ def test_a_file_that_is_shortened_in_place_is_kept_or_loses_the_cut(tmp_path, mo
             file.truncate(0)
             file.append(b"new content")
 
-    cuts.door(rebuild, lambda *_: None)
+    cuts.submit(rebuild, lambda *_: None)
     assert (tmp_path / "keys").read_bytes() == b"new content"
     if moment == "being read":
         with pytest.raises(CutLostError, match="shortened keys"):

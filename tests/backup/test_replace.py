@@ -33,7 +33,7 @@ from cursus.formats.record import Record
 from cursus.formats.recovery.replace_record import ReplaceRecord
 from cursus.host import threads
 from cursus.host.attributes import Attributes
-from cursus.host.room import Room
+from cursus.host.room import DiskSpace
 from cursus.replay import startup
 from cursus.storage.disk.durable import Durable
 from cursus.storage.disk.locks import StorageLockedError, lock_log_directory
@@ -335,7 +335,7 @@ def test_no_broker_gets_the_lock_meanwhile():
 
 
 def test_it_refuses_if_space_is_short(way, monkeypatch):
-    monkeypatch.setattr(Room, "at", lambda _: Room(16_384, 1 << 30))
+    monkeypatch.setattr(DiskSpace, "at", lambda _: DiskSpace(16_384, 1 << 30))
     refused("the new directory needs" if way == "rename" else "the archive needs")
 
 

@@ -7,7 +7,7 @@ from enum import Enum
 import pytest
 
 from cursus.broker.blocking import BlockingRuntime
-from cursus.broker.coordinator.transaction_coordinator import Owner, Published
+from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
 from cursus.formats.record import Record
 
 
@@ -35,7 +35,7 @@ def use_members(storage):
         state = coordinator.initialise(Name.ID)
         owner = Owner(Name.ID, state.producer, state.epoch)
         coordinator.begin(owner)
-        coordinator.stage_record(owner, Published(1, Name.TOPIC, 0, "k", "staged"), 0)
+        coordinator.stage_record(owner, StageRequest(1, Name.TOPIC, 0, "k", "staged"), 0)
         coordinator.stage_offsets(owner, Name.TOPIC, (Name.GROUP, "m", 1), {0: 2})
         coordinator.decide(owner)
         await storage.inner.transactions.finish(Name.ID)

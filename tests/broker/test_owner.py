@@ -348,7 +348,7 @@ def test_a_process_hears_of_enqueued_records_that_may_be_lost(runtime):
 
 def test_an_idle_child_does_not_keep_a_partition_locked(runtime):
     with Child():
-        runtime.storage.run(runtime.storage.partition("t", 0).inner.rest())
+        runtime.storage.run(runtime.storage.partition("t", 0).inner.release_files())
         assert put(runtime.storage, "second") == 1
 
 

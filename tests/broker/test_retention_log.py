@@ -5,7 +5,7 @@ import logging
 from support.upkeep_help import DELETES, HOUR, MINUTE, World, store
 
 from cursus.formats.record import Record
-from cursus.server.monitoring.metrics import _upkeep
+from cursus.server.monitoring.metrics import _upkeep_metrics
 
 
 def test_each_deletion_is_logged_and_counted(tmp_path, caplog):
@@ -31,7 +31,7 @@ def test_each_deletion_is_logged_and_counted(tmp_path, caplog):
             for topic in ("capped", "hourly")
         )
         running.after(HOUR + 5 * MINUTE)
-        totals = {it.name: it.samples[0].value for it in _upkeep(running.upkeep)}
+        totals = {it.name: it.samples[0].value for it in _upkeep_metrics(running.upkeep)}
     assert [(it.levelname, it.message) for it in caplog.records if "deleted" in it.message] == [
         (
             "INFO",

@@ -10,7 +10,7 @@ from typing import Any, Self
 from support.broker_process import BrokerProcess as BrokerProcess
 
 from cursus.client.network.address import Address, dial
-from cursus.client.network.connection import Link
+from cursus.client.network.connection import BrokerConnection
 from cursus.wire.frame import Command
 
 
@@ -156,13 +156,15 @@ class Faults:
         self._meanwhile = self.planned.pop(0)[2]
         return True
 
-    async def dial(self, address: Address, make_link: Callable[[], Link], seconds: float) -> None:
+    async def dial(
+        self, address: Address, make_link: Callable[[], BrokerConnection], seconds: float
+    ) -> None:
         """Connect in the usual way, with a link that loses what is planned."""
         meanwhile, self._meanwhile = self._meanwhile, None
         if meanwhile is not None:
             await meanwhile()
 
-        def faulty_link() -> Link:
+        def faulty_link() -> BrokerConnection:
             link = make_link()
             take, encode = link._dispatch_reply, link._wire.request
 

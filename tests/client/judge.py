@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import partial, wraps
 from unittest.mock import patch
 
-from campaigns.simulation.ledger import law
+from campaigns.simulation.ledger import check_invariant
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
@@ -101,7 +101,7 @@ class Programs(RuleBasedStateMachine):
     def receive(self, record):
         partition, got = record.partition, (record.offset, record.value)
         due = self.log[partition][self.received[partition] :][:1]
-        law("order", [got] == due, f"got {got} in partition {partition}, not {due}")
+        check_invariant("order", [got] == due, f"got {got} in partition {partition}, not {due}")
         self.received[partition] += 1
         if not self.warnings.count:
             self.excuse = None
@@ -117,25 +117,33 @@ class Programs(RuleBasedStateMachine):
             self.offsets[n] = await call(self.outside.committed(self.group, self.topic, n))
             counts[n] = sum(offset < self.offsets[n] for offset, _ in self.log[n])
             fine = counts[n] <= self.processed[n] and self.offsets[n] <= self.ends[n]
-            law("unfinished", fine, f"committed {self.offsets}, but processed {self.processed}")
+            check_invariant(
+                "unfinished", fine, f"committed {self.offsets}, but processed {self.processed}"
+            )
         return counts
 
     async def check_commit(self, name):
         counts = await self.committed()
-        law(name, counts == self.processed, f"committed {counts} of {self.processed} records")
+        check_invariant(
+            name, counts == self.processed, f"committed {counts} of {self.processed} records"
+        )
         for n in PARTITIONS:
             if counts[n] == len(self.log[n]) > self.first[n]:
-                law(name, self.offsets[n] == self.ends[n], f"a lag remains at {self.offsets}")
+                check_invariant(
+                    name, self.offsets[n] == self.ends[n], f"a lag remains at {self.offsets}"
+                )
 
     async def check_close(self):
         warnings = self.warnings.count
-        law("close", warnings <= bool(self.excuse), f"{warnings} warnings, with {self.excuse}")
+        check_invariant(
+            "close", warnings <= bool(self.excuse), f"{warnings} warnings, with {self.excuse}"
+        )
         if self.mode == "automatic" and not warnings:
             await self.check_commit("close")
         else:
             await self.committed()
         members = (await call(self.outside.group(self.group))).member_count
-        law("close", not members, "the member has not left")
+        check_invariant("close", not members, "the member has not left")
 
     async def stored(self, partition):
         inner, found = getattr(self.outside, "inner", self.outside), {}
@@ -200,7 +208,7 @@ class Programs(RuleBasedStateMachine):
             if self.limit is not None:
                 self.limit.stop()
             errors = self.runner.end()
-        law("answer", self.broken or not errors, str(errors))
+        check_invariant("answer", self.broken or not errors, str(errors))
 
     async def disconnect(self):
         for client in (self.client, self.outside):
@@ -215,12 +223,14 @@ class Programs(RuleBasedStateMachine):
         self.count_warning()
         stored = await self.stored(0)
         for value, offset in self.receipts.items():
-            law("receipt", stored.get(offset) == value, f"{value} is not at {offset}: {stored}")
+            check_invariant(
+                "receipt", stored.get(offset) == value, f"{value} is not at {offset}: {stored}"
+            )
         if self.mode == "transactions":
             counts = await self.committed()
             due = sorted(value for n in PARTITIONS for _, value in self.log[n][: counts[n]])
             copies = sorted((await self.stored(1)).values())
-            law("once", copies == due, f"{copies} are not {due}")
+            check_invariant("once", copies == due, f"{copies} are not {due}")
 
     # -- the world -------------------------------------------------------------------------
 
@@ -271,7 +281,9 @@ class Programs(RuleBasedStateMachine):
             elif way in ("get_many", "max_records"):
                 limit = {"max_records": count} if way == "max_records" and HAS_MAX_RECORDS else {}
                 records = await call(consumer.get_many(seconds, **limit))
-                law("order", records and (not limit or len(records) <= count), str(records))
+                check_invariant(
+                    "order", records and (not limit or len(records) <= count), str(records)
+                )
                 for record in records:
                     self.receive(record)
             elif pending:
@@ -287,7 +299,7 @@ class Programs(RuleBasedStateMachine):
             else:
                 await call(consumer.get(seconds))
         except TimeoutError:
-            law("order", not pending, f"{self.pending()} records do not arrive")
+            check_invariant("order", not pending, f"{self.pending()} records do not arrive")
         finally:
             for n in PARTITIONS:
                 self.uncopied += self.log[n][before[n] : self.received[n]]

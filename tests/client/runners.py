@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 from campaigns.simulation import bank
 from campaigns.simulation.run import Report
-from campaigns.simulation.universe import Accidents, Universe
+from campaigns.simulation.universe import FaultSchedule, Universe
 from campaigns.simulation.visitors import SETTINGS
 
 from client.help import unasked
@@ -42,7 +42,7 @@ class Simulated:
     hidden = ("late", "late wait_for", "as_completed", "with a rival")
 
     def __init__(self):
-        self.universe = Universe(random.Random(0), {}, 0.0, Accidents())
+        self.universe = Universe(random.Random(0), {}, 0.0, FaultSchedule())
         self.machine = bank.Machine(self.universe, Report(0), bank.STORAGE)
         self.loop = self.universe.loop
         with patch.object(bank, "CONFIG", _CONFIG):

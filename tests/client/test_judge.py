@@ -4,7 +4,7 @@ import asyncio
 from functools import partial
 
 import pytest
-from campaigns.simulation.ledger import BrokenLawError
+from campaigns.simulation.ledger import InvariantError
 from server.running import RunningBroker
 
 from client.judge import judge
@@ -37,7 +37,7 @@ def test_a_loop_that_drops_its_page_is_found(blocking, monkeypatch):
 
     monkeypatch.setattr(sync.Consumer, "__iter__", by_pages)
     monkeypatch.setattr(Blocking, "patience", 1.0)
-    with pytest.raises(BrokenLawError, match=r"^(order|close)"):
+    with pytest.raises(InvariantError, match=r"^(order|close)"):
         judge(50, blocking, shrink=False, only=["read_in_several_ways"])
 
 
@@ -55,7 +55,7 @@ def test_a_reused_sequence_number_is_found(monkeypatch):
             raise
 
     monkeypatch.setattr(sender.PartitionSender, "_deliver", forgetful)
-    with pytest.raises(BrokenLawError, match=r"^receipt"):
+    with pytest.raises(InvariantError, match=r"^receipt"):
         judge(50, shrink=False, only=["publish", "cancel_all_tasks"])
 
 
@@ -67,7 +67,7 @@ def test_a_close_that_finishes_the_record_of_another_task_is_found(monkeypatch):
         return await close(self)
 
     monkeypatch.setattr(Consumer, "close", finishing)
-    with pytest.raises(BrokenLawError, match=r"^unfinished"):
+    with pytest.raises(InvariantError, match=r"^unfinished"):
         judge(50, shrink=False, only=["read", "close_elsewhere"])
 
 
@@ -78,5 +78,5 @@ def test_a_close_that_does_not_wait_for_the_first_is_found(monkeypatch):
         return {} if self._closed else await shut_down(self, timeout)
 
     monkeypatch.setattr(Consumer, "_shut_down", once)
-    with pytest.raises(BrokenLawError, match=r"^close"):
+    with pytest.raises(InvariantError, match=r"^close"):
         judge(50, shrink=False, only=["read", "close_elsewhere_and_here"])

@@ -15,4 +15,8 @@ def test_a_line_keeps_its_indentation_and_nothing_else_that_is_invisible() -> No
 
 
 def test_a_payload_on_a_page_is_indented() -> None:
-    assert list(filters.lines('{"a":"<b>"}')) == ["{", "  &#34;a&#34;: &#34;&lt;b&gt;&#34;", "}"]
+    assert list(filters.split_payload_lines('{"a":"<b>"}')) == [
+        "{",
+        "  &#34;a&#34;: &#34;&lt;b&gt;&#34;",
+        "}",
+    ]

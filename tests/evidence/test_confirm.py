@@ -23,7 +23,7 @@ from support.upkeep_help import COMPACTS, DELETES, Store, World, store
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.evidence import confirm
-from cursus.evidence.confirm import Concern, confirmed_report, judged
+from cursus.evidence.confirm import Concern, confirmed_report, open_and_check
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.fs import listing
 from cursus.evidence.inventory import Inventory, InventoryError, take_inventory
@@ -124,7 +124,7 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> Lockstep:
 
     for name in CALLS:
         monkeypatch.setattr(os, name, intercepted(name))
-    monkeypatch.setattr(confirm, "APART", 0.001)
+    monkeypatch.setattr(confirm, "RETRY_SECONDS", 0.001)
     return found
 
 
@@ -243,7 +243,7 @@ def complaint(log_dir: Path, *, inventory: bool) -> str:
             lambda it: [Concern(i.path, i.message) for i in it.problems],
         )
         return " ".join(map(str, found.problems))
-    with judged(str(log_dir)) as (_, plan):
+    with open_and_check(str(log_dir)) as (_, plan):
         return "" if plan.verdict == "starts_clean" else f"{plan.verdict} {plan.first_cause}"
 
 
@@ -303,7 +303,7 @@ def test_a_broker_in_the_middle_of_something_is_not_broken(
 def test_damage_beside_a_broker_is_reported_when_two_looks_agree(tmp_path: Path) -> None:
     with store(tmp_path, World()):
         stray(tmp_path)
-        with judged(str(tmp_path)) as (_, plan):
+        with open_and_check(str(tmp_path)) as (_, plan):
             assert plan.in_use
             assert plan.verdict == "refuses"
             assert plan.first_cause is not None
@@ -317,7 +317,7 @@ def test_what_never_holds_still_is_undetermined(
     with store(tmp_path, World()):
         stray(tmp_path)
         monkeypatch.setattr(time, "sleep", lambda it: (waits.append(it), stray(tmp_path)))
-        with judged(str(tmp_path)) as (_, plan):
+        with open_and_check(str(tmp_path)) as (_, plan):
             cause = plan.first_cause
         with pytest.raises(InventoryError, match="kept changing"):
             confirmed_report(str(tmp_path), take_inventory, lambda _: [Concern("stray", "wrong")])
@@ -375,7 +375,7 @@ def test_a_reader_that_lists_once_and_looks_once_is_caught(
 ) -> None:
     """These tests see what they look for: without the two rules a healthy broker is broken."""
     monkeypatch.setattr(listing, "_Walk", ListsOnce)
-    monkeypatch.setattr(confirm.Looks, "doubtful", lambda *_: ())
+    monkeypatch.setattr(confirm.CheckAttempts, "doubtful", lambda *_: ())
     with pytest.raises((AssertionError, InventoryError)):
         test_no_step_of_a_broker_looks_like_damage("compact", 10_000, steps, tmp_path)
 

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from support.sources import Positioned
+from support.sources import ByteSourceBase
 
 from cursus import layout
 from cursus.console.display import safe_bytes, safe_text
@@ -139,7 +139,7 @@ def test_a_file_that_shrinks_is_a_finding(log_dir: Path) -> None:
         assert [item.code for item in scan.findings] == ["file_changed_while_reading"]
 
 
-class Dripping(Positioned):
+class Dripping(ByteSourceBase):
     """Gives at most three bytes at a time."""
 
     def __init__(self, data: bytes) -> None:

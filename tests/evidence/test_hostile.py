@@ -23,9 +23,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.consumer_vectors import decode_unversioned
-from support.explaining import explained
-from support.segment_scans import ByColumns, Plainly, judged_by
-from support.sources import Positioned
+from support.explaining import assess_and_render
+from support.segment_scans import ReferenceScanDirectory, VectorizedScanDirectory, judged_by
+from support.sources import ByteSourceBase
 
 from cursus.catalogue import FINDINGS
 from cursus.evidence.directory import LogDirectory
@@ -136,7 +136,7 @@ def test_decoder_gives_a_value_or_a_code(name: str, data: bytes) -> None:
         assert problem.position is None or 0 <= problem.position <= len(data)
 
 
-class Bytes(Positioned):
+class Bytes(ByteSourceBase):
     """A file in memory."""
 
     def __init__(self, data: bytes) -> None:
@@ -202,8 +202,8 @@ EXPLAINED = 7
 def both_scans_agree(log_dir: Path) -> None:
     """The same findings, positions and values, however the records are read."""
     found = judged_by(LogDirectory, log_dir, AS_OF)
-    assert found == judged_by(Plainly, log_dir, AS_OF)
-    assert found == judged_by(ByColumns, log_dir, AS_OF)
+    assert found == judged_by(ReferenceScanDirectory, log_dir, AS_OF)
+    assert found == judged_by(VectorizedScanDirectory, log_dir, AS_OF)
 
 
 def spans_of_frame(data: bytes, start: int, internal: bool) -> Iterator[tuple[int, int, str]]:
@@ -363,7 +363,7 @@ def run_mutations(
         if number % EVERY == 0:
             both_scans_agree(log_dir)
         if number % EXPLAINED == 0:
-            explained(log_dir, AS_OF)
+            assess_and_render(log_dir, AS_OF)
         if result.verdict != "starts_clean":
             assert [f for f in result.findings if f.severity != "info"]
             continue
@@ -460,7 +460,7 @@ def test_any_bytes_in_a_file_are_explained(
     path = log_dir / paths[which % len(paths)]
     framed = path.suffix in {".log", ".journal"}
     path.write_bytes(struct.pack(">I", len(data)) + data + data[:17] if framed else data)
-    assert explained(log_dir, AS_OF) is not None
+    assert assess_and_render(log_dir, AS_OF) is not None
 
 
 def test_the_reasons_are_documented() -> None:

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from cursus.catalogue import explained
+from cursus.catalogue import look_up_error
 from cursus.findings import FormatError
 from cursus.formats.record import (
     MAX_RECORD_BYTES,
@@ -58,7 +58,7 @@ def record_of(message: dict[str, Any]) -> Record:
 def rejected(data: bytes) -> FormatError:
     with pytest.raises(FormatError) as caught:
         decode(data)
-    assert explained(caught.value.code)
+    assert look_up_error(caught.value.code)
     return caught.value
 
 
@@ -129,7 +129,7 @@ def test_encode_limits(case: dict[str, Any]) -> None:
         with pytest.raises(FormatError) as caught:
             encode(record)
         assert caught.value.code == case["error_code"]
-        assert explained(caught.value.code)
+        assert look_up_error(caught.value.code)
         return
     data = encode(record)
     assert len(data) == case["length"]
@@ -257,7 +257,7 @@ def test_a_changed_byte_never_escapes_as_another_exception(
             decoder(bytes(data))
         except FormatError as error:
             codes.add(error.code)
-        assert all(map(explained, codes))
+        assert all(map(look_up_error, codes))
 
 
 @settings(max_examples=100, deadline=None)
@@ -364,7 +364,7 @@ def test_compaction_marker() -> None:
         assert not compaction_marker.is_valid(data)
 
 
-def pairs(prefix: offset_index.Prefix) -> list[tuple[int, int]]:
+def pairs(prefix: offset_index.IndexPrefix) -> list[tuple[int, int]]:
     return list(zip(prefix.offsets, prefix.positions, strict=True))
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cursus.formats.user_text import decode_typed
+from cursus.formats.user_text import decode_user_text
 
 TEXT = "topic: café\nkey: 🙂\u2028\n"
 
@@ -14,12 +14,12 @@ TEXT = "topic: café\nkey: 🙂\u2028\n"
     + [("\ufeff", "utf-32-le"), ("\ufeff", "utf-32-be"), ("\ufeff\ufeff", "utf-8")],
 )
 def test_every_unicode_encoding_and_line_end_gives_the_same_text(mark, encoding, line_end):
-    assert decode_typed((mark + TEXT.replace("\n", line_end)).encode(encoding)) == TEXT
+    assert decode_user_text((mark + TEXT.replace("\n", line_end)).encode(encoding)) == TEXT
 
 
 @pytest.mark.parametrize("data", [b"", b"\xef\xbb\xbf", b"\xff\xfe", b"\x1a"])
 def test_a_file_without_text_is_empty(data):
-    assert decode_typed(data) == ""
+    assert decode_user_text(data) == ""
 
 
 @pytest.mark.parametrize(
@@ -32,5 +32,5 @@ def test_a_file_without_text_is_empty(data):
 )
 def test_other_content_is_refused_by_its_place_and_is_not_quoted(data, cause):
     with pytest.raises(ValueError, match=cause) as refusal:
-        decode_typed(data)
+        decode_user_text(data)
     assert "secr" not in str(refusal.value)

@@ -18,7 +18,7 @@ from cursus.backup.staging import BackupError, back_up
 from cursus.cli import storage
 from cursus.host import mounts
 from cursus.host.access import Account, broker_account, owner_of
-from cursus.host.room import Room, shares_free_space
+from cursus.host.room import DiskSpace, shares_free_space
 
 __all__ = ["here", "made"]
 
@@ -138,9 +138,11 @@ def test_filled_holes_need_no_room(monkeypatch):
     os.unlink(f"backup/{layout.CHECKSUM_LIST}")
     with open(f"backup/{index}", "ab") as file:
         file.write(bytes(8 * MIB))
-    monkeypatch.setattr(Room, "at", lambda _: Room(MIB, 1 << 30))
+    monkeypatch.setattr(DiskSpace, "at", lambda _: DiskSpace(MIB, 1 << 30))
     assert replace(*WHOLE)[0] == 0
-    monkeypatch.setattr(Room, "at", lambda _: Room(73 * MIB, 1 << 30))  # 72 MiB must stay free
+    monkeypatch.setattr(
+        DiskSpace, "at", lambda _: DiskSpace(73 * MIB, 1 << 30)
+    )  # 72 MiB must stay free
     back_up("backup", "again")
     for copy in ("log", "again"):
         assert Path(copy, index).read_bytes() == Path("backup", index).read_bytes()

@@ -8,7 +8,7 @@ from record_interface import read
 from support.fixture_cases import ROOT
 
 from inspect_db import fixtures
-from inspect_db.fixtures.runner import check_fixture, database_of
+from inspect_db.fixtures.runner import build_case_database, check_fixture
 from inspect_db.sql import catalogue
 
 HERE = Path(__file__).parent
@@ -19,7 +19,7 @@ VALUES = {"group": "readers", "topic": "parcels"}
 
 
 def test_released_columns_come_first_and_in_their_order(tmp_path):
-    with database_of(CASE, fixtures.materialise(CASE, tmp_path)) as database:
+    with build_case_database(CASE, fixtures.materialise(CASE, tmp_path)) as database:
         kinds = {"database": str(tmp_path / "case.db"), "time": "2026-01-01T00:00:00Z"}
         now = {}
         for subject in {it for record in RECORDS.values() for it in record}:

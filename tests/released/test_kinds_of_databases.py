@@ -7,7 +7,7 @@ import sqlite3
 from contextlib import closing
 
 import pytest
-from support.released_databases import KINDS, RELEASES, kinds_of, said_by
+from support.released_databases import KINDS, RELEASES, recorded_output_of, unpack_release
 
 import inspect_db
 from cursus.formats import timestamps
@@ -51,7 +51,7 @@ def answer(connection, words, capsys):
     values = dict(word.removeprefix("-p").split("=") for word in rest)
     capsys.readouterr()
     try:
-        write_reply(session.ask(connection, question, values), "json")
+        write_reply(session.run_query(connection, question, values), "json")
     except Failure as refusal:
         return {"refusal": str(refusal)}
     return {"rows": json.loads(capsys.readouterr().out)}
@@ -85,9 +85,9 @@ def values(said, columns):
 @pytest.mark.slow
 @pytest.mark.parametrize(("release", "kind"), list(map(case, KINDS)))
 def test_it_gives_the_recorded_answers_and_refusals(release, kind, capsys):
-    path, said = str(kinds_of(release) / f"{kind}.db"), said_by(release)[kind]
+    path, said = str(unpack_release(release) / f"{kind}.db"), recorded_output_of(release)[kind]
     assert len(said["answers"]) > 70
-    with session.questioned(path, None, {}) as connection:
+    with session.open_for_queries(path, None, {}) as connection:
         assert digest.digest(connection) == said["digest"]
         for name, then in said["answers"].items():
             now = answer(connection, then["words"], capsys)
@@ -119,11 +119,13 @@ def refused(path):
 
 @pytest.mark.parametrize("kind", ["topic", "consumer-offsets", "consumer-report", "orphan-report"])
 def test_a_converted_part_refuses_what_a_new_build_refuses(kind, tmp_path):
-    folder, old = kinds_of("0.2.0"), tmp_path / "old.db"
+    folder, old = unpack_release("0.2.0"), tmp_path / "old.db"
     old.write_bytes((folder / f"{kind}.db").read_bytes())
     with closing(sqlite3.connect(old)) as connection:
         connection.execute("create table notes as select 'mine'")
-    inspect_db.build(folder / said_by("0.2.0")[kind]["build"].split()[0], tmp_path / "new.db")
+    inspect_db.build(
+        folder / recorded_output_of("0.2.0")[kind]["build"].split()[0], tmp_path / "new.db"
+    )
     assert refused(old) == refused(tmp_path / "new.db") > {"transactions"}
     with inspect_db.open(old) as database:
         assert database.sql("select * from notes").rows == [("mine",)]
@@ -131,15 +133,15 @@ def test_a_converted_part_refuses_what_a_new_build_refuses(kind, tmp_path):
 
 @pytest.mark.parametrize(("release", "kind"), [case(it) for it in KINDS if it[1] in DIRECTORIES])
 def test_it_does_not_differ_from_its_unchanged_directory(release, kind):
-    folder = kinds_of(release)
-    logs = folder / said_by(release)[kind]["build"].split()[0]
+    folder = unpack_release(release)
+    logs = folder / recorded_output_of(release)[kind]["build"].split()[0]
     found = diff.compare(str(folder / f"{kind}.db"), str(logs), timestamps.parse(AS_OF))
     assert not found.changes
 
 
 def test_a_changed_file_of_older_storage_is_still_a_difference(tmp_path):
-    logs = shutil.copytree(kinds_of("0.2.0") / "older", tmp_path / "older")
+    logs = shutil.copytree(unpack_release("0.2.0") / "older", tmp_path / "older")
     (logs / "__consumer_offsets" / "partition_0.hwm").write_text("123456\n")
-    found = diff.compare(str(kinds_of("0.2.0") / "older-release.db"), str(logs), 0)
+    found = diff.compare(str(unpack_release("0.2.0") / "older-release.db"), str(logs), 0)
     assert [item.key for item in found.changes] == [{"path": "__consumer_offsets/partition_0.hwm"}]
     assert any("decoded less" in note for note in found.not_compared)

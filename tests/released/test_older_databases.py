@@ -25,7 +25,7 @@ from support.released_databases import (
 import inspect_db
 from inspect_db import models
 from inspect_db.db import digest
-from inspect_db.db.database import READABLE_VERSIONS, SCHEMA_VERSION, reading
+from inspect_db.db.database import READABLE_VERSIONS, SCHEMA_VERSION, read_connection
 from inspect_db.failure import Failure
 from inspect_db.schema import schema_objects
 
@@ -44,7 +44,7 @@ def test_every_released_schema_has_stored_databases():
 @every_schema
 def test_it_has_every_current_column(schema):
     """A new column needs a new schema version and a conversion."""
-    with reading(str(stored(schema, OLDER))) as old:
+    with read_connection(str(stored(schema, OLDER))) as old:
         for table, item in schema_objects().items():
             if schema == max(SCHEMAS) or table in OF_THE_BUILD:
                 cursor = old.execute(f"select {', '.join(item.columns)} from {table} limit 1")
@@ -55,7 +55,10 @@ def test_it_has_every_current_column(schema):
 @every_schema
 @pytest.mark.parametrize("name", FIXTURES)
 def test_it_has_the_rows_of_a_new_build(schema, name):
-    with reading(str(stored(schema, name))) as old, reading(str(database_help.built(name))) as new:
+    with (
+        read_connection(str(stored(schema, name))) as old,
+        read_connection(str(database_help.built(name))) as new,
+    ):
         for table, item in schema_objects().items():
             if table in {"incidents", "impact", "way_out"} and schema < 6:
                 assert not list(old.execute(f"select * from {table}"))
@@ -85,7 +88,7 @@ def test_it_has_the_rows_of_a_new_build(schema, name):
 @every_schema
 @pytest.mark.parametrize("name", [*FIXTURES, WITHOUT_RECORDS])
 def test_it_keeps_the_digest_that_its_release_printed(schema, name):
-    with reading(str(stored(schema, name))) as connection:
+    with read_connection(str(stored(schema, name))) as connection:
         assert digest.digest(connection) == recorded(schema, name)["digest"]
 
 

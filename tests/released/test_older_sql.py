@@ -11,7 +11,7 @@ from support import database_help
 from support.released_databases import DAMAGED, FIXTURES, OLDER, SCHEMAS, recorded, stored
 
 from inspect_db.cli.program import cli
-from inspect_db.db.database import reading
+from inspect_db.db.database import read_connection
 from inspect_db.schema import empty_database, expand, schema_scripts
 from inspect_db.sql import catalogue, session
 from inspect_db.values import difference, number
@@ -40,7 +40,7 @@ def answer(connection, query, expected):
 def test_the_queries_of_schema_2_give_the_recorded_answers(name):
     queries = recorded(2, name)["queries"]
     assert len(queries) == 44
-    with reading(str(stored(2, name))) as connection:
+    with read_connection(str(stored(2, name))) as connection:
         for query, expected in queries.items():
             found = answer(connection, query, expected)
             if query == "offset_history":
@@ -53,7 +53,7 @@ def test_the_queries_of_schema_2_give_the_recorded_answers(name):
 @pytest.mark.parametrize("name", [OLDER, DAMAGED])
 def test_the_queries_of_later_schemas_give_the_recorded_answers(schema, name):
     assert len(recorded(schema, name)["queries"]) > 30
-    with reading(str(stored(schema, name))) as connection:
+    with read_connection(str(stored(schema, name))) as connection:
         for query, expected in recorded(schema, name)["queries"].items():
             found = answer(connection, query, expected)
             if (schema, query) == (4, "unread"):  # it wrongly left out partitions without a commit
@@ -73,7 +73,7 @@ def test_the_command_prints_the_columns_of_schema_2_for_programs(form):
 @pytest.mark.parametrize("name", FIXTURES)
 def test_the_tables_and_views_of_schema_2_have_the_stored_rows(name):
     path = stored(2, name)
-    with reading(str(path)) as connection:
+    with read_connection(str(path)) as connection:
         for (table,) in database_help.rows(path, "select distinct tbl_name from sqlite_schema"):
             if re.match("check_q|cm_|kept_|sqlite_", table):
                 continue
@@ -92,7 +92,7 @@ def test_later_schemas_have_what_only_schema_2_stored(table):
     expected = Counter(database_help.rows(stored(2, DAMAGED), sql))
     assert expected
     for path in (stored(4, DAMAGED), database_help.built(DAMAGED)):
-        with reading(str(path)) as connection:
+        with read_connection(str(path)) as connection:
             assert Counter(connection.execute(sql)) == expected
 
 
@@ -109,7 +109,7 @@ def test_the_first_tutorial_runs_on_a_new_build():
     ]
     last = database_help.rows(path, "select max(timestamp) from offset_revisions")
     assert last == [("2026-09-07T10:55:13.243942Z",)]
-    with reading(str(path)) as connection:
+    with read_connection(str(path)) as connection:
         for query in ("lag", "commits_beyond_log_end", "committed_offsets", "persistence_unit"):
             expected = recorded(2, OLDER)["queries"][query]
             assert answer(connection, query, expected) == expected["rows"]
@@ -127,7 +127,7 @@ def test_a_parameter_of_schema_2_selects_rows(query, given, parameter, column):
         columns, rows = session.run(connection, catalogue.get(query), given)
         return Counter(row[columns.index(column)] for row in rows)
 
-    with reading(str(database_help.built(DAMAGED))) as connection:
+    with read_connection(str(database_help.built(DAMAGED))) as connection:
         every = values(given)
         for value, count in every.items():
             assert values(given | {parameter: str(value)}) == {value: count}

@@ -117,7 +117,7 @@ def test_the_search_for_an_archive_ends_on_a_missing_drive(monkeypatch):
     paths = SimpleNamespace(lexists=lexists, dirname=ntpath.dirname, abspath=ntpath.abspath)
     for module in (sources, layout):
         monkeypatch.setattr(module, "os", SimpleNamespace(path=paths))
-    assert sources.archive_on(r"Q:\cases\a.db") is None
+    assert sources.find_enclosing_archive(r"Q:\cases\a.db") is None
 
 
 @pytest.mark.parametrize(

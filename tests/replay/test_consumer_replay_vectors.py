@@ -8,9 +8,9 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from support.consumer_vectors import VECTORS, as_vector, fed, feed, replay
+from support.consumer_vectors import VECTORS, as_vector, feed, replay, start_replay
 
-from cursus.broker.coordinator.group_membership import shares
+from cursus.broker.coordinator.group_membership import assign_ranges
 from cursus.replay.checks.consumer_groups import ConsumerReplay
 from cursus.replay.checks.consumer_state import infrastructure_failure
 from cursus.replay.finding_limits import MAX_FINDINGS
@@ -73,7 +73,7 @@ def test_state_after_restart_of_what_a_broker_wrote(vector: dict[str, Any]) -> N
 )
 def test_range_assignment(vector: dict[str, Any]) -> None:
     members = [f"m{number}" for number in range(vector["members"])]
-    found = map(list, shares(vector["partitions"], len(members)))
+    found = map(list, assign_ranges(vector["partitions"], len(members)))
     expected = {name: parts or [] for name, parts in vector["assignments"].items()}
     assert dict(zip(sorted(members), found, strict=True)) == expected
 
@@ -96,7 +96,7 @@ def test_failure_of_the_storage_below_the_replay(vector: dict[str, Any]) -> None
 
 def test_storage_that_cannot_be_opened_hides_the_replay_from_a_broker_not_from_us() -> None:
     vector = next(v for v in VECTORS["replay"] if v["name"] == "registration_only")
-    state = fed(vector["records"], 4)
+    state = start_replay(vector["records"], 4)
     result = state.finish(storage_failure="torn tail")
     assert result.status.phase == "internal_topic_validation"
     assert result.status.replayed_records == 0

@@ -15,12 +15,12 @@ from support.fixture_cases import FIXTURES
 
 from cursus.replay import verdict_text
 from inspect_db import fixtures
-from inspect_db.fixtures.result import Result
+from inspect_db.fixtures.result import CaseResult
 from inspect_db.fixtures.runner import check
 
 
-def no_finding(*codes: str, **detail: object) -> Callable[[Result], bool]:
-    def check(result: Result) -> bool:
+def no_finding(*codes: str, **detail: object) -> Callable[[CaseResult], bool]:
+    def check(result: CaseResult) -> bool:
         return not any(
             item.code in codes and all(item.detail.get(k) == v for k, v in detail.items())
             for item in result.plan.findings
@@ -29,33 +29,33 @@ def no_finding(*codes: str, **detail: object) -> Callable[[Result], bool]:
     return check
 
 
-def holds(result: Result) -> bool:
+def holds(result: CaseResult) -> bool:
     """The runner proves this for every fixture: the plan returned, and the tree is as it was."""
     return True
 
 
-def bounded(result: Result) -> bool:
+def bounded(result: CaseResult) -> bool:
     """Far below what the number in the file asks for."""
     tracemalloc.start()
     try:
-        Result.of(result.fixture, result.log_dir)
+        CaseResult.of(result.fixture, result.log_dir)
         return 0 < tracemalloc.get_traced_memory()[1] < 32 << 20
     finally:
         tracemalloc.stop()
 
 
-def quick(result: Result) -> bool:
+def quick(result: CaseResult) -> bool:
     # Of this process: a loaded machine is no slow plan.
     start = time.process_time()
-    Result.of(result.fixture, result.log_dir)
+    CaseResult.of(result.fixture, result.log_dir)
     return time.process_time() - start < 20
 
 
-def page(result: Result) -> list[str]:
+def page(result: CaseResult) -> list[str]:
     return list(verdict_text.page(result.plan))
 
 
-MUST_NOT: dict[str, Callable[[Result], bool]] = {
+MUST_NOT: dict[str, Callable[[CaseResult], bool]] = {
     "a traceback": holds,
     "treat the storage as fresh": lambda result: (
         result.plan.verdict == "refuses" and not result.plan.actions
@@ -107,7 +107,7 @@ MUST_NOT: dict[str, Callable[[Result], bool]] = {
         result.plan.consumers.groups["edge"].revisions["ledger"] == 2**64 - 1
     ),
     "report the file as ending at the first zero byte": lambda result: any(
-        not item.reachable for item in result.seen
+        not item.reachable for item in result.records
     ),
 }
 

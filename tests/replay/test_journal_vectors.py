@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from support.journal_vectors import GOLDEN, JOURNALS, OVERRIDES, VECTORS
-from support.sources import Positioned
+from support.sources import ByteSourceBase
 
 from cursus import layout
 from cursus.catalogue import FINDINGS
@@ -41,7 +41,7 @@ each_accepted_journal = pytest.mark.parametrize(
 )
 
 
-class Bytes(Positioned):
+class Bytes(ByteSourceBase):
     """A journal in memory."""
 
     def __init__(self, data: bytes) -> None:
@@ -76,7 +76,7 @@ def with_instants(value: Any) -> Any:
 
 
 def states_of(scan: journal_scan.JournalScan, *, later: bool) -> Any:
-    written = [tj.written(scan.latest[name], later=later) for name in sorted(scan.latest)]
+    written = [tj.snapshot_members(scan.latest[name], later=later) for name in sorted(scan.latest)]
     return with_instants(json.loads(canonical_json.compact(written)))
 
 
@@ -269,7 +269,7 @@ def test_visibility(vector: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("vector", VECTORS["marker_control_bytes"], ids=str)
 def test_marker_bytes(vector: dict[str, Any]) -> None:
-    key, value = control_record.control(vector["marker"], vector["coordinator_epoch"])
+    key, value = control_record.encode_control_fields(vector["marker"], vector["coordinator_epoch"])
     assert (key.hex(), value.hex()) == (vector["key_hex"], vector["value_hex"])
 
 

@@ -61,5 +61,5 @@ def test_a_damaged_name_in_a_copy_keeps_its_position(logs):
 
 def test_the_short_verdict_names_every_kind_that_prevents_startup(tmp_path):
     logs = with_many_blockers(tmp_path / "logs")
-    shown = "\n".join(verdict_text.briefly(plan_of(logs)))
+    shown = "\n".join(verdict_text.summarize_findings(plan_of(logs)))
     assert [code for code in BLOCKERS if code not in shown] == []

@@ -166,7 +166,7 @@ def commits(count):
         epoch, name = number // 5, b"id-%d" % (number % 5)
         record = Record(b"t", 0, 2 * number, name, 1, epoch, transactional_id=name)
         yield structs.replace(record, transaction_state=b"open")
-        marker = control_record.commit(name.decode(), epoch, TOPIC, 0)
+        marker = control_record.commit_marker(name.decode(), epoch, TOPIC, 0)
         yield structs.replace(marker, offset=2 * number + 1)
 
 

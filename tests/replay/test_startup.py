@@ -19,7 +19,7 @@ from cursus.evidence.directory import LogDirectory
 from cursus.findings import EFFECT_ORDER, finding
 from cursus.formats import timestamps
 from cursus.formats.record import Record, encode_frame
-from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.openings import Replace
 from cursus.replay.plan import Plan
@@ -201,7 +201,7 @@ def test_every_segment_is_scanned_once(storage: Callable[[str], Path]) -> None:
             self,
             segment: SegmentRef,
             visit: Callable[[RecordBatch], None] | None = None,
-            index: Prefix | None = None,
+            index: IndexPrefix | None = None,
             *,
             resume_from: SegmentScan | None = None,
         ) -> SegmentScan:

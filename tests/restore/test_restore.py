@@ -20,7 +20,7 @@ from cursus.formats.record import Record
 from cursus.restore import records
 from inspect_db.cli.program import run as inspect
 from inspect_db.cli.program import run as inspect_db
-from inspect_db.salvage import Directory, salvage
+from inspect_db.salvage import DirectorySalvage, salvage
 
 ORDERS = [(b"a", b"one"), (b"", b""), (b"\xff k", b" \x00\xff\n"), (b"a", b"four"), (b"b", b"five")]
 EVENTS = [(b"x", 1), (b"y", 1), (b"x", 2), (b"y", 2), (b"x", 3)]
@@ -246,7 +246,7 @@ def test_a_salvage_that_stopped_between_two_partitions_is_refused(
     cursus, client, original, tmp_path, monkeypatch, capfdbinary
 ):
     words = ["salvage", str(original / "logs"), "-o", str(tmp_path / "half")]
-    save = Directory.save
+    save = DirectorySalvage.save
 
     def interrupted(self, target, key, advance):
         if key[0] == "orders":
@@ -254,7 +254,7 @@ def test_a_salvage_that_stopped_between_two_partitions_is_refused(
         return save(self, target, key, advance)
 
     with monkeypatch.context() as patched:
-        patched.setattr(Directory, "save", interrupted)
+        patched.setattr(DirectorySalvage, "save", interrupted)
         assert inspect_db(words) == 130
     assert f"remove {tmp_path / 'half'}" in capfdbinary.readouterr().err.decode()
     found = cursus("restore", str(tmp_path / "half"), "--execute")

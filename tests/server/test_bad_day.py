@@ -243,7 +243,7 @@ def test_a_shutdown_runs_no_job_for_a_clean_partition(tmp_path: Path, monkeypatc
     closed = []
     monkeypatch.setattr(
         "cursus.storage.log.partition_files.PartitionFiles.close",
-        lambda files: (closed.append(files.paths), files.rest()),
+        lambda files: (closed.append(files.paths), files.release_files()),
     )
     with RunningBroker(tmp_path) as broker, broker.client() as client:
         client.ask("CREATE", topic="orders", partitions=20)

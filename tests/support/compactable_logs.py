@@ -15,12 +15,12 @@ from support.storage_help import judge_log, put_in_order
 TOPIC = "orders"
 
 
-def sized(**changes: object) -> LogSettings:
+def log_settings(**changes: object) -> LogSettings:
     """Return log settings with a small index, because a 10 MiB index for each segment is slow."""
     return replace(LogSettings(log_index_size_bytes=4096), **changes)  # type: ignore[arg-type]
 
 
-SMALL = sized(
+SMALL = log_settings(
     log_segment_bytes=600,
     log_index_interval_bytes=200,
     log_min_cleanable_dirty_ratio=0.01,
@@ -28,7 +28,7 @@ SMALL = sized(
 )
 
 
-def opened(
+def open_log(
     place: Path,
     settings: LogSettings = SMALL,
     *,
@@ -61,13 +61,13 @@ def compactable(
     place: Path, observer: Callable[[Operation], None] = lambda _operation: None
 ) -> tuple[BlockingLog, dict[bytes, bytes]]:
     """Return a log of 120 records with 11 keys, and the latest payload of each key."""
-    settings = sized(
+    settings = log_settings(
         log_segment_bytes=1500,
         log_index_interval_bytes=200,
         log_cleanup_policy="compact",
         log_min_cleanable_dirty_ratio=0.01,
     )
-    store = opened(place, settings, observer=observer)
+    store = open_log(place, settings, observer=observer)
     latest = {}
     for at in range(120):
         key = b"key %d" % (at * 7 % 11)

@@ -10,7 +10,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from cursus.formats.consumer_offsets.foreign_records import UnversionedRecord, unversioned
+from cursus.formats.consumer_offsets.foreign_records import UnversionedRecord, read_unversioned
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json.canonical import JsonError
 from cursus.formats.record import Record
@@ -27,10 +27,10 @@ VECTORS: dict[str, Any] = json.loads(
 
 
 def replay(records: list[dict[str, Any]], partitions: int) -> ConsumerResult:
-    return fed(records, partitions).finish()
+    return start_replay(records, partitions).finish()
 
 
-def fed(records: list[dict[str, Any]], partitions: int) -> ConsumerReplay:
+def start_replay(records: list[dict[str, Any]], partitions: int) -> ConsumerReplay:
     """Return a replay that has visited ``records`` and is not finished yet."""
     state = ConsumerReplay(partitions)
     feed(state, records, partitions)
@@ -83,4 +83,4 @@ def decode_unversioned(payload: bytes) -> UnversionedRecord:
         value = canonical_json.parse(payload)
     except JsonError:
         return UnversionedRecord("invalid_json")
-    return unversioned(value) if isinstance(value, dict) else UnversionedRecord("unrecognised")
+    return read_unversioned(value) if isinstance(value, dict) else UnversionedRecord("unrecognised")

@@ -15,7 +15,9 @@ from inspect_db.failure import Failure
 from inspect_db.incident import verdict
 
 
-def explained(log_dir: Path, as_of: int, fill_from: Sequence[str] = ()) -> Assessment | None:
+def assess_and_render(
+    log_dir: Path, as_of: int, fill_from: Sequence[str] = ()
+) -> Assessment | None:
     """Render the verdict as text and as JSON, and return its assessment.
 
     Return ``None`` if ``log_dir`` is not recognised as a log directory.
@@ -23,11 +25,11 @@ def explained(log_dir: Path, as_of: int, fill_from: Sequence[str] = ()) -> Asses
     A bug in the assessment raises its warning, as in every test.
     """
     try:
-        with sources.opened(str(log_dir)) as source:
+        with sources.open_source(str(log_dir)) as source:
             source.log_directory()
     except Failure:
         return None
-    judged = verdict.assessed(source, as_of=as_of, fill_from=fill_from)
+    judged = verdict.check_and_assess(source, as_of=as_of, fill_from=fill_from)
     found = judged.assessment
     assert found is not None
     assert list(verdict.page(judged, everything=True))

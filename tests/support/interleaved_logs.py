@@ -25,7 +25,7 @@ def history(random, steps, *, reuse=True, finish=True):
     sequences = dict.fromkeys(_NAMES, 0)
 
     def end(name):
-        marker = control_record.commit(name, epochs[name], TOPIC, 0)
+        marker = control_record.commit_marker(name, epochs[name], TOPIC, 0)
         if random.random() < 0.15:
             marker = replace(marker, transaction_marker=b"abort", transaction_state=b"aborted")
         if finish or random.random() < 0.97:

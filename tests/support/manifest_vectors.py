@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from cursus.formats.json.schema import written
+from cursus.formats.json.schema import to_json_object
 from cursus.formats.metadata import manifest as tm
 
 GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden"
@@ -27,4 +27,4 @@ def definition_of(value: dict[str, Any]) -> tm.TopicDefinition:
 
 def plain(definition: tm.TopicDefinition) -> Any:
     """Convert a topic definition to the JSON value that the manifest stores."""
-    return json.loads(tm.canonical_json.compact(written(definition, tm.DEFINITION)))
+    return json.loads(tm.canonical_json.compact(to_json_object(definition, tm.DEFINITION)))

@@ -16,7 +16,7 @@ def truth(name):
     return json.loads((OLDER / name / "truth.json").read_text("utf-8"))
 
 
-def unpacked(name, into):
+def unpack_log_dir(name, into):
     """Return the path of a new copy. `tar` keeps the holes of the index files."""
     into.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-xf", OLDER / name / "logs.tar.xz", "-C", into], check=True)

@@ -51,7 +51,7 @@ def write(log_dir: Path) -> Path:
             storage.save_aggregate_snapshot("carts", 0, CANARY + b"-cart", version, secret("state"))
         storage.register_group("billing", "orders", 2)
         storage.commit_offsets("billing", "orders", {0: 7})
-        now = timestamps.parse_typed(AS_OF)
+        now = timestamps.parse_user_time(AS_OF)
         message = tj.Message(
             "orders",
             producer_id="till",

@@ -43,7 +43,7 @@ RELEASES = sorted(path.parent.name for path in STORED.parent.glob("*/databases.t
 
 
 @cache
-def kinds_of(release):
+def unpack_release(release):
     """Unpack the databases of a release and their evidence, and return the directory."""
     folder = database_help.temporary_folder("cursus-released-")
     archive = STORED.parent / release / "databases.tar.xz"
@@ -52,9 +52,9 @@ def kinds_of(release):
 
 
 @cache
-def said_by(release):
+def recorded_output_of(release):
     """Return the output that a release gave for its own databases."""
-    return json.loads((kinds_of(release) / "answers.json").read_bytes())
+    return json.loads((unpack_release(release) / "answers.json").read_bytes())
 
 
 def _kinds(release):

@@ -97,10 +97,10 @@ def zero(path, first, last):
     path.write_bytes(data)
 
 
-def assessed(logs, *copies):
+def verdict_document(logs, *copies):
     """Return the verdict's JSON for ``logs``, with ``copies`` as the backups."""
-    with sources.opened(str(logs)) as source:
-        found = verdict.assessed(source, fill_from=list(map(str, copies)))
+    with sources.open_source(str(logs)) as source:
+        found = verdict.check_and_assess(source, fill_from=list(map(str, copies)))
     return verdict.verdict_json(found)
 
 

@@ -19,13 +19,13 @@ from cursus.evidence.scan.reference import Scan
 from cursus.evidence.scan.vectorized import Tuning, scan_segment
 from cursus.formats.record import Record, encode_frame
 from cursus.formats.segment import offset_index
-from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.replay.checks.consumer_state import Snapshots
 from cursus.replay.checks.transaction_index_builder import named_epochs
 from cursus.replay.checks.transaction_records import Marker, OpenRecords
 from cursus.replay.interfaces import ByteSource, RecordBatch, SegmentRef, SegmentScan, Visit
 from cursus.replay.startup import plan
-from support.sources import Positioned
+from support.sources import ByteSourceBase
 
 #: Each makes other boundaries. The first leaves the sizes as they are.
 TUNINGS = [
@@ -39,7 +39,7 @@ TUNINGS = [
 LARGER = [TUNINGS[0], *TUNINGS[3:]]
 
 
-class Source(Positioned):
+class Source(ByteSourceBase):
     """An in-memory file that returns at most ``piece`` bytes for each read."""
 
     def __init__(self, data: bytes, piece: int = 1 << 30) -> None:
@@ -106,14 +106,14 @@ def plain(value: Any) -> Any:
     return value
 
 
-class Plainly(LogDirectory):
+class ReferenceScanDirectory(LogDirectory):
     """A log directory that uses the reference scanner, which reads record by record."""
 
     def scan(
         self,
         segment: SegmentRef,
         visit: Callable[[RecordBatch], None] | None = None,
-        index: Prefix | None = None,
+        index: IndexPrefix | None = None,
         *,
         resume_from: SegmentScan | None = None,
     ) -> SegmentScan:
@@ -121,14 +121,14 @@ class Plainly(LogDirectory):
             return scan_plain(source, segment, visit, index)
 
 
-class ByColumns(LogDirectory):
+class VectorizedScanDirectory(LogDirectory):
     """Scans by columns, small files too, and reduces every batch before it is visited."""
 
     def scan(
         self,
         segment: SegmentRef,
         visit: Callable[[RecordBatch], None] | None = None,
-        index: Prefix | None = None,
+        index: IndexPrefix | None = None,
         *,
         resume_from: SegmentScan | None = None,
     ) -> SegmentScan:
@@ -186,7 +186,7 @@ def entries_of(data: bytes, every: int = 3) -> list[tuple[int, int]]:
     return entries
 
 
-def prefix_of(entries: Iterable[tuple[int, int]]) -> Prefix:
+def prefix_of(entries: Iterable[tuple[int, int]]) -> IndexPrefix:
     return offset_index.valid_prefix(offset_index.encode(entries))
 
 
@@ -221,7 +221,7 @@ def scan_plain(
     source: ByteSource,
     ref: SegmentRef,
     visit: Visit | None = None,
-    index: Prefix | None = None,
+    index: IndexPrefix | None = None,
 ) -> SegmentScan:
     """Scan ``ref`` from byte 0, one record after another.
 

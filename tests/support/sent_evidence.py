@@ -35,7 +35,7 @@ def private(tmp_path, monkeypatch):
     assert not list(folder.iterdir())
 
 
-def said(capsys, *words):
+def run_inspector(capsys, *words):
     """Run an ``inspect-db`` command, and return its exit code, stdout and stderr.
 
     Assert that the output does not mention the command's private temporary directory.
@@ -47,7 +47,7 @@ def said(capsys, *words):
     return code, out, err
 
 
-def tarred(path, folders, mode="w"):
+def write_tar(path, folders, mode="w"):
     """Write a tar file and return its path. ``folders`` maps archive names to directories."""
     with tarfile.open(path, mode, **({"compresslevel": 1} if "gz" in mode else {})) as archive:
         for name, folder in folders.items():
@@ -55,7 +55,7 @@ def tarred(path, folders, mode="w"):
     return path
 
 
-def zipped(path, folders):
+def write_zip(path, folders):
     with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED, False, 1, strict_timestamps=False) as to:
         for name, folder in folders.items():
             for item in (folder, *folder.rglob("*")):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class Positioned:
+class ByteSourceBase:
     """Implements ``pread_into`` and ``data_from`` on top of ``pread``, for non-sparse data."""
 
     def pread(self, length: int, position: int) -> bytes:

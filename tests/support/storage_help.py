@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Iterable
 from pathlib import Path
 
-from cursus.broker.startup_repairs import Opener
+from cursus.broker.startup_repairs import StartupRepairer
 from cursus.evidence.directory import LogDirectory
 from cursus.findings import Finding
 from cursus.replay.changes.planner import Planner
@@ -49,7 +49,9 @@ def put_in_order(
     with LogDirectory.at(str(log_dir)) as evidence:
         start = Planner(evidence, nothing, index_bytes, 0)
         start.log(found)
-    Opener(real_file_system() if files is None else files, str(log_dir)).carry_out(start.openings)
+    StartupRepairer(real_file_system() if files is None else files, str(log_dir)).apply_changes(
+        start.openings
+    )
     return LogState.of(found, None, {})
 
 

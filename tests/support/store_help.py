@@ -17,7 +17,11 @@ from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.replay.plan import Plan
 from cursus.replay.startup import plan
 from cursus.storage.disk.durable import Durable, Operation
-from cursus.storage.metadata.journal_store import JournalStore, encoded, refuse_to_take_back
+from cursus.storage.metadata.journal_store import (
+    JournalStore,
+    encode_checked,
+    refuse_reverted_commit,
+)
 from cursus.storage.metadata.manifest_store import ManifestStore
 
 NOW = timestamps.parse("2026-09-02T00:00:00Z")
@@ -58,8 +62,8 @@ def plan_of(directory: Path, as_of: int = NOW) -> Plan:
 
 def append(journal: JournalStore, state: Transaction) -> None:
     """Make one state durable, as the journal on the loop does (``journal_log``)."""
-    frame = encoded(state)
-    refuse_to_take_back(journal.transactions.get(state.id), state)
+    frame = encode_checked(state)
+    refuse_reverted_commit(journal.transactions.get(state.id), state)
     journal.append_all([(state, frame)])
 
 

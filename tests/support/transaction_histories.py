@@ -105,7 +105,7 @@ def _transaction(chance, name, epoch, oddity) -> tuple[list[Record], list[Record
         ]
         staged += records
         written += _with_oddity(
-            records, control_record.commit(name, epoch, TOPIC, partition), oddity
+            records, control_record.commit_marker(name, epoch, TOPIC, partition), oddity
         )
     return staged, written
 

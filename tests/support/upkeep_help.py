@@ -124,7 +124,7 @@ def sent(name: str, sequence: int) -> Record:
     return Record(payload=b"x", producer_id=name.encode(), sequence=sequence)
 
 
-def ends_clean(log_dir: Path) -> None:
+def assert_starts_clean(log_dir: Path) -> None:
     """Assert that a broker would start on ``log_dir`` without any repair."""
     with LogDirectory.at(str(log_dir)) as evidence:
         found = plan(evidence)

@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 from support.broker_process import BrokerProcess
-from support.older_storage import NAMES, truth, unpacked
+from support.older_storage import NAMES, truth, unpack_log_dir
 from support.saved_records import value_of
 from support.warm_commands import warm_commands
 
@@ -21,7 +21,7 @@ from inspect_db.cli.program import run
 
 @pytest.mark.parametrize("name", NAMES)
 def test_the_plan_recognises_every_topic(name, tmp_path):
-    found = plan(str(unpacked(name, tmp_path)), backup_dir=str(tmp_path))
+    found = plan(str(unpack_log_dir(name, tmp_path)), backup_dir=str(tmp_path))
     assert (found.dangers, found.others) == ((), ())
     counts = {item.topic: item.partitions for item in found.expectations.topics}
     for topic, arguments in truth(name)["topics"].items():
@@ -30,7 +30,7 @@ def test_the_plan_recognises_every_topic(name, tmp_path):
 
 
 def test_the_plan_says_what_was_never_stored_before_the_deletion(tmp_path, capsys):
-    assert run(["bootstrap-plan", str(unpacked("apr-clean", tmp_path))]) == 0
+    assert run(["bootstrap-plan", str(unpack_log_dir("apr-clean", tmp_path))]) == 0
     before = capsys.readouterr().out.partition("\n1. ")[0]
     for words in ("older release", "keys of records", "version of events", "deletion of a topic"):
         assert words in before
@@ -48,7 +48,7 @@ def test_the_plan_says_what_was_never_stored_before_the_deletion(tmp_path, capsy
     ids=["padded", "foreign name", "foreign content", "undecoded", "index"],
 )
 def test_a_similar_file_is_not_deleted(name, path, data, tmp_path):
-    logs = unpacked(name, tmp_path)
+    logs = unpack_log_dir(name, tmp_path)
     (logs / path).parent.mkdir(exist_ok=True)
     (logs / path).write_bytes(data)
     (danger,) = plan(str(logs), backup_dir=str(tmp_path)).dangers
@@ -69,7 +69,7 @@ def follow(steps, number):
     ],
 )
 def test_the_whole_runbook(name, tmp_path, monkeypatch, request):
-    logs, ledger = unpacked(name, tmp_path), truth(name)
+    logs, ledger = unpack_log_dir(name, tmp_path), truth(name)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(warm_commands()), prepend=":")
     broker = BrokerProcess(logs, enable_exporter="true")

@@ -121,8 +121,8 @@ def test_saved_records_do_not_replace_newer_values():
         send(client, ["a=old", "b=old"], key=lambda value: value[0])
         shell("cursus backup --log-dir log -o backup", "cursus topic truncate orders --yes")
         send(client, ["a=new"], key=lambda value: value[0])
-        with sources.opened("log") as source:
-            (offer,) = verdict.assessed(source, fill_from=["backup"]).offers
+        with sources.open_source("log") as source:
+            (offer,) = verdict.check_and_assess(source, fill_from=["backup"]).offers
         assert "replaces the newer value" in offer.text
         shell("inspect-db salvage backup --topic orders -o orders", *commands("Send saved records"))
         latest = {record.key: record.value for record in read(client)}

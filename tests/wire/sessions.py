@@ -12,7 +12,7 @@ from wire.vectors import GOLDEN
 Connection = ServerConnection | ClientConnection
 
 
-def steps(name: str) -> list[dict[str, Any]]:
+def session_steps(name: str) -> list[dict[str, Any]]:
     """The steps of a file of ``transcripts`` or ``clients``."""
     return [json.loads(line) for line in (GOLDEN / name).read_text("utf-8").splitlines()]
 

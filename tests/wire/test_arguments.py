@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from cursus.wire.arguments import (
     arguments,
     command_payload,
-    expects_no_answer,
+    expects_no_response,
     parse_offsets,
-    signed,
-    unsigned,
+    parse_signed,
+    parse_unsigned,
 )
 from cursus.wire.command import CommandPayload, RequestDecoder, decode_command, encode_command
 from cursus.wire.errors import WireError
@@ -149,27 +149,27 @@ def test_only_the_first_acks_before_the_message_silences() -> None:
         ({"key": "k acks=0"}, False),
         ({}, False),
     ):
-        assert expects_no_answer(CommandPayload(fields)) is silent
+        assert expects_no_response(CommandPayload(fields)) is silent
 
 
 def test_numbers_have_the_syntax_of_the_protocol() -> None:
-    assert [signed(text) for text in ("+5", "-07", "-0", str(2**63 - 1), str(-(2**63)))] == [
+    assert [parse_signed(text) for text in ("+5", "-07", "-0", str(2**63 - 1), str(-(2**63)))] == [
         5,
         -7,
         0,
         2**63 - 1,
         -(2**63),
     ]
-    assert [unsigned(text) for text in ("0005", str(2**64 - 1), "0" * 5000 + "1")] == [
+    assert [parse_unsigned(text) for text in ("0005", str(2**64 - 1), "0" * 5000 + "1")] == [
         5,
         2**64 - 1,
         1,
     ]
     for text in ("", "+", "1_0", " 1", "1 ", "0x1", "1.0", "\u0661", str(2**64), "9" * 5000):
-        assert unsigned(text) is None
-        assert signed(text) is None
-    assert unsigned("+5") is None
-    assert signed(str(2**63)) is None
+        assert parse_unsigned(text) is None
+        assert parse_signed(text) is None
+    assert parse_unsigned("+5") is None
+    assert parse_signed(str(2**63)) is None
 
 
 def test_offset_lists_have_a_limit() -> None:

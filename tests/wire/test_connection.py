@@ -29,7 +29,7 @@ from cursus.wire.error_reply import ErrorReply, refusal
 from cursus.wire.errors import VIOLATIONS
 from cursus.wire.frame import MAX_PAYLOAD_BYTES, Command, Kind, Status, decode_frame, encode_frame
 from cursus.wire.negotiation import Offer
-from wire.sessions import receive, receive_all, session_files, steps
+from wire.sessions import receive, receive_all, session_files, session_steps
 from wire.vectors import GOLDEN
 
 CLIENT = (GOLDEN / "session_basic.client.bin").read_bytes()
@@ -85,7 +85,7 @@ def test_recorded_sessions_are_decoded_and_encoded_again(name: str) -> None:
     clients: dict[str, ClientConnection] = {}
     last: dict[str, Command] = {}
     checked = 0
-    for step in steps(name):
+    for step in session_steps(name):
         label = step["conn"]
         if step.get("connect"):
             servers[label], clients[label] = ServerConnection(), ClientConnection()

@@ -23,7 +23,7 @@ from random import Random
 from typing import Final
 
 from cursus.broker.coordinator.group_offsets import Groups
-from cursus.formats.timestamps import MomentClock, MonotonicClock
+from cursus.formats.timestamps import MonotonicClock, TimestampClock
 from cursus.replay.checks.consumer_state import GroupState
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
@@ -79,20 +79,22 @@ class Members:
         heartbeats = (member.heartbeat for member in self.by_id.values())
         return max(self.registered, self.rebalanced, *heartbeats)
 
-    def in_order(self) -> list[Member]:
+    def sorted_by_id(self) -> list[Member]:
         """Return the members, sorted by the bytes of their IDs as the clients sent them."""
         return sorted(self.by_id.values(), key=lambda m: m.id.encode("utf-8", "surrogateescape"))
 
-    def deal(self, timestamp: int) -> None:
+    def rebalance(self, timestamp: int) -> None:
         """Start a new generation, and assign every partition to a member."""
         self.generation += 1
         self.rebalanced = timestamp
-        members = self.in_order()
-        for member, share in zip(members, shares(self.partitions, len(members)), strict=True):
+        members = self.sorted_by_id()
+        for member, share in zip(
+            members, assign_ranges(self.partitions, len(members)), strict=True
+        ):
             member.partitions = share
 
 
-def shares(partitions: int, members: int) -> list[range]:
+def assign_ranges(partitions: int, members: int) -> list[range]:
     """Split the partitions into consecutive ranges, one for each member.
 
     The first ranges can have one more partition than the others.
@@ -116,7 +118,7 @@ class Membership:
         self,
         groups: Groups,
         monotonic_clock: MonotonicClock,
-        wall_clock: MomentClock,
+        wall_clock: TimestampClock,
         random: Random,
         session_ns: int,
     ) -> None:
@@ -193,7 +195,7 @@ class Membership:
             return self._mark_alive(existing)
         member = Member(self._new_id(members, name), 0, 0, range(0))
         members.by_id[member.id] = self._mark_alive(member)
-        members.deal(self._wall_clock())
+        members.rebalance(self._wall_clock())
         return member
 
     @staticmethod
@@ -235,7 +237,7 @@ class Membership:
         self.member(group, member, generation)
         members = self._members[group]
         del members.by_id[member]
-        members.deal(self._wall_clock())
+        members.rebalance(self._wall_clock())
 
     def expire(self) -> int:
         """Remove members that have not sent a request within the session timeout.
@@ -254,6 +256,6 @@ class Membership:
             for member in expired_ids:
                 del members.by_id[member]
             if expired_ids:
-                members.deal(self._wall_clock())
+                members.rebalance(self._wall_clock())
                 count += len(expired_ids)
         return count

@@ -46,7 +46,7 @@ from cursus.formats.consumer_offsets.records import ConsumerRecord, SnapshotWrit
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.json.canonical import INT64, UINT64
 from cursus.formats.record import Record
-from cursus.formats.timestamps import MomentClock
+from cursus.formats.timestamps import TimestampClock
 from cursus.formats.topic_pattern import topic_matches
 from cursus.replay.checks.consumer_state import GroupState
 from cursus.storage.errors import StoreError, UnwritableError, WriteFailedError
@@ -109,7 +109,7 @@ class Groups:
         epochs: Mapping[str, int],
         internal: Callable[[int], Partition],
         partitions: int,
-        clock: MomentClock,
+        clock: TimestampClock,
     ) -> None:
         self.partitions = partitions
         self._internal = internal
@@ -233,7 +233,7 @@ class Groups:
                 self.refuse_if_marked(group)
                 log.add([])
 
-    async def write_life(self, record: ConsumerRecord) -> None:
+    async def write_lifecycle_record(self, record: ConsumerRecord) -> None:
         """Write a registration or a tombstone. The record is durable when this returns.
 
         Raises :class:`StoreError`. If the record may be on disk despite the error, the group
@@ -292,7 +292,7 @@ class Groups:
         Source: docs/spec/consumer-metadata.md, sections 7.3 and 7.4.
         """
         by_partition = self.check_commit(group, topic, offsets)
-        return self._snapshot(self._require_group(group), topic, by_partition)
+        return self._add_snapshot(self._require_group(group), topic, by_partition)
 
     def check_commit(
         self, group: str, topic: str, offsets: Iterable[tuple[int, int]]
@@ -355,7 +355,7 @@ class Groups:
         with self.offsets_log(group, topic).using_reserve():
             return self.commit(group, topic, new_offsets)
 
-    def _snapshot(self, group: LiveGroup, topic: str, offsets: dict[int, int]) -> Accepted:
+    def _add_snapshot(self, group: LiveGroup, topic: str, offsets: dict[int, int]) -> Accepted:
         """Merge ``offsets`` into the last offsets, and add a snapshot if that changes them."""
         latest = group.latest.get(topic)
         if latest is None:

@@ -40,7 +40,7 @@ from cursus.formats.metadata import journal as tj
 from cursus.formats.metadata.journal import Message, StagedOffset, StagedRecord, Transaction
 from cursus.formats.record import MAX_TEXT
 from cursus.formats.segment import control_record
-from cursus.formats.timestamps import MomentClock
+from cursus.formats.timestamps import TimestampClock
 from cursus.replay.changes.storage_state import raised
 from cursus.settings.table import DEFAULTS
 from cursus.storage.errors import StoreError
@@ -67,7 +67,7 @@ class Owner(NamedTuple):
     epoch: int
 
 
-class Published(NamedTuple):
+class StageRequest(NamedTuple):
     """A request to add a record. An equal request is a retry of the first one.
 
     ``partition`` is -1 if the client lets the broker choose.
@@ -80,7 +80,7 @@ class Published(NamedTuple):
     payload: str
 
     @classmethod
-    def of(cls, item: StagedRecord) -> Published:
+    def of(cls, item: StagedRecord) -> StageRequest:
         """Return the request that staged a record."""
         message, partition = item.message, -1 if item.any_partition else item.partition
         sequence = item.client_sequence or message.sequence
@@ -95,7 +95,7 @@ class _StagedIndex:
         #: Has this process checked every record? Another broker may have staged earlier ones.
         self.checked = not messages
         self.size = tj.staged_size(messages)
-        self.by_request: dict[Published, StagedRecord] = {}
+        self.by_request: dict[StageRequest, StagedRecord] = {}
         #: The last sequence number in each partition.
         self.sequences: Counter[tuple[str, int]] = Counter()
         for item in messages:
@@ -103,7 +103,7 @@ class _StagedIndex:
 
     def add_record(self, item: StagedRecord) -> None:
         """Add a record to the index."""
-        self.by_request[Published.of(item)] = item
+        self.by_request[StageRequest.of(item)] = item
         key = (item.topic, item.partition)
         self.sequences[key] = max(self.sequences[key], item.message.sequence)
 
@@ -119,7 +119,7 @@ class Coordinator:
         transactions: Transactions,
         topics: Topics,
         groups: Groups,
-        clock: MomentClock,
+        clock: TimestampClock,
         max_open_bytes: int = DEFAULTS.transaction_max_open_bytes,
     ) -> None:
         #: The number of transactions that were aborted after a time-out.
@@ -179,7 +179,7 @@ class Coordinator:
         self._journal.require_owner()
         state = self.owned(owner)
         if state.state != "open":
-            raise StoreError("transaction_not_open", reasons.not_open(owner.id, state.state))
+            raise StoreError("transaction_not_open", reasons.not_open_reason(owner.id, state.state))
         return state
 
     def _next_revision(self, state: Transaction, /, **values: Any) -> Transaction:
@@ -202,7 +202,9 @@ class Coordinator:
                 raise StoreError("transaction_limit_exceeded", text)
             previous = Transaction(producer=PRODUCER_PREFIX + sha256(name).hexdigest()[:16])
         epoch, now = self._transactions.next_epoch(transactional_id), self._clock()
-        control_record.control("commit", epoch)  # a marker must have room for the epoch
+        control_record.encode_control_fields(
+            "commit", epoch
+        )  # a marker must have room for the epoch
         state = Transaction(
             id=transactional_id,
             producer=previous.producer,
@@ -227,7 +229,7 @@ class Coordinator:
 
     # -- staging ---------------------------------------------------------------------------
 
-    def stage_record(self, owner: Owner, request: Published, partition: int) -> int:
+    def stage_record(self, owner: Owner, request: StageRequest, partition: int) -> int:
         """Add a record for ``partition`` to an open transaction, and return its partition.
 
         A repeated request keeps the partition and the sequence number of the first one, so the
@@ -290,7 +292,7 @@ class Coordinator:
         return staged
 
     def _new_record(
-        self, state: Transaction, request: Published, partition: int, staged: _StagedIndex
+        self, state: Transaction, request: StageRequest, partition: int, staged: _StagedIndex
     ) -> StagedRecord:
         if request.topic == layout.INTERNAL_TOPIC:
             raise StoreError("internal_topic_write_forbidden")
@@ -393,7 +395,7 @@ class Coordinator:
                 safe_text(state.id),
                 state.epoch,
                 counted(len(state.messages), "record"),
-                reasons.timed_out(timeout_ms),
+                reasons.timeout_reason(timeout_ms),
             )
         self.timed_out += len(overdue)
         return len(overdue)

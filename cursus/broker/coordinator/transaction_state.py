@@ -31,7 +31,7 @@ from cursus.formats.metadata.checkpoints import ProducerEntry
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.record import Record
 from cursus.formats.segment import control_record
-from cursus.formats.timestamps import MomentClock
+from cursus.formats.timestamps import TimestampClock
 from cursus.replay.changes.commit import (
     CommitPlanner,
     Written,
@@ -62,7 +62,7 @@ class Transactions:
         journal: Journal,
         topics: Topics,
         groups: Groups,
-        clock: MomentClock,
+        clock: TimestampClock,
         epochs: Mapping[str, int],
     ) -> None:
         self.journal = journal
@@ -150,7 +150,7 @@ class Transactions:
 
         An ordinary publish can have used the producer ID, for example when a topic was copied.
         """
-        for name in (state.producer, control_record.producer(state.id)):
+        for name in (state.producer, control_record.marker_producer_id(state.id)):
             entry = partition.producers.state.get(name)
             if entry is not None and entry.epoch >= state.epoch:
                 if entry.epoch < _MAX_EPOCH:
@@ -214,7 +214,7 @@ class Transactions:
             raise StoreError("journal_write_unavailable", text, path=layout.JOURNAL)
         self._note_epoch(state.id, state.epoch)
         partitions = [self._topics.partition(*key) for key in state.partitions()]
-        for accepted in self._carried_out(state):
+        for accepted in self._append_commit(state):
             await accepted.durable()
         # The clock may have gone backwards. A broker refuses to start if `updated_at` is before
         # `created_at`.
@@ -226,7 +226,7 @@ class Transactions:
             partition.show_committed(state.id.encode("utf-8", "surrogateescape"), state.epoch)
         return committed
 
-    def _carried_out(self, state: Transaction) -> list[Accepted]:
+    def _append_commit(self, state: Transaction) -> list[Accepted]:
         """Check all records and offsets of a commit, and then add them, in one callback."""
         records = staged_records(state)
         partitions = {key: self._topics.partition(*key) for key in state.partitions()}
@@ -236,14 +236,14 @@ class Transactions:
             idempotence = Idempotence(ChainMap({}, partition.producers.state))
             staged, marker = (
                 records.get(key, []),
-                control_record.commit(state.id, state.epoch, *key),
+                control_record.commit_marker(state.id, state.epoch, *key),
             )
             missing = _missing_records(staged, idempotence)
             has_marker = _has_marker(partition, marker) and not missing
             data_writes.append((partition, staged, missing))
             marker_writes.append((partition, [marker], [] if has_marker else [marker]))
         offsets = staged_offsets(state).items()
-        accepted = [_added(*item) for item in (*data_writes, *marker_writes)]
+        accepted = [_add_missing(*item) for item in (*data_writes, *marker_writes)]
         for (group, topic, epoch), group_offsets in offsets:
             accepted.append(self._groups.commit_prepared(group, topic, group_offsets, epoch))
         return accepted
@@ -295,7 +295,9 @@ def _missing_records(records: Sequence[Record], idempotence: Idempotence) -> lis
         raise StoreError(error.code, error.message, path=topic) from error
 
 
-def _added(partition: Partition, staged: Sequence[Record], missing: Sequence[Record]) -> Accepted:
+def _add_missing(
+    partition: Partition, staged: Sequence[Record], missing: Sequence[Record]
+) -> Accepted:
     """Add the missing records. Existing records may not be on disk yet."""
     if missing:
         return partition.add_decided(missing)

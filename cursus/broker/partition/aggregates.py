@@ -66,11 +66,11 @@ _PAGE_BYTES: Final = 1 << 20
 class NotReadyError(Exception):
     """A batch can be checked only after ``await prepare()``. Nothing was added."""
 
-    def __init__(self, prepare: Callable[[], Awaitable[Fetched]]) -> None:
+    def __init__(self, prepare: Callable[[], Awaitable[PrefetchedDigests]]) -> None:
         self.prepare = prepare
 
 
-class Fetched(NamedTuple):
+class PrefetchedDigests(NamedTuple):
     """The digests of the stored events that the check of a batch needs, by offset."""
 
     source: PartitionAggregates | None = None
@@ -115,7 +115,7 @@ class PartitionAggregates:
         self._snapshot_writes: dict[bytes, asyncio.Task[None]] = {}
         #: The last write of snapshots, and its snapshots until it begins.
         self._last_write: asyncio.Task[None] | None = None
-        self._gathered: list[Snapshot] = []
+        self._queued_snapshots: list[Snapshot] = []
         #: Keys whose last snapshot is stale.
         self._stale = set(self._startup_events.stale if self._startup_events is not None else ())
         #: The error about a missing version in the log, or ``None`` if none was found.
@@ -161,7 +161,9 @@ class PartitionAggregates:
                     break
                 later_events += table.add_all(_extract_events(page))
                 next_offset = page[-1].offset + 1
-            self._snapshots = await log.alone(partial(self._files.load, later_events, columns))
+            self._snapshots = await log.run_exclusive(
+                partial(self._files.load, later_events, columns)
+            )
             self._stale = {
                 key
                 for key, saved in self._snapshots.items()
@@ -274,7 +276,7 @@ class PartitionAggregates:
         if not 0 < len(key) <= MAX_KEY_BYTES:
             raise StoreError("aggregate_key_invalid", path=self._files.display_path)
 
-    def check_batch(self, batch: EventBatch, fetched: Fetched | None) -> None:
+    def check_batch(self, batch: EventBatch, fetched: PrefetchedDigests | None) -> None:
         """Raise ``version_conflict`` if a batch breaks the rule of ``event_versions``.
 
         A log with a gap accepts any batch. Without ``fetched``, this reads what it needs at once.
@@ -290,14 +292,14 @@ class PartitionAggregates:
         if table is not None:
             batch.check(table, partial(self._get_digests, fetched))
 
-    async def prepare(self, batch: EventBatch) -> Fetched:
+    async def prepare(self, batch: EventBatch) -> PrefetchedDigests:
         """Build the table, and withdraw the stale snapshots of the keys of a batch."""
         await self.try_to_load()
         if self.gap is None:
             await self.withdraw_snapshots(key for key, _, _ in batch.events)
-        return Fetched()
+        return PrefetchedDigests()
 
-    def _get_digests(self, fetched: Fetched | None, offsets: list[int]) -> list[bytes]:
+    def _get_digests(self, fetched: PrefetchedDigests | None, offsets: list[int]) -> list[bytes]:
         """Return the digests of the events at ``offsets``.
 
         With ``fetched``, this reads no file, and raises :class:`NotReadyError` if a digest is
@@ -316,9 +318,11 @@ class PartitionAggregates:
         digests |= _read_digests(durable, self._fs, self._paths, log.extent, 0, log.hwm)
         return [digests[offset] for offset in offsets]
 
-    async def _fetch_digests(self, offsets: list[int]) -> Fetched:
+    async def _fetch_digests(self, offsets: list[int]) -> PrefetchedDigests:
         await self._log.until_durable(offsets[-1] + 1)
-        return Fetched(self, await self._log.run_read(partial(_read_digests, offsets), offsets[0]))
+        return PrefetchedDigests(
+            self, await self._log.run_read(partial(_read_digests, offsets), offsets[0])
+        )
 
     def knows(self, key: bytes) -> bool:
         """Does the key have an event, even one that is not on disk yet?"""
@@ -377,11 +381,11 @@ class PartitionAggregates:
     def _queue_snapshot(self, key: bytes, version: int, payload: bytes) -> asyncio.Task[None]:
         """Add a snapshot to the next write, and return the task of this write."""
         require_owner(self._context.loop, self._context.executor)
-        if self._last_write is None or not self._gathered:
+        if self._last_write is None or not self._queued_snapshots:
             # The table must match the file even if the client disconnects.
             write = self._write_queued_snapshots(self._last_write)
             self._last_write = asyncio.get_running_loop().create_task(write)
-        self._gathered.append((key, version, payload))
+        self._queued_snapshots.append((key, version, payload))
         self._snapshot_writes[key] = self._last_write
         return self._last_write
 
@@ -390,10 +394,10 @@ class PartitionAggregates:
         if previous_write is not None and not previous_write.done():
             await asyncio.wait([previous_write])
         del previous_write  # or the traceback of each failed write would keep all earlier ones
-        snapshots, self._gathered = self._gathered, []
+        snapshots, self._queued_snapshots = self._queued_snapshots, []
         keys, task = [key for key, _, _ in snapshots], asyncio.current_task()
         try:
-            changed = await self._log.alone(partial(self._files.save_snapshots, snapshots))
+            changed = await self._log.run_exclusive(partial(self._files.save_snapshots, snapshots))
             self._snapshots.update(changed)
             self._stale.difference_update(keys)
         finally:

@@ -23,7 +23,7 @@ from cursus.broker.partition.visibility import Visibility
 from cursus.findings import FormatError
 from cursus.formats.record import Record, decode
 from cursus.formats.segment.columns import RecordColumns
-from cursus.formats.segment.frames import RecordFrames, window
+from cursus.formats.segment.frames import RecordFrames, sliding_view
 from cursus.replay.checks.transaction_records import Decide
 from cursus.storage.disk.durable import FileSystem
 from cursus.storage.errors import ReadError
@@ -124,7 +124,7 @@ def _read_and_decode(
 
 def _decode_transactional(run: RecordFrames) -> _Decoded:
     """Find the frames of a run that have transaction fields, and decode them."""
-    tails = window(run.data, _TAIL_BYTES)[run.start[1:] - _TAIL_BYTES]
+    tails = sliding_view(run.data, _TAIL_BYTES)[run.start[1:] - _TAIL_BYTES]
     if tails.tobytes() == bytes(_TAIL_BYTES * len(run)):
         return run, np.empty(0, np.intp), []
     rows = np.flatnonzero(tails != np.void(bytes(_TAIL_BYTES)))

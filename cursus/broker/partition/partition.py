@@ -21,7 +21,7 @@ from functools import partial
 
 import msgspec
 
-from cursus.broker.partition.aggregates import Fetched, PartitionAggregates
+from cursus.broker.partition.aggregates import PartitionAggregates, PrefetchedDigests
 from cursus.broker.partition.event_versions import EventBatch
 from cursus.broker.partition.producer_state import Producers
 from cursus.broker.partition.visibility import Visibility
@@ -33,7 +33,7 @@ from cursus.formats.timestamps import MonotonicClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.replay.checks.aggregates import FoundEvents
 from cursus.storage.checkpoint_store import write_hwm, write_producers
-from cursus.storage.disk.write_queue import Told
+from cursus.storage.disk.write_queue import DurableCallback
 from cursus.storage.errors import StoreError, WriteRefusedError, reason
 from cursus.storage.log.compaction import CompactionResult
 from cursus.storage.log.partition_log import LogContext, PartitionLog
@@ -59,7 +59,7 @@ class Accepted(msgspec.Struct, frozen=True):
     failed: Callable[[StoreError], StoreError] | None = None
     last: int | None = None
 
-    def when_durable(self, told: Told) -> None:
+    def when_durable(self, told: DurableCallback) -> None:
         """Call ``told`` with ``None`` when the records are on disk, or with the error."""
         if self.failed is None:
             self.log.when_durable(self.end, told)
@@ -128,14 +128,18 @@ class Partition:
         #: Startup may have found producers in the log that the checkpoint lacks.
         self._saved_since_startup = not log_state.producers
         #: Functions to call when more records are durable, for waiting fetches and streams.
-        self.watching: dict[Callable[[], None], None] = {}
+        self.watchers: dict[Callable[[], None], None] = {}
         #: The reason why the last checkpoint could not be written, or ``None``.
         self.warning: str | None = None
 
     # -- records ---------------------------------------------------------------------------
 
     def accept(
-        self, records: Sequence[Record], *, idempotent: bool = False, fetched: Fetched | None = None
+        self,
+        records: Sequence[Record],
+        *,
+        idempotent: bool = False,
+        fetched: PrefetchedDigests | None = None,
     ) -> Accepted:
         """Check records against the accepted state, and add those that are not duplicates.
 
@@ -147,7 +151,7 @@ class Partition:
         events = None if self.aggregates is None else self._checked_events(records, fetched)
         producers = {record.producer_id for record in records if record.producer_id}
         for name in producers:
-            if name.startswith(control_record.PRODUCERS):
+            if name.startswith(control_record.PRODUCER_PREFIX):
                 raise WriteRefusedError("invalid_producer_id", path=self.key[0])
         first, new_records = self.log.next, records
         if self.idempotent or idempotent:
@@ -169,10 +173,14 @@ class Partition:
         return msgspec.structs.replace(accepted, last=self.producers.offset_of(records[-1]))
 
     def accept_frames(
-        self, batch: PublishedBatch, *, idempotent: bool = False, fetched: Fetched | None = None
+        self,
+        batch: PublishedBatch,
+        *,
+        idempotent: bool = False,
+        fetched: PrefetchedDigests | None = None,
     ) -> Accepted:
         """Add a batch whose frames are already encoded; see :meth:`accept`."""
-        run, active = batch.sent, self.idempotent
+        run, active = batch.producer_info, self.idempotent
         if not (
             run.one_producer
             and self.producers.can_append_run(run, active=active, forced=idempotent)
@@ -186,7 +194,7 @@ class Partition:
         return self._finish_append(batch, events, first, end)
 
     def _checked_events(
-        self, records: Sequence[Record] | PublishedBatch, fetched: Fetched | None
+        self, records: Sequence[Record] | PublishedBatch, fetched: PrefetchedDigests | None
     ) -> EventBatch | None:
         """Check the event versions of a batch. Return ``None`` if the topic has no aggregates."""
         if self.aggregates is None:
@@ -260,7 +268,7 @@ class Partition:
         self._notify_watchers()
 
     def _notify_watchers(self) -> None:
-        for watcher in list(self.watching):
+        for watcher in list(self.watchers):
             watcher()
 
     @property
@@ -300,7 +308,7 @@ class Partition:
         aggregates = self.aggregates
         if aggregates is not None and aggregates.dirty:
             try:
-                await self.log.alone(partial(aggregates.write, aggregates.flush()))
+                await self.log.run_exclusive(partial(aggregates.write, aggregates.flush()))
             except StoreError as error:
                 aggregates.drop_table()
                 self.warning = error.message
@@ -345,13 +353,13 @@ class Partition:
         restarted producer. If the checkpoint cannot be written, this returns ``None`` and does not
         forget any producers.
         """
-        inactive = self.producers.silent(since) - in_transaction
+        inactive = self.producers.inactive_since(since) - in_transaction
         if not inactive:
             return 0
         saved = await self._write_checkpoints(
             None, self.producers.checkpoint_entries_without(inactive)
         )
-        forgotten = self.producers.silent(since) & inactive if saved else set()
+        forgotten = self.producers.inactive_since(since) & inactive if saved else set()
         self.producers.forget(forgotten)
         if forgotten != inactive:
             self.mark_producers_dirty()
@@ -365,7 +373,7 @@ class Partition:
         """
         changes = self._producer_changes
         try:
-            await self.log.alone(partial(self._write_files, hwm, producers))
+            await self.log.run_exclusive(partial(self._write_files, hwm, producers))
         except Exception as error:  # catch all errors, because nothing else reports them
             why = reason(error) if isinstance(error, OSError) else str(error) or repr(error)
             self.warning = f"a checkpoint could not be written: {why}"

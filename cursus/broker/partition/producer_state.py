@@ -29,7 +29,7 @@ from cursus.formats.timestamps import MonotonicClock
 from cursus.replay.checks.idempotence import Idempotence, rejected
 from cursus.storage.errors import WriteRefusedError
 from cursus.wire import reasons
-from cursus.wire.columnar.uniform_batch import Sent
+from cursus.wire.columnar.uniform_batch import BatchProducerInfo
 
 #: How many runs of consecutive sequence numbers are stored for each producer.
 REMEMBERED_RUNS: Final = 16
@@ -137,7 +137,7 @@ class Producers(Idempotence):
             )
         return WriteRefusedError(code, text, path=self._topic, producer=name)
 
-    def can_append_run(self, run: Sent, *, active: bool, forced: bool) -> bool:
+    def can_append_run(self, run: BatchProducerInfo, *, active: bool, forced: bool) -> bool:
         """Can all records of a run be added? If not, each record must be checked separately.
 
         All records of a run have the same producer and epoch. Raises the same errors as
@@ -145,7 +145,7 @@ class Producers(Idempotence):
         """
         if not (active or forced) or not run.producer:
             return True
-        if not run.runs_on:
+        if not run.is_consecutive:
             return False
         name = run.producer.decode("utf-8", "surrogateescape")
         result = self.check(name, run.epoch, run.first, active=active, force=forced)
@@ -153,7 +153,7 @@ class Producers(Idempotence):
             raise self._refusal(result, name, run.epoch, run.first, self.state.get(name))
         return result == "append"
 
-    def run_added(self, run: Sent, first: int, count: int, *, active: bool) -> None:
+    def run_added(self, run: BatchProducerInfo, first: int, count: int, *, active: bool) -> None:
         """Record that a run of ``count`` records was added to the log at offset ``first``."""
         if not run.producer:
             return
@@ -161,7 +161,7 @@ class Producers(Idempotence):
         entry = ProducerEntry(run.epoch, run.last, offset)
         if active or run.last:
             self.state[name] = entry
-        if run.runs_on and run.first:
+        if run.is_consecutive and run.first:
             self._remember(name, _Run(run.epoch, run.first, run.last, first))
         self._unsynced.append((offset, name, entry))
         self._last_seen[name] = self._clock()
@@ -264,7 +264,7 @@ class Producers(Idempotence):
         names = {*self.state, *self.durable, *(name for _, name, _ in self._unsynced)}
         return frozenset(name.encode("utf-8", "surrogateescape") for name in names)
 
-    def silent(self, since: int) -> set[str]:
+    def inactive_since(self, since: int) -> set[str]:
         """Return the producers that have been inactive since ``since``.
 
         This excludes producers with a record that is not on disk yet.

@@ -36,7 +36,7 @@ from cursus.client.consumer.cursor import Cursor, Page, check_max_records
 from cursus.client.consumer.fetcher import Fetcher, Reset
 from cursus.client.consumer.membership import Membership
 from cursus.client.consumer.partition_state import PartitionState
-from cursus.client.consumer.warnings import beyond_the_end, unread_partitions
+from cursus.client.consumer.warnings import offset_beyond_end_warning, unread_partitions_warning
 from cursus.client.errors import (
     BrokerFailed,
     ClientClosed,
@@ -49,7 +49,7 @@ from cursus.client.errors import (
     TransactionAborted,
 )
 from cursus.client.loop_affinity import LoopAffinity, Migration, cancel_and_wait
-from cursus.client.network.requests import overlapped
+from cursus.client.network.requests import run_pipelined
 from cursus.client.network.responses import Assignment, PartitionOffsets
 from cursus.client.transaction import Progress
 
@@ -390,7 +390,7 @@ class Consumer:
             group = await self.client.group(self.group)
             self._group_partition_count = min(count, group.partition_count)
             if group.partition_count < count:
-                log.warning("%s", unread_partitions(group, self._topic_name, count))
+                log.warning("%s", unread_partitions_warning(group, self._topic_name, count))
         elif self.group is not None:
             self._group_partition_count = count
         elif count > len(self._partition_states) and not self._until_end:
@@ -405,12 +405,12 @@ class Consumer:
         uncommitted = [
             item for item in self._partition_states.values() if item.fetched > item.committed
         ]
-        await overlapped(self._fetcher.truncation_check.check, uncommitted)
+        await run_pipelined(self._fetcher.truncation_check.check, uncommitted)
 
     async def _fetch_committed(self, partitions: Sequence[int]) -> dict[int, int]:
         assert self.group is not None
         fetch_committed = partial(self.client.committed, self.group, self.topic)
-        return dict(zip(partitions, await overlapped(fetch_committed, partitions), strict=True))
+        return dict(zip(partitions, await run_pipelined(fetch_committed, partitions), strict=True))
 
     async def _assign(self, partitions: Sequence[int], is_new: bool) -> None:
         """Read the partitions that the group has assigned. ``is_new`` is True for a new group."""
@@ -489,7 +489,7 @@ class Consumer:
     def _begin_partition(self, log_offsets: PartitionOffsets, position: int) -> None:
         partition = log_offsets.partition
         if position > log_offsets.leo:
-            text = beyond_the_end(
+            text = offset_beyond_end_warning(
                 self._topic_name, partition, position, log_offsets.latest, self._group_name
             )
             log.warning("%s", text)

@@ -34,8 +34,8 @@ from cursus.client.consumer.truncation_check import (
 )
 from cursus.client.errors import BrokerFailed, Conflict, CursusError, Unavailable
 from cursus.client.network import responses
-from cursus.client.network.connection import Link
-from cursus.client.network.requests import Shared, sendable
+from cursus.client.network.connection import BrokerConnection
+from cursus.client.network.requests import LazyConnection, encode_command
 from cursus.wire.connection import STREAM_CONTROL
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
@@ -80,16 +80,16 @@ class PollSource:
         self._topic = cast(str, fields["topic"])
         wait_ms = int(_LONG_POLL_SECONDS * 1000) if waits else None
         self._continuation_fields = {"offset": 0, "wait_ms": wait_ms}
-        self._lazy_connection = Shared(client)
+        self._lazy_connection = LazyConnection(client)
         #: The connection that has a cursor, and the next offset that it will return.
-        self._cursor: tuple[Link, int] | None = None
+        self._cursor: tuple[BrokerConnection, int] | None = None
         self.reconnected = False
 
     async def page(self, offset: int, deadline: float) -> Fetched | None:
         """Send one fetch request, and return its records."""
         if self._cursor is None or self._cursor[1] != offset:
             await self._forget_cursor()  # the broker's cursor cannot move backwards
-        connection = await self._lazy_connection.link(deadline)
+        connection = await self._lazy_connection.get_connection(deadline)
         continues = self._cursor == (connection, offset)
         self.reconnected |= not continues
         fields = {
@@ -98,7 +98,7 @@ class PollSource:
         }
         try:
             payload = await self._client.shared.resolve_names(
-                sendable(Command.CONSUME, fields), deadline
+                encode_command(Command.CONSUME, fields), deadline
             )
             response = await connection.ask(Command.CONSUME, payload, deadline)
         except Unavailable as error:
@@ -182,7 +182,7 @@ class StreamSource:
     def __init__(self, client: Client, fields: Mapping[str, object]) -> None:
         self._client = client
         self._fields = fields
-        self._connection: Link | None = None
+        self._connection: BrokerConnection | None = None
         self._next_offset: int | None = None
         self.reconnected = False
 
@@ -198,7 +198,7 @@ class StreamSource:
                 if not error.passing:
                     raise
         await self.close()
-        payload = sendable(Command.STREAM, {**self._fields, "offset": offset})
+        payload = encode_command(Command.STREAM, {**self._fields, "offset": offset})
         payload = await self._client.shared.resolve_names(payload, deadline)
         self._connection, self.reconnected = await self._client.connect(deadline), True
         return self._decode_frame(
@@ -343,7 +343,7 @@ class Fetcher:
         while True:
             try:
                 page = await source.page(offset, loop.time() + _LONG_POLL_SECONDS + client.timeout)
-                client.backoff.served()
+                client.backoff.record_success()
                 await self._check_same_log(source, state, offset, page)
                 return page, await self._skip_markers(state, page)
             except WireError as error:

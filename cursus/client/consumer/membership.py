@@ -22,7 +22,7 @@ from typing import Any, Final
 from cursus.client.client import Client
 from cursus.client.errors import CursusError, Fenced, OutcomeUnknown
 from cursus.client.network import responses
-from cursus.client.network.requests import Shared, resolve_name
+from cursus.client.network.requests import LazyConnection, resolve_name
 from cursus.client.network.responses import Assignment
 from cursus.wire.arguments import format_offsets
 from cursus.wire.frame import Command
@@ -61,7 +61,7 @@ class Membership:
         self._before_join = before_join
         self._on_assignment = on_assignment
         self._on_failure = on_failure
-        self._lazy_connection = Shared(client)
+        self._lazy_connection = LazyConnection(client)
         self._assignment: Assignment | None = None
         #: The member ID that the broker may have registered.
         self._member: str | None = None

@@ -16,7 +16,7 @@ from cursus.client.client import Client
 from cursus.client.errors import CursusError
 from cursus.client.loop_affinity import cancel_and_wait
 from cursus.client.network import responses
-from cursus.client.network.requests import Shared, sendable
+from cursus.client.network.requests import LazyConnection, encode_command
 from cursus.wire.frame import Command
 
 #: Maximum number of fetch responses that are in transit or waiting for the application.
@@ -37,7 +37,7 @@ class SharedFetcher:
     """The shared connection, the semaphore for fetches, and the last polled end offsets."""
 
     def __init__(self, client: Client, topic: str) -> None:
-        self.connection = Shared(client)
+        self.connection = LazyConnection(client)
         self.fetch_slots = asyncio.Semaphore(_MAX_PAGES)
         self.end_offsets: dict[int, int] = {}
         self._client = client
@@ -77,11 +77,11 @@ class SharedFetcher:
 
     async def _list_end_offsets(self) -> dict[int, int]:
         """Return the end offset of each partition, or nothing if the request fails."""
-        payload = sendable(Command.LIST_OFFSETS, {"topic": self._topic})
+        payload = encode_command(Command.LIST_OFFSETS, {"topic": self._topic})
         deadline = asyncio.get_running_loop().time() + self._client.timeout
         try:
             response = await self.connection.ask(Command.LIST_OFFSETS, payload, deadline)
-            return {item.partition: item.latest for item in responses.offsets(response)}
+            return {item.partition: item.latest for item in responses.parse_offsets(response)}
         except CursusError:
             return {}
 

@@ -84,7 +84,7 @@ class TruncationCheck:
         last = state.last_record
         if last is not None:
             fields = {"topic": self._topic, "partition": state.partition}
-            offsets = responses.offsets(await self._client.ask(Command.LIST_OFFSETS, fields))
+            offsets = responses.parse_offsets(await self._client.ask(Command.LIST_OFFSETS, fields))
             if any(item.leo <= last.offset for item in offsets):
                 raise log_replaced_error(self._client, self._topic)
 

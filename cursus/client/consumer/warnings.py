@@ -11,7 +11,7 @@ from cursus.client.network.responses import GroupStatus
 from cursus.console.shell import quote
 
 
-def unread_partitions(group: GroupStatus, topic: str, partitions: int) -> str:
+def unread_partitions_warning(group: GroupStatus, topic: str, partitions: int) -> str:
     """Name the partitions of a topic that a group does not read, and say how to fix that."""
     first, last = group.partition_count, partitions - 1
     partition_text = f"partition {last}" if first == last else f"partitions {first} to {last}"
@@ -23,7 +23,9 @@ def unread_partitions(group: GroupStatus, topic: str, partitions: int) -> str:
     )
 
 
-def beyond_the_end(topic: str, partition: int, offset: int, end: int, group: str | None) -> str:
+def offset_beyond_end_warning(
+    topic: str, partition: int, offset: int, end: int, group: str | None
+) -> str:
     """Explain what happens to a reader whose offset is beyond the end of the log."""
     offset_kind, reader = (
         ("offset", "this consumer") if group is None else ("commit", f"group {group}")

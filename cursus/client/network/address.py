@@ -20,7 +20,7 @@ from typing import Any, Final
 import msgspec
 
 from cursus.client.errors import AuthenticationFailed, ConnectionFailed
-from cursus.client.network.connection import Link
+from cursus.client.network.connection import BrokerConnection
 from cursus.wire.arguments import command_payload
 from cursus.wire.compression import Compression
 from cursus.wire.errors import WireError
@@ -30,7 +30,7 @@ from cursus.wire.tls import TlsLayer
 
 DEFAULT_PORT: Final = 9000
 CONNECT_SECONDS: Final = 5.0
-#: Share of the connection time that is reserved for :meth:`Link.probe`.
+#: Share of the connection time that is reserved for :meth:`BrokerConnection.probe`.
 _PROBE_FRACTION: Final = 0.1
 #: OpenSSL error numbers for a rejected certificate.
 _EXPIRED, _WRONG_HOST = {9, 10}, {62, 63, 64}
@@ -67,10 +67,12 @@ def parse_address(text: str) -> tuple[str, int]:
 
 
 #: Opens the transport for a connection. Raises the same errors as ``loop.create_connection``.
-Dial = Callable[[Address, Callable[[], Link], float], Awaitable[object]]
+Dial = Callable[[Address, Callable[[], BrokerConnection], float], Awaitable[object]]
 
 
-async def dial(address: Address, make_connection: Callable[[], Link], seconds: float) -> None:
+async def dial(
+    address: Address, make_connection: Callable[[], BrokerConnection], seconds: float
+) -> None:
     """Connect over TCP, with TLS if the address requires it."""
     loop = asyncio.get_running_loop()  # its TCP transports set TCP_NODELAY
     if address.tls is None:
@@ -127,7 +129,9 @@ async def _resolve_host(address: Address) -> Sequence[tuple[Any, ...]]:
     return await asyncio.wrap_future(result)
 
 
-async def connect(address: Address, deadline: float, dial_function: Dial = dial) -> Link:
+async def connect(
+    address: Address, deadline: float, dial_function: Dial = dial
+) -> BrokerConnection:
     """Connect, negotiate and log in. Returns the open connection.
 
     Raises :class:`ConnectionFailed` or :class:`AuthenticationFailed`.
@@ -135,7 +139,7 @@ async def connect(address: Address, deadline: float, dial_function: Dial = dial)
     loop = asyncio.get_running_loop()
     compressions = (address.compression, Compression.NONE)
     offer = Offer(compressions if address.compression else compressions[:1])
-    connection = Link(loop, offer, str(address))
+    connection = BrokerConnection(loop, offer, str(address))
     seconds = max(min(deadline - loop.time(), CONNECT_SECONDS), 0.001)
     connected = False
     try:
@@ -201,7 +205,7 @@ async def _speaks_without_tls(address: Address, deadline: float) -> bool:
     Such a broker closes the connection during the TLS handshake, but so does one that is stopping.
     """
     loop = asyncio.get_running_loop()
-    connection = Link(loop, Offer((Compression.NONE,)), str(address))
+    connection = BrokerConnection(loop, Offer((Compression.NONE,)), str(address))
     try:
         async with asyncio.timeout_at(min(deadline, loop.time() + 1)):
             await loop.create_connection(lambda: connection, sock=await _connect_socket(address))
@@ -214,7 +218,11 @@ async def _speaks_without_tls(address: Address, deadline: float) -> bool:
 
 
 def _connection_error(
-    address: Address, connection: Link, error: Exception, connected: bool, seconds: float
+    address: Address,
+    connection: BrokerConnection,
+    error: Exception,
+    connected: bool,
+    seconds: float,
 ) -> ConnectionFailed:
     """Return an error that names the cause of the failed connection."""
     code, text = _diagnose(address, connection, error, connected, seconds)
@@ -222,7 +230,11 @@ def _connection_error(
 
 
 def _diagnose(
-    address: Address, connection: Link, error: Exception, connected: bool, seconds: float
+    address: Address,
+    connection: BrokerConnection,
+    error: Exception,
+    connected: bool,
+    seconds: float,
 ) -> tuple[str, str]:
     if isinstance(error, ConnectionFailed):
         return error.code, error.message

@@ -37,7 +37,7 @@ class Backoff:
         self._outage_start: float | None = None
         self._last_warning = 0.0
 
-    def served(self) -> None:
+    def record_success(self) -> None:
         """Reset the delay, because the broker has responded to a request."""
         self._next_delay = _FIRST_DELAY
         if self._outage_start is not None:

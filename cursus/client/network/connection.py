@@ -30,8 +30,8 @@ from cursus.client.errors import (
     ConnectionFailed,
     CursusError,
     OutcomeUnknown,
+    encoding_error,
     error_from_reply,
-    unsendable,
 )
 from cursus.system import detect_fork
 from cursus.wire.command import CommandPayload
@@ -114,7 +114,7 @@ class _Request:
         self.head = b""
 
 
-class Link(asyncio.BufferedProtocol):
+class BrokerConnection(asyncio.BufferedProtocol):
     """A connection to a broker. The future ``opened`` completes when it accepts requests."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, offer: Offer, host: str) -> None:
@@ -309,7 +309,7 @@ class Link(asyncio.BufferedProtocol):
             try:
                 pieces = self._wire.request(request.command, payload)[1]
             except WireError as error:
-                request.response.set_exception(unsendable(error))
+                request.response.set_exception(encoding_error(error))
                 continue
             if request.expects_response:
                 self._in_flight.append(request)

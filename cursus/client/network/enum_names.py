@@ -21,7 +21,7 @@ from typing import Final
 from cursus.client.errors import InvalidRequest, NotFound, PermissionDenied
 from cursus.client.network import responses
 from cursus.client.network.backoff import log
-from cursus.formats.enum_names import old_name, old_name_warning, plain_text
+from cursus.formats.enum_names import enum_text, old_name, old_name_warning
 from cursus.wire.arguments import command_payload
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
@@ -48,7 +48,7 @@ def is_name(command: Command, field: str) -> bool:
 
 def text_to_send(field: str, member: str) -> str:
     """Return the value of a member, or its old name if the protocol cannot carry the value."""
-    old, value = old_name(member), plain_text(member)
+    old, value = old_name(member), enum_text(member)
     return value if old is None else _value_if_encodable(field, old, value)
 
 
@@ -82,7 +82,7 @@ class EnumNameResolver:
 
     def recall(self, field: str, member: str) -> str:
         """Return the name that is sent for a topic, group or ID, for results and messages."""
-        old, value = old_name(member), str(plain_text(member))
+        old, value = old_name(member), str(enum_text(member))
         if old is None:
             return value
         value = text_to_send(field, member)
@@ -125,7 +125,7 @@ async def _is_in_use(field: str, old: str, value: str, topic: str, ask: Ask) -> 
     """Should the old name be sent? See the table above."""
     if field == "group":
         return old in responses.split_names(
-            responses.fields(await ask(Command.LIST_GROUPS, {})).get("groups", "")
+            responses.parse_fields(await ask(Command.LIST_GROUPS, {})).get("groups", "")
         )
     if field == "key":
         return not await _has_events(topic, value, ask) and await _has_events(topic, old, ask)
@@ -141,7 +141,7 @@ async def _is_in_use(field: str, old: str, value: str, topic: str, ask: Ask) -> 
 
 async def _has_events(topic: str, key: str, ask: Ask) -> bool:
     response = await ask(Command.STREAM_VERSION, {"topic": topic, "key": key})
-    return responses.fields(response).get("version") != "0"
+    return responses.parse_fields(response).get("version") != "0"
 
 
 async def _response_or_none(request: Awaitable[bytes]) -> bytes | None:

@@ -22,19 +22,19 @@ from cursus.client.errors import (
     InvalidRequest,
     NotFound,
     OutcomeUnknown,
-    unsendable,
+    encoding_error,
 )
 from cursus.client.loop_affinity import LoopAffinity, cancel_and_wait
 from cursus.client.network.address import Address
 from cursus.client.network.backoff import Backoff
-from cursus.client.network.connection import Link
+from cursus.client.network.connection import BrokerConnection
 from cursus.client.network.enum_names import (
     EnumNameResolver,
     has_enum_members,
     is_name,
     text_to_send,
 )
-from cursus.formats.enum_names import old_name, plain_text
+from cursus.formats.enum_names import enum_text, old_name
 from cursus.wire.arguments import command_payload
 from cursus.wire.command import CommandPayload
 from cursus.wire.errors import WireError
@@ -65,12 +65,12 @@ class ClientProtocol(Protocol):
     backoff: Backoff
     timeout: float
     #: Connections that no transaction is using.
-    spare: list[Shared]
+    spare: list[LazyConnection]
     #: The connection for all requests that need none of their own.
-    shared: Shared
+    shared: LazyConnection
     _affinity: LoopAffinity
 
-    async def connect(self, deadline: float) -> Link:
+    async def connect(self, deadline: float) -> BrokerConnection:
         """Open a connection."""
 
     def join(self, part: Component) -> None:
@@ -80,19 +80,19 @@ class ClientProtocol(Protocol):
         """Remove a closed component."""
 
 
-class Shared:
+class LazyConnection:
     """A connection that is opened on first use, and reopened if it was lost."""
 
     def __init__(self, client: ClientProtocol) -> None:
         self._client = client
-        self._connection: Link | None = None
-        self._connecting: asyncio.Task[Link] | None = None
+        self._connection: BrokerConnection | None = None
+        self._connecting: asyncio.Task[BrokerConnection] | None = None
         #: Replaced connections on which calls still wait.
-        self._retired: set[Link] = set()
+        self._retired: set[BrokerConnection] = set()
         #: The names chosen for enum members. Only those of ``client.shared`` are used.
         self._names = EnumNameResolver()
 
-    async def link(self, deadline: float) -> Link:
+    async def get_connection(self, deadline: float) -> BrokerConnection:
         """Return the open connection.
 
         Raises :class:`ConnectionFailed` or ``AuthenticationFailed``.
@@ -129,9 +129,9 @@ class Shared:
         """Send a request once, and return its response. Raises a :class:`CursusError`."""
         if has_enum_members(payload.fields):
             payload = await self.resolve_names(payload, deadline)
-        connection = await self.link(deadline)
+        connection = await self.get_connection(deadline)
         response = await connection.ask(command, payload, deadline)
-        self._client.backoff.served()
+        self._client.backoff.record_success()
         return response
 
     async def resolve_names(self, payload: CommandPayload, deadline: float) -> CommandPayload:
@@ -140,7 +140,7 @@ class Shared:
             return payload
 
         async def ask(command: Command, fields: Mapping[str, object]) -> bytes:
-            return await self.ask(command, sendable(command, fields), deadline)
+            return await self.ask(command, encode_command(command, fields), deadline)
 
         return CommandPayload(await self._client.shared._names.choose(payload.fields, ask))
 
@@ -148,13 +148,13 @@ class Shared:
         """Return the name that :meth:`resolve_names` has chosen for a topic, a group or an ID."""
         return fields if type(fields) is str else self._client.shared._names.recall(field, fields)
 
-    def _retire(self, connection: Link) -> None:
+    def _retire(self, connection: BrokerConnection) -> None:
         self._connection = None
         self._retired.add(connection)
         connection.closed.add_done_callback(lambda _: self._retired.discard(connection))
         connection.retire()
 
-    def _on_connected(self, task: asyncio.Task[Link]) -> None:
+    def _on_connected(self, task: asyncio.Task[BrokerConnection]) -> None:
         self._connecting = None
         if not task.cancelled() and task.exception() is None:
             self._connection = task.result()
@@ -194,7 +194,9 @@ class Attempts:
         await asyncio.sleep(pause)
         return True
 
-    async def repeat(self, shared: Shared, command: Command, payload: CommandPayload) -> bytes:
+    async def repeat(
+        self, shared: LazyConnection, command: Command, payload: CommandPayload
+    ) -> bytes:
         """Send a request that is safe to repeat, until the broker responds or time runs out."""
         while True:
             try:
@@ -223,16 +225,16 @@ async def topic_to_publish(client: ClientProtocol, topic: str, timeout: float | 
     """Return the name under which a producer sends to a topic."""
     if old_name(topic) is None:
         return topic
-    value = plain_text(topic)
+    value = enum_text(topic)
     try:
-        payload = sendable(Command.DESCRIBE, {"topic": value})
+        payload = encode_command(Command.DESCRIBE, {"topic": value})
         await Attempts(client, timeout).repeat(client.shared, Command.DESCRIBE, payload)
     except (NotFound, InvalidRequest):
         return await resolve_name(client, "topic", topic, timeout)
     return value
 
 
-async def overlapped(
+async def run_pipelined(
     call: Callable[[_Item], Coroutine[Any, Any, _Result]], items: Sequence[_Item]
 ) -> list[_Result]:
     """Call ``call`` for all items concurrently, and return the results in order.
@@ -262,10 +264,10 @@ def client_closed_error() -> ClientClosed:
     return ClientClosed("the client is closed", code="client_closed")
 
 
-def sendable(command: Command, fields: Mapping[str, object]) -> CommandPayload:
+def encode_command(command: Command, fields: Mapping[str, object]) -> CommandPayload:
     """Encode the fields of a command. Fields that are ``None`` are left out.
 
-    A name that is an enum member stays one, for :meth:`Shared.resolve_names`. Raises
+    A name that is an enum member stays one, for :meth:`LazyConnection.resolve_names`. Raises
     :class:`cursus.client.errors.InvalidRequest` if a value cannot be encoded.
     """
     texts = {
@@ -276,7 +278,7 @@ def sendable(command: Command, fields: Mapping[str, object]) -> CommandPayload:
     try:
         return command_payload(command, texts)
     except WireError as error:
-        raise unsendable(error) from error
+        raise encoding_error(error) from error
 
 
 def to_bytes(value: bytes | str) -> bytes:
@@ -306,5 +308,5 @@ def _format_field(command: Command, field: str, value: object) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, list | tuple | set | frozenset):
-        return ",".join(str(plain_text(item)) for item in value)
+        return ",".join(str(enum_text(item)) for item in value)
     return str(value)

@@ -143,7 +143,7 @@ class TransactionStatus(msgspec.Struct, frozen=True):
     exceeded_timeout_ms: int | None = None
 
 
-def fields(response: bytes) -> Mapping[str, str]:
+def parse_fields(response: bytes) -> Mapping[str, str]:
     """Parse the fields of a response such as ``OK name=value …``."""
     text = response.decode("utf-8", "surrogateescape")
     if not text.startswith("OK"):
@@ -175,7 +175,7 @@ def split_names(value: str) -> tuple[str, ...]:
 
 def parse_definition(response: bytes) -> TopicDefinition:
     """Parse the response to ``CREATE`` or ``METADATA``."""
-    values: dict[str, Any] = dict(fields(response))
+    values: dict[str, Any] = dict(parse_fields(response))
     for name in ("read_acl", "write_acl"):
         values[name] = split_names(values.get(name, ""))
     return convert_fields(values, TopicDefinition)
@@ -183,7 +183,7 @@ def parse_definition(response: bytes) -> TopicDefinition:
 
 def parse_assignment(response: bytes) -> Assignment:
     """Parse the response to ``JOIN_GROUP`` or ``SYNC_GROUP``."""
-    values = fields(response)
+    values = parse_fields(response)
     listed = re.findall(r"\d+", values.get("assignments", ""))
     try:
         return Assignment(values["member"], int(values["generation"]), tuple(map(int, listed)))
@@ -191,13 +191,13 @@ def parse_assignment(response: bytes) -> Assignment:
         raise unexpected_response_error(response.decode("utf-8", "replace")) from error
 
 
-def offsets(response: bytes) -> list[PartitionOffsets]:
+def parse_offsets(response: bytes) -> list[PartitionOffsets]:
     """Parse the response to ``LIST_OFFSETS``."""
-    listed = _OFFSETS.findall(fields(response).get("offsets", ""))
+    listed = _OFFSETS.findall(parse_fields(response).get("offsets", ""))
     return [PartitionOffsets(*map(int, numbers)) for numbers in listed]
 
 
-def group_status(response: bytes) -> GroupStatus:
+def parse_group_status(response: bytes) -> GroupStatus:
     """Parse the response to ``GROUP_STATUS``."""
     return parse_json(response, GroupStatus)
 
@@ -210,7 +210,7 @@ def parse_json(response: bytes, kind: type[_Value]) -> _Value:
         raise unexpected_response_error(response.decode("utf-8", "replace")) from error
 
 
-def last_offset(response: bytes) -> int:
+def parse_last_offset(response: bytes) -> int:
     """Read the offset of the last published record from the response to ``PUBLISH``."""
     return parse_json(response, _Published).last_offset
 

@@ -29,7 +29,7 @@ from typing import Any, Final, Literal, Self
 from weakref import WeakSet
 
 from cursus.client.batches import Extras
-from cursus.client.client import Client, Shared
+from cursus.client.client import Client, LazyConnection
 from cursus.client.errors import ClientClosed, CursusError, OutcomeUnknown, RecordsLost
 from cursus.client.loop_affinity import (
     LoopAffinity,
@@ -113,7 +113,7 @@ class Producer:
         self.acknowledged = 0
         self._losses = LossTracker(str(client.address))
         self._caller_resolver = CallerResolver(_PUT)
-        self._lazy_connection = Shared(client)
+        self._lazy_connection = LazyConnection(client)
         self._affinity = LoopAffinity(
             "producer",
             self._uses_loop,

@@ -25,15 +25,15 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgspec
 
 from cursus.client.batches import Numbering, Outgoing, encode
-from cursus.client.client import Client, Shared
-from cursus.client.errors import CursusError, NotAccepted, OutcomeUnknown, unsendable
+from cursus.client.client import Client, LazyConnection
+from cursus.client.errors import CursusError, NotAccepted, OutcomeUnknown, encoding_error
 from cursus.client.loop_affinity import NO_THREAD, LoopAffinity, cancel_and_wait
 from cursus.client.network import responses
 from cursus.client.producer.delivery_failures import Accounts, Loss, LossTracker, uncount_record
 from cursus.wire.batch import BatchHead
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command, Payload
-from cursus.wire.reasons import wants_new_epoch
+from cursus.wire.reasons import needs_new_epoch
 
 #: A batch accepts records during this fraction of its timeout, so that its newest record still has
 #: the rest of the timeout to be delivered.
@@ -200,7 +200,7 @@ class SenderContext(msgspec.Struct):
     """
 
     client: Client
-    connection: Shared
+    connection: LazyConnection
     producer: str
     acks: str
     idempotent: bool
@@ -378,13 +378,13 @@ class PartitionSender:
         payload = self._encode(batch)
         while True:
             try:
-                connection = await context.connection.link(deadline)
+                connection = await context.connection.get_connection(deadline)
                 response = await connection.ask(
                     Command.PUBLISH, payload, deadline, context.acks != "0"
                 )
-                client.backoff.served()
+                client.backoff.record_success()
                 self._next_sequence += count
-                return responses.last_offset(response) - count + 1 if response else None
+                return responses.parse_last_offset(response) - count + 1 if response else None
             except OutcomeUnknown as error:
                 if not context.idempotent:
                     raise
@@ -393,7 +393,7 @@ class PartitionSender:
                 if (
                     not unknown_outcome
                     and self._next_sequence > 1
-                    and wants_new_epoch(error.message)
+                    and needs_new_epoch(error.message)
                 ):
                     self._epoch, self._next_sequence = self._epoch + 1, 1
                     payload = self._encode(batch)
@@ -424,7 +424,7 @@ class PartitionSender:
         try:
             return encode(batch, head, Numbering(batch.producer, self._epoch, self._next_sequence))
         except WireError as error:
-            raise unsendable(error) from error
+            raise encoding_error(error) from error
 
     def _finish(self, batch: Batch) -> None:
         """Pass the result of a batch to all its deliveries."""

@@ -19,7 +19,7 @@ from typing import Final
 
 import numpy as np
 
-from cursus.formats.segment.columns import SLACK
+from cursus.formats.segment.columns import PADDING_BYTES
 from cursus.formats.segment.text_column import Bytes
 from cursus.replay.interfaces import ByteSource
 
@@ -145,7 +145,7 @@ class ScanBuffer:
 
         The memory is reused unless it is too small, far too large, or still referenced by a batch.
         """
-        capacity = size + SLACK
+        capacity = size + PADDING_BYTES
         kept = self.raw[keep] if keep is not None else b""
         if (
             capacity <= len(self.raw) <= max(4 * capacity, _ALWAYS_REUSED_BYTES)

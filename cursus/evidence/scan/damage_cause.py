@@ -203,7 +203,7 @@ def _describe_readable_records(region: DamagedRegion) -> str:
 
 def _was_copied_as_text(data: bytes) -> bool:
     """Is the record valid if every CR LF is replaced with LF?"""
-    restored = crlf.original(data)
+    restored = crlf.undo_text_mode(data)
     if restored is None:
         return False
     length = int.from_bytes(restored[:4], "big")

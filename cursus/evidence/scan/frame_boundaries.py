@@ -23,7 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus.formats.record import MAX_RECORD_BYTES, MIN_RECORD_BYTES
-from cursus.formats.segment.columns import SLACK
+from cursus.formats.segment.columns import PADDING_BYTES
 from cursus.formats.segment.text_column import Bytes, Int64s
 
 #: Maximum number of chains that are followed at once.
@@ -86,7 +86,7 @@ def walk(
     approximate length of a frame, or 0 if it is unknown. ``least`` is the smallest valid length,
     and ``lanes`` is the maximum number of chains.
     """
-    if len(data) < filled + SLACK:
+    if len(data) < filled + PADDING_BYTES:
         raise ValueError("too few bytes after the window")
     chain_count = min(
         lanes, filled // max(frame_bytes * _MIN_FRAMES_PER_CHAIN, 4 * MIN_RECORD_BYTES)

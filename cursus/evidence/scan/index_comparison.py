@@ -13,7 +13,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.formats.segment.text_column import Int64s, UInt64s
 from cursus.replay.index_check import MAX_INDEX_FINDINGS
 from cursus.replay.interfaces import IndexMatch
@@ -28,7 +28,7 @@ class IndexComparison:
     Pass all valid records in order, then call :meth:`result`.
     """
 
-    def __init__(self, prefix: Prefix) -> None:
+    def __init__(self, prefix: IndexPrefix) -> None:
         self.positions: UInt64s = np.frombuffer(prefix.positions, np.uint64)
         self._offsets: UInt64s = np.frombuffer(prefix.offsets, np.uint64)
         self._compared_count = 0

@@ -49,7 +49,7 @@ from cursus.findings import FormatError, Lost
 from cursus.formats.record import MAX_RECORD_BYTES, Record, decode
 from cursus.formats.segment import later_records
 from cursus.formats.segment.columns import record_prefix
-from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.formats.segment.older_records import A, OlderLayout
 from cursus.formats.segment.text_column import UInt64s
 from cursus.formats.segment.versions import decode_any
@@ -100,7 +100,7 @@ class Scan:
         source: ByteSource,
         ref: SegmentRef,
         visit: Visit | None,
-        index: Prefix | None,
+        index: IndexPrefix | None,
         resume_from: SegmentScan | None = None,
     ) -> None:
         self.source = source

@@ -23,8 +23,13 @@ from numpy.typing import NDArray
 
 from cursus.evidence.scan.index_comparison import IndexComparison
 from cursus.formats.record import MAX_RECORD_BYTES, MIN_RECORD_BYTES
-from cursus.formats.segment.columns import SLACK, RecordColumns, decode_frames, record_prefix
-from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.columns import (
+    PADDING_BYTES,
+    RecordColumns,
+    decode_frames,
+    record_prefix,
+)
+from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.formats.segment.text_column import Bytes, Int64s, UInt64s
 from cursus.replay.batches import Batch, ColumnBatch
 from cursus.replay.interfaces import (
@@ -35,7 +40,7 @@ from cursus.replay.interfaces import (
     UnreadableError,
     Visit,
 )
-from cursus.replay.rows.records import ScannedRecord, scanned
+from cursus.replay.rows.records import ScannedRecord, iter_scanned_records
 
 #: Maximum number of bytes and files that are read together. A frame has at least 84 bytes, so a
 #: chunk has no more records than a window of a large segment.
@@ -47,7 +52,7 @@ _MAX_UNDECODABLE_FILES: Final = 4
 #: Segments with at least this many records are delivered as columns. Smaller segments are delivered
 #: as single records.
 _MIN_COLUMN_RECORDS: Final = 64
-_PADDING: Final = bytes(SLACK)
+_PADDING: Final = bytes(PADDING_BYTES)
 
 
 class _OpenFile(ByteSource, Protocol):
@@ -82,7 +87,11 @@ class SmallSegments:
         )
 
     def scan(
-        self, open_file: OpenFunction, ref: SegmentRef, visit: Visit | None, index: Prefix | None
+        self,
+        open_file: OpenFunction,
+        ref: SegmentRef,
+        visit: Visit | None,
+        index: IndexPrefix | None,
     ) -> SegmentScan | None:
         """Return the scan result of an intact segment, and ``None`` for any other segment.
 
@@ -146,7 +155,7 @@ class _Chunk:
 
     def records(self, begin: int, end: int) -> list[ScannedRecord]:
         if self._records is None:
-            self._records = list(scanned(self.columns))
+            self._records = list(iter_scanned_records(self.columns))
         return self._records[begin:end]
 
 

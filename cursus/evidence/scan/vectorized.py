@@ -26,7 +26,7 @@ from cursus.evidence.scan.resync_vectorized import MAX_IMPLIED_OFFSET, RunReader
 from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, MIN_RECORD_BYTES
 from cursus.formats.segment.columns import MAGICS, RecordColumns, decode_frames, decode_older
 from cursus.formats.segment.compaction_marker import follows
-from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.formats.segment.older_records import MIN_OLDER_BYTES, A, OlderLayout
 from cursus.formats.segment.text_column import Int64s, Mask, UInt64s
 from cursus.replay.batches import ColumnBatch
@@ -43,7 +43,7 @@ def scan_segment(
     source: ByteSource,
     ref: SegmentRef,
     visit: Visit | None = None,
-    index: Prefix | None = None,
+    index: IndexPrefix | None = None,
     *,
     on_bytes: OnBytes | None = None,
     on_hole: OnHole | None = None,
@@ -99,7 +99,7 @@ class _ColumnScan(Scan):
         source: ByteSource,
         ref: SegmentRef,
         visit: Visit | None,
-        index: Prefix | None,
+        index: IndexPrefix | None,
         on_bytes: OnBytes | None,
         on_hole: OnHole | None,
         tuning: Tuning,

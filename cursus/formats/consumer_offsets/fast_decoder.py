@@ -36,14 +36,14 @@ _is_time: Final = re.compile(
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
-class Item(msgspec.Struct, gc=False, forbid_unknown_fields=True):
+class OffsetEntry(msgspec.Struct, gc=False, forbid_unknown_fields=True):
     """An element of ``offsets``."""
 
     partition: _Count
     offset: _Count
 
 
-class Written(
+class RecordDocument(
     msgspec.Struct, gc=False, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
 ):
     """The members of a payload, in the order in which brokers write them.
@@ -58,15 +58,15 @@ class Written(
     partition_count: _Count = 0
     epoch: _Count
     revision: _Count = 0
-    offsets: tuple[Item, ...] = ()
+    offsets: tuple[OffsetEntry, ...] = ()
     timestamp: str
 
 
-_decode: Final = msgspec.json.Decoder(Written).decode
+_decode: Final = msgspec.json.Decoder(RecordDocument).decode
 _encode: Final = msgspec.json.Encoder().encode
 
 
-def read(payload: bytes) -> Written | None:
+def read(payload: bytes) -> RecordDocument | None:
     """Decode a payload. Returns ``None`` if only the strict reader can decide what it means."""
     if len(payload) > PIECE_BYTES and (joined := _read_in_pieces(payload)) is not None:
         return joined
@@ -82,7 +82,7 @@ def read(payload: bytes) -> Written | None:
     return None
 
 
-def read_all(payloads: list[bytes]) -> Sequence[Written | None]:
+def read_all(payloads: list[bytes]) -> Sequence[RecordDocument | None]:
     """Return the result of :func:`read` for each payload, but faster."""
     if max(map(len, payloads), default=0) <= PIECE_BYTES:
         try:
@@ -96,12 +96,12 @@ def read_all(payloads: list[bytes]) -> Sequence[Written | None]:
     return list(map(read, payloads))
 
 
-def _to_builtins(document: Written) -> canonical_json.Writable:
+def _to_builtins(document: RecordDocument) -> canonical_json.Writable:
     builtins: canonical_json.Writable = msgspec.to_builtins(document)
     return builtins
 
 
-def _read_in_pieces(payload: bytes) -> Written | None:
+def _read_in_pieces(payload: bytes) -> RecordDocument | None:
     """Decode a large offset snapshot as several small ones, each with a part of its offsets.
 
     This limits the memory for encoding it again. Returns ``None`` if it cannot be split or read.
@@ -111,7 +111,7 @@ def _read_in_pieces(payload: bytes) -> Written | None:
     if not len(offsets_start) < start < end or start + len(payload) - end > PIECE_BYTES // 4:
         return None
     head, tail = payload[:start], payload[end:]
-    items: list[Item] = []
+    items: list[OffsetEntry] = []
     while True:
         stop = payload.find(b"},{", start + PIECE_BYTES // 2, end) + 1 or end
         if stop - start > PIECE_BYTES * 3 // 4:

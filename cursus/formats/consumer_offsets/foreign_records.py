@@ -78,7 +78,7 @@ class LaterRecord:
     key: str | None = None
 
 
-def unversioned(fields: Mapping[str, JsonValue]) -> UnversionedRecord:
+def read_unversioned(fields: Mapping[str, JsonValue]) -> UnversionedRecord:
     """Decode a JSON object without a version. Never raises an error."""
     group, topic = _get_text(fields, "group"), _get_text(fields, "topic")
     if not group or not topic:

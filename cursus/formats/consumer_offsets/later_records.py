@@ -248,7 +248,7 @@ def decode(payload: bytes) -> GroupRecord:
     return record
 
 
-def broken_rule(record: GroupRecord, key: bytes) -> str | None:
+def find_violated_rule(record: GroupRecord, key: bytes) -> str | None:
     """Say why a later release would not accept this disk record, or return ``None``."""
     if record.type not in TYPES[record.version]:
         return f"version {record.version} does not have this type"

@@ -54,7 +54,7 @@ from cursus.formats.consumer_offsets.keys import (
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json.canonical import INT64, JsonError, JsonValue, Number
-from cursus.formats.json.schema import Member, Reader, Table, written
+from cursus.formats.json.schema import Member, Reader, Table, to_json_object
 from cursus.formats.topic_pattern import topic_matches
 from cursus.layout import name_order
 
@@ -107,7 +107,7 @@ class ConsumerRecord:
     def identity(self) -> bytes:
         """Return the canonical encoding with a zero timestamp. It is the same for equal records."""
         record = replace(self.canonical(), timestamp=timestamps.ZERO)
-        return canonical_json.compact(written(record, _RECORD))
+        return canonical_json.compact(to_json_object(record, _RECORD))
 
     def key(self) -> str:
         """Return the key of the disk record."""
@@ -213,7 +213,7 @@ def _decode_strictly(payload: bytes) -> ConsumerRecord:
         raise FormatError(
             "unversioned_record",
             "unversioned consumer metadata; clean bootstrap required",
-            unversioned=foreign_records.unversioned(fields),
+            unversioned=foreign_records.read_unversioned(fields),
         )
     version = _parse_version(fields["version"])
     try:
@@ -363,7 +363,7 @@ def encode(record: ConsumerRecord) -> bytes:
     record = record.canonical()
     validate(record)
     try:
-        return canonical_json.compact(written(record, _RECORD))
+        return canonical_json.compact(to_json_object(record, _RECORD))
     except ValueError as error:
         raise FormatError("timestamp_out_of_range", f"timestamp: {error}") from None
 

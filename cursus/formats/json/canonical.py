@@ -28,7 +28,7 @@ import msgspec
 
 from cursus.console.display import shorten
 from cursus.findings import FormatError
-from cursus.formats.json.syntax_errors import mistake
+from cursus.formats.json.syntax_errors import normalize_error
 
 MAX_DEPTH: Final = 64
 INT64: Final = (-(2**63), 2**63 - 1)
@@ -150,7 +150,7 @@ def parse_prefix(data: bytes, *, max_depth: int = MAX_DEPTH) -> tuple[JsonValue,
     try:
         value, end = decoder.raw_decode(text)
     except json.JSONDecodeError as error:
-        syntax_error = mistake(error)
+        syntax_error = normalize_error(error)
         position = start + len(text[: syntax_error.position].encode("utf-8"))
         raise JsonError("syntax", syntax_error.message, position) from None
     except _DuplicateKeyError:
@@ -316,7 +316,7 @@ def quote(text: str) -> str:
 
 def compact(value: Writable) -> bytes:
     """Encode a value on one line, without whitespace and without a newline at the end."""
-    return quickly(value) or _write(value, None, "").encode("utf-8")
+    return try_compact_fast(value) or _write(value, None, "").encode("utf-8")
 
 
 def pretty(value: Writable) -> bytes:
@@ -324,13 +324,13 @@ def pretty(value: Writable) -> bytes:
 
     Each level is indented by two spaces. An empty list is ``[]``.
     """
-    encoded = quickly(value)
+    encoded = try_compact_fast(value)
     if encoded is not None:
         return msgspec.json.format(encoded, indent=2) + b"\n"
     return (_write(value, "  ", "\n") + "\n").encode("utf-8")
 
 
-def quickly(value: object) -> bytes | None:
+def try_compact_fast(value: object) -> bytes | None:
     """Encode a value with a faster library, or return ``None`` if this is not possible.
 
     The library cannot encode a :class:`Number`, integers over 64 bits, or text with surrogates. It

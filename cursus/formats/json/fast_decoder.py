@@ -58,7 +58,10 @@ class TypedReader:
         try:
             document = decoder.decode(data)
             # Brokers escape a few more characters than the library does.
-            if msgspec.json.encode(document) == data or canonical_json.quickly(document) == data:
+            if (
+                msgspec.json.encode(document) == data
+                or canonical_json.try_compact_fast(document) == data
+            ):
                 return convert(document)
         except (msgspec.MsgspecError, ValueError):
             pass

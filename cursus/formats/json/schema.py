@@ -215,7 +215,7 @@ class Reader:
 # -- writing -------------------------------------------------------------------
 
 
-def written(value: Any, table: Table, *, later: bool = False) -> dict[str, Writable]:
+def to_json_object(value: Any, table: Table, *, later: bool = False) -> dict[str, Writable]:
     """Return the members to write for ``value``, which is a mapping or an object.
 
     With ``later``, the result also contains the members that only later upstream releases write.
@@ -242,11 +242,11 @@ def _to_json_value(member: Member, value: Any, later: bool) -> Writable:
         ordered = {name: value[name] for name in sorted(value, key=name_order)}
         if not isinstance(kind, Table):
             return ordered
-        return {name: written(item, kind, later=later) for name, item in ordered.items()}
+        return {name: to_json_object(item, kind, later=later) for name, item in ordered.items()}
     if isinstance(kind, Table):
         if member.many:
-            return [written(item, kind, later=later) for item in value]
-        return written(value, kind, later=later)
+            return [to_json_object(item, kind, later=later) for item in value]
+        return to_json_object(value, kind, later=later)
     if kind == "time":
         return timestamps.canonical(value)
     if kind == "base64":

@@ -14,7 +14,7 @@ from typing import NamedTuple
 _UNICODE_ESCAPE = re.compile(r"\\u[0-9a-fA-F]{4}")
 
 
-class Mistake(NamedTuple):
+class JsonSyntaxError(NamedTuple):
     """A syntax error. ``position`` counts the characters of ``text``."""
 
     message: str
@@ -29,16 +29,16 @@ class Mistake(NamedTuple):
         return f"line {line}, column {column}"
 
 
-def mistake(error: json.JSONDecodeError) -> Mistake:
+def normalize_error(error: json.JSONDecodeError) -> JsonSyntaxError:
     """Return the message and position that Python 3.11 reports for ``error``."""
     text = error.doc
     if error.msg.startswith("Illegal trailing comma"):
         bracket = len(text) - len(text[error.pos + 1 :].lstrip(" \t\n\r"))
         expected = "value" if text[bracket] == "]" else "property name enclosed in double quotes"
-        return Mistake(f"Expecting {expected}", text, bracket)
+        return JsonSyntaxError(f"Expecting {expected}", text, bracket)
     if error.msg.startswith("Unterminated string") and _ends_with_unicode_escape(text):
-        return Mistake("Invalid \\uXXXX escape", text, len(text) - len("uXXXX"))
-    return Mistake(error.msg, text, error.pos)
+        return JsonSyntaxError("Invalid \\uXXXX escape", text, len(text) - len("uXXXX"))
+    return JsonSyntaxError(error.msg, text, error.pos)
 
 
 def _ends_with_unicode_escape(text: str) -> bool:

@@ -8,8 +8,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from cursus.formats.json.syntax_errors import Mistake, mistake
-from cursus.formats.user_text import TOO_LITTLE_MEMORY, decode_typed
+from cursus.formats.json.syntax_errors import JsonSyntaxError, normalize_error
+from cursus.formats.user_text import TOO_LITTLE_MEMORY, decode_user_text
 
 _Value = TypeVar("_Value")
 #: A trailing comma at the end of a line. It cannot be inside a string, which has no line ends.
@@ -24,12 +24,14 @@ def decode(data: bytes, kind: type[_Value], what: str, *, by_lines: bool = False
     ``ValueError`` with the text "not ``what``" and the cause.
     """
     try:
-        text = _TRAILING_COMMA.sub(" ", decode_typed(data)) if by_lines else decode_typed(data)
+        text = (
+            _TRAILING_COMMA.sub(" ", decode_user_text(data)) if by_lines else decode_user_text(data)
+        )
         # Unlike msgspec, the json module names the line of an error and shows repeated keys.
         document = json.loads(text, object_pairs_hook=_build_object)
         return msgspec.convert(document, kind, str_keys=True)
     except json.JSONDecodeError as error:
-        syntax_error = mistake(error)
+        syntax_error = normalize_error(error)
         cause = f"{syntax_error.place}: {_explain_syntax_error(syntax_error)}"
     except MemoryError:
         raise ValueError(TOO_LITTLE_MEMORY) from None
@@ -50,7 +52,7 @@ def _build_object(members: list[tuple[str, Any]]) -> dict[str, Any]:
     return values
 
 
-def _explain_syntax_error(error: Mistake) -> str:
+def _explain_syntax_error(error: JsonSyntaxError) -> str:
     """Explain a syntax error, with a special text for the usual mistakes of editing by hand."""
     before, rest = error.text[: error.position].rstrip(), error.text[error.position :]
     if not rest:

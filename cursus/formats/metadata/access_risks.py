@@ -1,8 +1,8 @@
 """Detect new topic settings that grant more access than an existing source does.
 
 Every command that gives topics their settings, such as a restore or a recovery, calls
-:func:`risks`. A *source* is any place where earlier settings can be read: a running broker, a log
-directory, a backup, or the *file of expectations*, in which an operator lists the topics.
+:func:`find_risks`. A *source* is any place where earlier settings can be read: a running broker, a
+log directory, a backup, or the *file of expectations*, in which an operator lists the topics.
 
 A topic is at risk if its new policy grants access that any source denies, or if no source has its
 settings. A lost ``compact`` policy is a risk too, because retention then deletes keys that are
@@ -48,12 +48,12 @@ class Risk(msgspec.Struct, frozen=True):
     sources: tuple[str, ...] = ()
 
 
-def policies(definitions: Iterable[TopicDefinition]) -> dict[str, Policy]:
+def policies_by_topic(definitions: Iterable[TopicDefinition]) -> dict[str, Policy]:
     """Return the policy of each topic in ``definitions``, except ``__consumer_offsets``."""
     return {item.name: item.policy for item in definitions if item.name != layout.INTERNAL_TOPIC}
 
 
-def risks(
+def find_risks(
     new_policies: Policies, sources: Mapping[str, Policies], unknown: Collection[str] = ()
 ) -> tuple[Risk, ...]:
     """Compare new policies with those of each source. ``sources`` has the source names as keys.
@@ -83,7 +83,7 @@ def risks(
     return tuple(topic_risks)
 
 
-def warnings(topic_risks: Collection[Risk]) -> Iterator[str]:
+def risk_warnings(topic_risks: Collection[Risk]) -> Iterator[str]:
     """Yield the warnings that begin a command's output, without full stops. The caller escapes
     them.
     """
@@ -127,14 +127,14 @@ def grants_more(policy: Policy, other: Policy) -> bool:
     return False
 
 
-def readers(policy: Policy) -> tuple[str, ...] | None:
+def allowed_readers(policy: Policy) -> tuple[str, ...] | None:
     """Return the logins that may read, or ``None`` if no login is needed. ``*`` is any login."""
     logins = _allowed_logins(policy, "read")
     return None if _NO_LOGIN in logins else tuple(sorted(logins))
 
 
-def about_logins(logins: Mapping[str, Collection[str]]) -> str:
-    """Say which login each topic needs, for example ``"pay" (as "hr")``. See :func:`readers`."""
+def describe_logins(logins: Mapping[str, Collection[str]]) -> str:
+    """Say which login each topic needs, for example ``"pay" (as "hr")``."""
 
     def note(names: Collection[str]) -> str:
         if _ANY_LOGIN in names:

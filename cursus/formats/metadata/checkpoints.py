@@ -83,7 +83,7 @@ def decode_hwm(data: bytes) -> int:
     return _decode_number(data, "hwm_checkpoint_invalid")
 
 
-def later_hwm(data: bytes) -> int | None:
+def decode_later_hwm(data: bytes) -> int | None:
     """Return the high watermark in the JSON form of later releases, or ``None`` for other bytes."""
     try:
         members = _READER.object(canonical_json.parse(data), _LATER_HWM)
@@ -94,7 +94,7 @@ def later_hwm(data: bytes) -> int | None:
 
 def decode_any_hwm(data: bytes) -> int:
     """Like :func:`decode_hwm`, but also for the form of later releases."""
-    later = later_hwm(data) if data.lstrip().startswith(b"{") else None
+    later = decode_later_hwm(data) if data.lstrip().startswith(b"{") else None
     return decode_hwm(data) if later is None else later
 
 

@@ -25,7 +25,7 @@ Readers ignore unknown members. They refuse duplicate members, and known members
 capitalisation (docs/spec/README.md, decisions 16 and 30).
 
 The last frame of a finished transaction still has its records. A broker keeps only a summary in
-memory (:func:`outlined`), and copies them from the old file when it rewrites the journal.
+memory (:func:`summarize_finished`), and copies them from the old file when it rewrites the journal.
 
 Source: docs/spec/journal.md, section 1.
 """
@@ -435,7 +435,7 @@ def _event_to_record(event: Values) -> StagedRecord:
     return StagedRecord(event["Topic"], event["Partition"], message)
 
 
-def packed(state: Transaction) -> Transaction:
+def pack_staged(state: Transaction) -> Transaction:
     """Return an equal state whose staged records and offsets need a fraction of the memory."""
     if not state.messages and not state.offsets:
         return state
@@ -446,7 +446,7 @@ def packed(state: Transaction) -> Transaction:
     )
 
 
-def outlined(state: Transaction) -> Transaction:
+def summarize_finished(state: Transaction) -> Transaction:
     """Reduce a finished transaction to what a broker keeps in memory. Other states are unchanged.
 
     Each record keeps its topic, partition, sequence and epoch, and loses everything else. So only
@@ -454,7 +454,7 @@ def outlined(state: Transaction) -> Transaction:
     """
     if state.state not in FINISHED or not (state.messages or state.offsets):
         return state
-    if state.messages and not is_outline(state):
+    if state.messages and not is_summarized(state):
         state = structs.replace(state, messages=_RecordSummaries(state.messages))
     if state.offsets and not isinstance(state.offsets, PackedSequence):
         with suppress(UnicodeEncodeError):  # a group from a program that embeds the engine
@@ -462,8 +462,8 @@ def outlined(state: Transaction) -> Transaction:
     return state
 
 
-def is_outline(state: Transaction) -> bool:
-    """Check whether :func:`outlined` has dropped the content of the staged records."""
+def is_summarized(state: Transaction) -> bool:
+    """Check whether :func:`summarize_finished` has dropped the content of the staged records."""
     return isinstance(state.messages, _RecordSummaries)
 
 
@@ -513,22 +513,26 @@ class _PackedOffsets(PackedSequence[StagedOffset]):
 # -- writing -------------------------------------------------------------------
 
 
-def written(state: Transaction, *, later: bool = False) -> dict[str, Writable]:
+def snapshot_members(state: Transaction, *, later: bool = False) -> dict[str, Writable]:
     """Return the members to write for a snapshot, in order."""
-    return json_schema.written(state, _SNAPSHOT, later=later)
+    return json_schema.to_json_object(state, _SNAPSHOT, later=later)
 
 
 def encode_payload(state: Transaction) -> bytes:
     """Encode a payload of version 1. Raises :class:`FormatError` ``journal_payload_too_large``."""
-    if is_outline(state):
+    if is_summarized(state):
         raise ValueError(f"the records of transaction {state.id!r} are only in the journal")
     # The library writes staged records like `json_schema`, but much faster. One record is enough to
     # give the member its position among the others.
-    members: dict[str, object] = {**written(structs.replace(state, messages=state.messages[:1]))}
+    members: dict[str, object] = {
+        **snapshot_members(structs.replace(state, messages=state.messages[:1]))
+    }
     if state.messages:
         members["messages"] = list(state.messages)
-    data = canonical_json.quickly({"version": VERSION, "transaction": members})
-    data = data or canonical_json.compact({"version": VERSION, "transaction": written(state)})
+    data = canonical_json.try_compact_fast({"version": VERSION, "transaction": members})
+    data = data or canonical_json.compact(
+        {"version": VERSION, "transaction": snapshot_members(state)}
+    )
     if len(data) > MAX_PAYLOAD_BYTES:
         raise FormatError(
             "journal_payload_too_large", f"payload of {len(data)} bytes is over 32 MiB"
@@ -541,8 +545,11 @@ def staged_size(items: Sequence[StagedRecord] | Sequence[StagedOffset]) -> int:
     if not items:
         return 0
     table = _MESSAGES if isinstance(items[0], StagedRecord) else _OFFSETS
-    data = canonical_json.quickly(list(items))
-    return len(data or canonical_json.compact([json_schema.written(i, table) for i in items])) - 1
+    data = canonical_json.try_compact_fast(list(items))
+    return (
+        len(data or canonical_json.compact([json_schema.to_json_object(i, table) for i in items]))
+        - 1
+    )
 
 
 def encode_frame(state: Transaction) -> bytes:

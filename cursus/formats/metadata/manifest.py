@@ -50,7 +50,7 @@ from cursus.console.display import shorten
 from cursus.findings import FormatError
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json.canonical import INT64, UINT64, JsonError, JsonValue, Number
-from cursus.formats.json.schema import Member, Reader, Table, written
+from cursus.formats.json.schema import Member, Reader, Table, to_json_object
 from cursus.formats.metadata.checkpoints import WHITE_SPACE
 
 VERSION: Final = 3
@@ -453,7 +453,7 @@ def encode(definitions: Iterable[TopicDefinition]) -> bytes:
     data = canonical_json.pretty(
         {
             "version": VERSION,
-            "topics": [written(checked[name], DEFINITION) for name in sorted(checked)],
+            "topics": [to_json_object(checked[name], DEFINITION) for name in sorted(checked)],
         }
     )
     if len(data) > MAX_BYTES:

@@ -22,7 +22,7 @@ import msgspec
 
 from cursus.formats.json import base64_text
 from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
-from cursus.formats.user_text import encoding_of
+from cursus.formats.user_text import detect_encoding
 
 
 class Base64(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -153,7 +153,7 @@ def read(file: Iterable[bytes]) -> Iterator[RecordLine | None]:
 
 def _utf8_lines(pieces: Iterator[bytes]) -> Iterator[bytes]:
     first = next(pieces, b"")
-    encoding = encoding_of(first)
+    encoding = detect_encoding(first)
     if encoding == "UTF-8":
         return chain([first] if first else [], pieces)
     return _split_lines(codecs.iterdecode(chain([first], pieces), encoding))

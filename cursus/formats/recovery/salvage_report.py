@@ -27,7 +27,7 @@ from typing import Final, Literal
 import msgspec
 
 from cursus.formats.json import user_json
-from cursus.formats.metadata.access_risks import Policies, Risk, policies, risks
+from cursus.formats.metadata.access_risks import Policies, Risk, find_risks, policies_by_topic
 from cursus.formats.metadata.manifest import Policy, TopicDefinition
 
 FILE_NAME: Final = "salvage.json"
@@ -290,9 +290,11 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
         ``more`` has further sources of earlier policies.
         """
-        saved = policies(item.definition for item in self.topics if item.definition)
+        saved = policies_by_topic(item.definition for item in self.topics if item.definition)
         unknown = {item.topic for item in self.topics if item.definition is None}
-        return risks(restored, {"the old storage": saved, **self.other_policies, **more}, unknown)
+        return find_risks(
+            restored, {"the old storage": saved, **self.other_policies, **more}, unknown
+        )
 
     @property
     def with_positions(self) -> tuple[SavedGroup, ...]:

@@ -39,7 +39,7 @@ from msgspec.structs import astuple
 from numpy.typing import NDArray
 
 from cursus.formats.record import MAGIC, MAX_TEXT, MIN_RECORD_BYTES, Record
-from cursus.formats.record_fields import FORMS, VARIABLE_FIELDS
+from cursus.formats.record_fields import FIELD_ENCODINGS, VARIABLE_FIELDS
 from cursus.formats.segment.later_records import EVENT_ID_FIELDS, ExtendedRecord, checksum_matches
 from cursus.formats.segment.older_records import OlderLayout
 from cursus.formats.segment.text_column import (
@@ -249,8 +249,8 @@ def from_records(
 #: values of at most 65,535 bytes before the payload, and up to 11 after it. After each group, the
 #: current position is compared with the end of the frame. So the decoder never reads more than this
 #: number of bytes after a frame.
-SLACK: Final = 1 << 20
-assert 13 * (2 + MAX_TEXT) + 256 < SLACK
+PADDING_BYTES: Final = 1 << 20
+assert 13 * (2 + MAX_TEXT) + 256 < PADDING_BYTES
 
 _LENGTH_BYTES: Final = (
     4  # size of the length field, which is followed by magic, topic and partition
@@ -277,7 +277,7 @@ def decode_frames(
     For each frame, ``start`` contains its position in ``data``, ``length`` contains its size,
     including the length field, and ``position`` contains its position in the file. ``prefix`` is
     the :func:`record_prefix` of the partition, with one of :data:`MAGICS`.
-    ``data`` must contain at least :data:`SLACK` bytes
+    ``data`` must contain at least :data:`PADDING_BYTES` bytes
     after the last frame. Otherwise, the function raises ``ValueError``.
 
     Returns the columns, and True if every record begins with ``prefix``. In that case, the caller
@@ -299,8 +299,8 @@ def decode_older(
 ) -> RecordColumns:
     """Like :func:`decode_frames`, for frames that have an older ``layout``.
 
-    ``prefix`` is the :func:`cursus.formats.segment.older_records.address` of the partition. In
-    layout A, the offsets are counted from ``first_offset``.
+    ``prefix`` is the :func:`cursus.formats.segment.older_records.older_record_prefix` of the
+    partition. In layout A, the offsets are counted from ``first_offset``.
     """
     return _decode_valid_rows(
         data,
@@ -351,7 +351,7 @@ class _Decoder:
         self.base, self.skip = start, _LENGTH_BYTES
         self.block: NDArray[Any] | None = None
         self.empty = TextColumn(data, start, np.zeros(len(start), np.int64))
-        if len(start) and (int(start.min()) < 0 or int(self.end.max()) + SLACK > len(data)):
+        if len(start) and (int(start.min()) < 0 or int(self.end.max()) + PADDING_BYTES > len(data)):
             raise ValueError("a frame lies outside of the window")
 
     def decode(self, prefix: bytes) -> tuple[RecordColumns, bool]:
@@ -400,7 +400,7 @@ class _Decoder:
             self.skip += len(prefix)
         columns: dict[str, Any] = {}
         for name in layout.fields:
-            size, has_length, signed = FORMS[name]
+            size, has_length, signed = FIELD_ENCODINGS[name]
             if has_length:
                 columns[name] = self._read_text(f">u{size}")
             else:

@@ -23,7 +23,7 @@ from cursus.formats.record import Record
 
 PAYLOAD: Final = b"__cursus_txn_control_marker__"
 #: Prefix of the producer IDs of markers. Clients must not use this prefix.
-PRODUCERS: Final = b"txn-marker:"
+PRODUCER_PREFIX: Final = b"txn-marker:"
 
 _TYPES: Final = {"commit": 0, "abort": 1}
 _KEY: Final = struct.Struct(">hh")
@@ -31,12 +31,12 @@ _VALUE: Final = struct.Struct(">hi")
 assert (_KEY.size, _VALUE.size) == (4, 6)
 
 
-def producer(transactional_id: str) -> str:
+def marker_producer_id(transactional_id: str) -> str:
     """Return the producer ID of the commit markers of a transactional ID."""
-    return f"{PRODUCERS.decode()}{transactional_id}:commit"
+    return f"{PRODUCER_PREFIX.decode()}{transactional_id}:commit"
 
 
-def control(marker: str, coordinator_epoch: int) -> tuple[bytes, bytes]:
+def encode_control_fields(marker: str, coordinator_epoch: int) -> tuple[bytes, bytes]:
     """Encode the control key and the control value.
 
     Raises :class:`FormatError` ``txn_marker_invalid`` if the epoch does not fit into 32 bits.
@@ -47,16 +47,16 @@ def control(marker: str, coordinator_epoch: int) -> tuple[bytes, bytes]:
     return _KEY.pack(0, _TYPES[marker]), _VALUE.pack(0, coordinator_epoch)
 
 
-def commit(transactional_id: str, epoch: int, topic: str, partition: int) -> Record:
+def commit_marker(transactional_id: str, epoch: int, topic: str, partition: int) -> Record:
     """Create a commit marker, which makes the records of a transaction visible.
 
-    The offset of the marker is 0. Raises the same errors as :func:`control`.
+    The offset of the marker is 0. Raises the same errors as :func:`encode_control_fields`.
     """
-    key, value = control("commit", epoch)
+    key, value = encode_control_fields("commit", epoch)
     return Record(
         topic=topic.encode("utf-8", "surrogateescape"),
         partition=partition,
-        producer_id=producer(transactional_id).encode("utf-8", "surrogateescape"),
+        producer_id=marker_producer_id(transactional_id).encode("utf-8", "surrogateescape"),
         sequence=1,
         epoch=epoch,
         payload=PAYLOAD,

@@ -50,7 +50,7 @@ class RecordFrames:
             return
         topic_length = int.from_bytes(self.data[8:10], "big")
         offsets = np.arange(len(self), dtype=np.uint64) + np.uint64(first_offset)
-        view = window(self.data, 8)
+        view = sliding_view(self.data, 8)
         view[self.start[:-1] + (_BEFORE_OFFSET + topic_length)] = offsets.astype(">u8").view("V8")
 
 
@@ -59,7 +59,7 @@ def frames_in(data: bytes) -> RecordFrames:
     return RecordFrames(np.frombuffer(data, np.uint8), item_starts(data))
 
 
-def window(data: Bytes, width: int) -> NDArray[Any]:
+def sliding_view(data: Bytes, width: int) -> NDArray[Any]:
     """Return a view of ``data`` in which each element consists of ``width`` bytes.
 
     Element ``n`` begins at position ``n``, so the elements overlap. They have the type ``V``,

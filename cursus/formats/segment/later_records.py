@@ -30,7 +30,13 @@ import google_crc32c
 from cursus.findings import FormatError
 from cursus.formats import record as current
 from cursus.formats.record import Record
-from cursus.formats.record_fields import FIELDS, FORMS, MAX_EPOCH, FieldReader, walk_fields
+from cursus.formats.record_fields import (
+    FIELD_ENCODINGS,
+    FIELDS,
+    MAX_EPOCH,
+    FieldReader,
+    walk_fields,
+)
 from cursus.layout import MAX_PARTITION
 
 EVENT_ID_FIELDS: Final = ("event_id", "payload_digest")
@@ -49,14 +55,17 @@ LAYOUTS: Final[Mapping[bytes, tuple[str, ...]]] = {
         "checksum",
     ),
 }
-assert [4 + sum(FORMS[name].size for name in LAYOUTS[m]) for m in (b"CDM5", b"CDM6")] == [96, 104]
+assert [4 + sum(FIELD_ENCODINGS[name].size for name in LAYOUTS[m]) for m in (b"CDM5", b"CDM6")] == [
+    96,
+    104,
+]
 
 _STRUCT_CODES: Final = {2: "H", 4: "I", 8: "Q"}
 
 
 def _field_reader(name: str) -> tuple[str, Callable[[bytes, int], tuple[Any, ...]], int, bool]:
     """Return how to read a field: its name, an unpack function, its size, and if it is a length."""
-    size, has_length, signed = FORMS[name]
+    size, has_length, signed = FIELD_ENCODINGS[name]
     code = _STRUCT_CODES[size].lower() if signed else _STRUCT_CODES[size]
     return name, struct.Struct(f">{code}").unpack_from, size, has_length
 

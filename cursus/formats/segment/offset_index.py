@@ -35,7 +35,7 @@ assert _ENTRY.size == ENTRY_BYTES
 
 
 @dataclass(frozen=True, slots=True)
-class Prefix:
+class IndexPrefix:
     """The valid entries at the start of an index: they are not zero, and they increase.
 
     These are rules 1 and 2 of docs/spec/segments.md, section 5.
@@ -51,7 +51,7 @@ class Prefix:
     stray: int | None
 
 
-def valid_prefix(data: bytes) -> Prefix:
+def valid_prefix(data: bytes) -> IndexPrefix:
     """Return the valid entries. Runs in linear time and never raises an error."""
     count = len(data) // ENTRY_BYTES
     raw = np.frombuffer(data, ">u8", 2 * count).reshape(count, 2)
@@ -60,7 +60,7 @@ def valid_prefix(data: bytes) -> Prefix:
     ascends = (entries[1:] > entries[:-1]).all(axis=1)
     if not ascends.all():
         count_valid = int(np.argmin(ascends)) + 1
-        return Prefix(
+        return IndexPrefix(
             _to_array(entries[:count_valid, 0]),
             _to_array(entries[:count_valid, 1]),
             count_valid * ENTRY_BYTES,
@@ -71,7 +71,7 @@ def valid_prefix(data: bytes) -> Prefix:
         is_nonzero = np.frombuffer(data, np.uint8, offset=used * ENTRY_BYTES) != 0
         if is_nonzero.any():
             stray = used * ENTRY_BYTES + int(np.argmax(is_nonzero))
-    return Prefix(_to_array(entries[:, 0]), _to_array(entries[:, 1]), None, stray)
+    return IndexPrefix(_to_array(entries[:, 0]), _to_array(entries[:, 1]), None, stray)
 
 
 def _count_used_entries(raw: NDArray[Any]) -> int:

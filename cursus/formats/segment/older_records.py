@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from cursus.formats.record import Record
-from cursus.formats.record_fields import FIELDS, FORMS, MAX_EPOCH
+from cursus.formats.record_fields import FIELD_ENCODINGS, FIELDS, MAX_EPOCH
 from cursus.layout import MAX_PARTITION, is_topic_name
 
 #: The optional fields of an unversioned record. A group exists only if all earlier groups exist.
@@ -67,14 +67,14 @@ B: Final = OlderLayout("B")
 NUMBERED: Final = (A, B)
 UNVERSIONED: Final = tuple(OlderLayout("unversioned", count) for count in range(len(GROUPS) + 1))
 #: Size of the smallest record, which has a topic name of one byte.
-MIN_OLDER_BYTES: Final = 7 + sum(FORMS[name].size for name in _FIELDS_OF_B)
+MIN_OLDER_BYTES: Final = 7 + sum(FIELD_ENCODINGS[name].size for name in _FIELDS_OF_B)
 
 _STRUCT_CODES: Final = {2: "H", 4: "I", 8: "Q"}
 
 
 def _field_reader(name: str) -> tuple[str, Callable[[bytes, int], tuple[Any, ...]], int, bool]:
     """Return how to read a field: its name, an unpack function, its size, and if it is a length."""
-    size, has_length, signed = FORMS[name]
+    size, has_length, signed = FIELD_ENCODINGS[name]
     code = _STRUCT_CODES[size].lower() if signed else _STRUCT_CODES[size]
     return name, struct.Struct(f">{code}").unpack_from, size, has_length
 
@@ -84,7 +84,7 @@ _FIELD_READERS: Final = {
 }
 
 
-def address(topic: bytes, partition: int) -> bytes:
+def older_record_prefix(topic: bytes, partition: int) -> bytes:
     """Return the bytes with which all older records of a partition begin."""
     return len(topic).to_bytes(2, "big") + topic + partition.to_bytes(4, "big")
 
@@ -101,7 +101,7 @@ def decode(
     ``implied_offset`` becomes the offset of a record in layout A. Returns ``None`` if no layout
     fits.
     """
-    prefix = address(topic, partition)
+    prefix = older_record_prefix(topic, partition)
     if not data.startswith(prefix):
         return None
     for layout in layouts:

@@ -205,7 +205,7 @@ class CommitPlanner:
         if key[0] == layout.INTERNAL_TOPIC:
             text = f"it has a record for {key[0]}, where no transaction may write"
             raise FormatError("txn_internal_topic_reference", text)
-        marker = control_record.commit(state.id, state.epoch, *key)
+        marker = control_record.commit_marker(state.id, state.epoch, *key)
         for record in (*staged, marker):
             record_format.encode(record)
         if key not in self._storage.logs or key not in self._written:

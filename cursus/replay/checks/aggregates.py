@@ -225,7 +225,7 @@ class AggregateIndex:
             hashes: set[int] | None = set()
             with _open_or_report(evidence, self._path(FileKind.AGGREGATE_KEYS), findings) as file:
                 if file is not None:
-                    hashes = _keys(file, findings)
+                    hashes = _read_key_hashes(file, findings)
             with _open_or_report(evidence, self._path(FileKind.AGGREGATE_INDEX), findings) as file:
                 if file is not None:
                     live = bool(evidence.in_use)
@@ -308,7 +308,13 @@ class AggregateIndex:
         return findings
 
     def _compare_index(
-        self, file: _File, hashes: set[int] | None, log: CheckedLog, *, openable: bool, live: bool
+        self,
+        file: _BufferedFile,
+        hashes: set[int] | None,
+        log: CheckedLog,
+        *,
+        openable: bool,
+        live: bool,
     ) -> Iterable[Finding]:
         """Compare the index with the log. ``hashes`` is ``None`` if some keys are unknown."""
         complete_bytes = file.size - file.size % af.INDEX_ENTRY_BYTES
@@ -358,7 +364,9 @@ class AggregateIndex:
                     partition=self.partition,
                 )
 
-    def _count_matching_entries(self, file: _File, hashes: set[int] | None, log: CheckedLog) -> int:
+    def _count_matching_entries(
+        self, file: _BufferedFile, hashes: set[int] | None, log: CheckedLog
+    ) -> int:
         """Count the leading index entries that match the log. Only whole chunks are counted."""
         expected = np.frombuffer(self._entries, np.uint64).reshape(-1, 3)
         step = _CHUNK // af.INDEX_ENTRY_BYTES
@@ -376,7 +384,7 @@ class AggregateIndex:
         return count
 
 
-class _File:
+class _BufferedFile:
     """A file that is read in blocks of at least :data:`_CHUNK` bytes."""
 
     def __init__(self, path: str, source: ByteSource) -> None:
@@ -398,7 +406,7 @@ class _File:
 @contextmanager
 def _open_or_report(
     evidence: Evidence, path: str, findings: list[Finding]
-) -> Iterator[_File | None]:
+) -> Iterator[_BufferedFile | None]:
     """Open an aggregate file. Adds to ``findings`` if the file cannot be opened or read."""
     entry = evidence.get(path)
     if entry is None:
@@ -418,7 +426,7 @@ def _open_or_report(
         return
     with source:
         try:
-            yield _File(path, source)
+            yield _BufferedFile(path, source)
         except OSError as error:
             text = f"cannot be read: {error.strerror or error}"
             problem = finding("file_unreadable", path, message=text, effect="recovers", step=5)
@@ -426,7 +434,7 @@ def _open_or_report(
 
 
 def _read_index(
-    file: _File, first: int, complete_bytes: int
+    file: _BufferedFile, first: int, complete_bytes: int
 ) -> Iterator[tuple[int, int, int, int]]:
     """Return the position, hash, version and offset of every complete entry from ``first`` on."""
     for start in range(first, complete_bytes, _CHUNK):
@@ -437,7 +445,7 @@ def _read_index(
             yield start + af.INDEX_ENTRY_BYTES * number, key_hash, version, offset
 
 
-def _keys(file: _File, findings: list[Finding]) -> set[int] | None:
+def _read_key_hashes(file: _BufferedFile, findings: list[Finding]) -> set[int] | None:
     """Return the hashes of all keys, or ``None`` if there are too many."""
     hashes: set[int] = set()
     reported = False
@@ -466,7 +474,7 @@ def _keys(file: _File, findings: list[Finding]) -> set[int] | None:
     return hashes
 
 
-def _read_snapshots(file: _File, findings: list[Finding]) -> list[SnapshotRow]:
+def _read_snapshots(file: _BufferedFile, findings: list[Finding]) -> list[SnapshotRow]:
     """Read the header of each snapshot. Adds to ``findings`` if the last one is torn."""
     rows: list[SnapshotRow] = []
     last: dict[bytes, int] = {}
@@ -506,7 +514,7 @@ def _read_snapshots(file: _File, findings: list[Finding]) -> list[SnapshotRow]:
 
 
 def _mark_zeroed_snapshots(
-    file: _File, rows: list[SnapshotRow], findings: list[Finding]
+    file: _BufferedFile, rows: list[SnapshotRow], findings: list[Finding]
 ) -> list[SnapshotRow]:
     """Report zeros that have overwritten snapshots, and mark the snapshots that are affected.
 
@@ -537,7 +545,7 @@ def _mark_zeroed_snapshots(
     return [*intact, *(replace(row, sound=False) for row in rows[len(intact) :])]
 
 
-def _read_later_snapshots(file: _File, findings: list[Finding]) -> Iterator[SnapshotRow]:
+def _read_later_snapshots(file: _BufferedFile, findings: list[Finding]) -> Iterator[SnapshotRow]:
     """Return the valid snapshots in the file of a later release."""
     problems = 0
     for item in islice(later_snapshots.read(file.get, file.size), MAX_SNAPSHOTS):

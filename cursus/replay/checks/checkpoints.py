@@ -131,7 +131,7 @@ def _read_hwm(
     except UnreadableError as error:
         return None, replace(error.finding, step=5)
     except FormatError as error:
-        if (later := checkpoints.later_hwm(data)) is not None:
+        if (later := checkpoints.decode_later_hwm(data)) is not None:
             text = f"the checkpoint says {later} in JSON, which this broker does not read"
             form = "JSON high watermarks"
             return None, _make_finding(

@@ -33,7 +33,7 @@ from cursus.formats.fnv1a import fnv1a64
 from cursus.layout import MAX_OFFSET, name_order
 from cursus.replay.checks.consumer_history import (
     History,
-    HistoryName,
+    HistoryKey,
     RecordState,
     StoredRun,
     same_offsets,
@@ -316,7 +316,7 @@ class ConsumerReplay:
     def _check_repeated_revisions(self) -> None:
         """Mark duplicate and conflicting snapshots of one revision. The first one read counts."""
         outcomes, code = self._snapshots.own, "offset_snapshot_conflict"
-        conflicts: list[tuple[RecordLocation, HistoryName, int]] = []
+        conflicts: list[tuple[RecordLocation, HistoryKey, int]] = []
         for name, history in self._snapshots.histories.items():
             for first, *later in () if history.ascending else history.by_revision(_was_replayed):
                 for stored in later:

@@ -22,7 +22,7 @@ import msgspec
 from cursus.replay.rows.snapshot_runs import Run, encode_compactly
 
 #: Group, topic and epoch.
-HistoryName = tuple[str, str, int]
+HistoryKey = tuple[str, str, int]
 RecordState = Literal["live", "deleted", "unreachable"]
 
 

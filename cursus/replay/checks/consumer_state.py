@@ -18,7 +18,7 @@ from cursus.findings import Finding
 from cursus.formats.consumer_offsets.foreign_records import LaterRecord, UnversionedRecord
 from cursus.formats.consumer_offsets.records import ConsumerRecord
 from cursus.layout import INTERNAL_TOPIC
-from cursus.replay.checks.consumer_history import History, HistoryName, RecordState, StoredRun
+from cursus.replay.checks.consumer_history import History, HistoryKey, RecordState, StoredRun
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.rows.snapshot_runs import Address
 
@@ -136,8 +136,8 @@ class Snapshots:
     """
 
     segments: list[SegmentRef] = field(default_factory=list)
-    histories: dict[HistoryName, History] = field(default_factory=dict)
-    usual: dict[HistoryName, Disposition] = field(default_factory=dict)
+    histories: dict[HistoryKey, History] = field(default_factory=dict)
+    usual: dict[HistoryKey, Disposition] = field(default_factory=dict)
     own: dict[tuple[int, int], Outcome] = field(default_factory=dict)
     committed_at: dict[tuple[str, str], int] = field(default_factory=dict)
 
@@ -147,7 +147,7 @@ class Snapshots:
             for run in history:
                 yield from (self._row(name, stored) for stored in run.singles())
 
-    def _row(self, name: HistoryName, stored: StoredRun) -> ConsumerRow:
+    def _row(self, name: HistoryKey, stored: StoredRun) -> ConsumerRow:
         record = stored.run.record()
         segment = self.segments[stored.segment]
         row = ConsumerRow.at(segment, stored.run.address, stored.state, record.key().encode())

@@ -222,7 +222,9 @@ def _apply_frame(scan: JournalScan, envelope: tj.Envelope, position: int, length
         state = tj.merge(scan.latest, envelope.delta)
     elif state is not None:
         state = (
-            tj.outlined(state) if scan.outline and state.state in tj.FINISHED else tj.packed(state)
+            tj.summarize_finished(state)
+            if scan.outline and state.state in tj.FINISHED
+            else tj.pack_staged(state)
         )
     if envelope.watermark is not None:
         scan.watermark = max(scan.watermark or 0, envelope.watermark)
@@ -259,7 +261,7 @@ def _detect_text_mode_copy(source: ByteSource, scan: JournalScan) -> bool:
     problem = scan.problem
     assert problem is not None
     data = _read_exactly(source, min(scan.size - problem.position, _CHUNK), problem.position)
-    frame = crlf.original(data)
+    frame = crlf.undo_text_mode(data)
     if frame is None or len(frame) < tj.OVERHEAD:
         return False
     end = 4 + int.from_bytes(frame[:4], "big")

@@ -87,7 +87,7 @@ class LaterReplay(ConsumerReplay):
         try:
             record = later_consumer_records.decode(payload)
             later_row = LaterRow(
-                row, payload, record, later_consumer_records.broken_rule(record, row.key)
+                row, payload, record, later_consumer_records.find_violated_rule(record, row.key)
             )
         except FormatError as other:
             known = row.later.version in later_consumer_records.TYPES
@@ -320,7 +320,7 @@ def _without_times(record: GroupRecord) -> GroupRecord:
     return structs.replace(record, timestamp="", lifecycle=lifecycle)
 
 
-def served(
+def apply_transactional_offsets(
     result: ConsumerResult, journal: JournalReplay, states: Collection[str] = ("committed",)
 ) -> ConsumerResult:
     """Return the offsets that a later release would serve.
@@ -328,10 +328,12 @@ def served(
     Such a release also counts the offsets of transactions in ``states``. A result of this release
     is returned unchanged.
     """
-    return with_staged(result, journal, states) if isinstance(result, LaterResult) else result
+    return (
+        with_staged_offsets(result, journal, states) if isinstance(result, LaterResult) else result
+    )
 
 
-def with_staged(
+def with_staged_offsets(
     result: ConsumerResult, journal: JournalReplay, states: Collection[str]
 ) -> ConsumerResult:
     """Raise the offsets of the groups to those that transactions in these states hold."""

@@ -348,7 +348,7 @@ def without_topic(state: Transaction, topic: str) -> Transaction:
         messages=[item for item in state.messages if item.topic != topic],
         offsets=[item for item in state.offsets if item.topic != topic],
     )
-    return tj.outlined(changed) if tj.is_outline(state) else changed
+    return tj.summarize_finished(changed) if tj.is_summarized(state) else changed
 
 
 def _with_next_revision(state: Transaction, **values: object) -> Transaction:

@@ -40,7 +40,7 @@ class ScannedRecord(msgspec.Struct, frozen=True, gc=False):
     record: Record
 
 
-def scanned(columns: RecordColumns) -> Iterator[ScannedRecord]:
+def iter_scanned_records(columns: RecordColumns) -> Iterator[ScannedRecord]:
     """Return each row as a record with its position and length."""
     positions, lengths = columns.position.tolist(), columns.length.tolist()
     return map(ScannedRecord, positions, lengths, columns.records())

@@ -28,7 +28,7 @@ from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.consumer_offsets import fast_decoder
 from cursus.formats.consumer_offsets import records as cm
-from cursus.formats.consumer_offsets.fast_decoder import Written
+from cursus.formats.consumer_offsets.fast_decoder import RecordDocument
 from cursus.formats.consumer_offsets.keys import SNAPSHOT, OffsetItem, offset_key
 from cursus.formats.segment.columns import RecordColumns
 
@@ -295,14 +295,14 @@ class _Reducer:
             end = start + len(list(same))
             if shape is not None and _matches_key(key, *shape[:3]) and shape[4]:
                 self._add_same_shape(
-                    key, rows[start:end], cast("list[Written]", documents[start:end])
+                    key, rows[start:end], cast("list[RecordDocument]", documents[start:end])
                 )
             else:
                 for row, decoded in zip(rows[start:end], documents[start:end], strict=True):
                     self._add_single(key, row, maybe_snapshot=decoded is None)
             start = end
 
-    def _add_same_shape(self, key: bytes, rows: list[int], documents: list[Written]) -> None:
+    def _add_same_shape(self, key: bytes, rows: list[int], documents: list[RecordDocument]) -> None:
         """Add snapshots of one shape. Usually they are one run."""
         width = len(documents[0].offsets)
         items = list(chain.from_iterable([item.offsets for item in documents]))

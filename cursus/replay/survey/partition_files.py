@@ -220,7 +220,7 @@ def _marker_problem(evidence: Evidence, marker: Entry) -> Finding | str | None:
         data = evidence.read(marker.path, compaction_marker.SIZE)
     except UnreadableError as error:
         return error.finding
-    if compaction_marker.is_valid(crlf.original(data) or b""):
+    if compaction_marker.is_valid(crlf.undo_text_mode(data) or b""):
         return crlf.CAUSE
     if not compaction_marker.is_valid(data):
         return f"the compaction marker does not hold its {compaction_marker.SIZE} bytes"

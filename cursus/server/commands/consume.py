@@ -33,9 +33,13 @@ from cursus.server.context.services import Services, require_access
 from cursus.server.context.session import CursorKey, Session
 from cursus.storage.errors import StoreError
 from cursus.storage.log.read_raw import LargeRecordError
-from cursus.wire.arguments import signed, unsigned
+from cursus.wire.arguments import parse_signed, parse_unsigned
 from cursus.wire.batch import Batch, BatchHead, encode_batch
-from cursus.wire.columnar.stored_frames import FEW_RECORDS, batch_of_columns, columns_of_frames
+from cursus.wire.columnar.stored_frames import (
+    MIN_COLUMNAR_RECORDS,
+    batch_of_columns,
+    columns_of_frames,
+)
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Payload
 from cursus.wire.record import from_stored
@@ -94,11 +98,14 @@ def parse_fetch_arguments(call: Call, syntax: str, needed: Sequence[str]) -> Fet
     isolation = call.get("isolation").lower() or "read_committed"
     if isolation not in {"read_committed", "read_uncommitted"}:
         raise refuse("invalid_isolation", isolation=call.get("isolation"))
-    partition = signed(call.get("partition"))
-    offset = unsigned(call.get("offset")) if call.get("offset") else None
+    partition = parse_signed(call.get("partition"))
+    offset = parse_unsigned(call.get("offset")) if call.get("offset") else None
     for name, wrong in (
         ("partition", partition is None),
-        ("generation", bool(call.get("generation")) and signed(call.get("generation")) is None),
+        (
+            "generation",
+            bool(call.get("generation")) and parse_signed(call.get("generation")) is None,
+        ),
         ("offset", bool(call.get("offset")) and offset is None),
     ):
         if wrong:
@@ -129,7 +136,7 @@ def _parse_limit(
     text = call.arguments.get(name)
     if text is None:
         return None
-    value = signed(text)
+    value = parse_signed(text)
     if value is None or value <= 0:
         raise refuse(invalid_code, maximum=maximum)
     if value > maximum:
@@ -137,7 +144,7 @@ def _parse_limit(
     return value
 
 
-def find(
+def find_partitions(
     services: Services, session: Session, arguments: FetchArguments, *, patterns: bool = True
 ) -> list[Partition]:
     """Return the requested partition of the topic, or of each topic that matches the pattern.
@@ -205,7 +212,7 @@ async def consume(call: Call) -> Payload:
         call, "invalid_consume_syntax", ("topic", "partition", "offset", "member")
     )
     wait_ms = _parse_limit(call, "wait_ms", "invalid_wait_ms", "fetch_wait_too_large", MAX_WAIT_MS)
-    partitions = find(services, session, arguments)
+    partitions = find_partitions(services, session, arguments)
     generation = call.get("generation")
     keys = [
         CursorKey(arguments.group, arguments.member, ref(partition)) for partition in partitions
@@ -230,7 +237,7 @@ async def consume(call: Call) -> Payload:
                     response = await _encode_pages(services, arguments, pages)
                     break
             except LargeRecordError as error:
-                min_bytes = error.handled()
+                min_bytes = error.take_size()
                 continue
             finally:
                 services.responses.release(reserved)
@@ -276,13 +283,13 @@ class RecordWaiter:
 
     def __enter__(self) -> RecordWaiter:
         for partition in self._partitions:
-            partition.watching[self._notify] = None
+            partition.watchers[self._notify] = None
         self._session.on_input_closed = self._notify
         return self
 
     def __exit__(self, *_exception: object) -> None:
         for partition in self._partitions:
-            partition.watching.pop(self._notify, None)
+            partition.watchers.pop(self._notify, None)
         self._session.on_input_closed = None
 
     def wake(self) -> None:
@@ -425,7 +432,7 @@ async def encode_records(
 
 
 def _encode(head: BatchHead, runs: Sequence[RecordFrames]) -> Payload:
-    if sum(map(len, runs)) >= FEW_RECORDS:
+    if sum(map(len, runs)) >= MIN_COLUMNAR_RECORDS:
         return batch_of_columns(head, [columns_of_frames(run) for run in runs if len(run)])
     records = []
     for run in runs:

@@ -29,7 +29,7 @@ from cursus.server.context.responses import (
 from cursus.server.context.services import Services
 from cursus.server.context.session import Session
 from cursus.storage.errors import StoreError
-from cursus.wire.arguments import arguments, command_line, expects_no_answer
+from cursus.wire.arguments import arguments, command_line, expects_no_response
 from cursus.wire.batch import decode_head
 from cursus.wire.connection import Request, batch_is_answered
 from cursus.wire.error_reply import ErrorReply, refusal
@@ -88,7 +88,7 @@ def has_acks_0(request: Request) -> bool:
         return False
     if isinstance(request.payload, bytes):
         return not batch_is_answered(request.payload)
-    return expects_no_answer(request.payload)
+    return expects_no_response(request.payload)
 
 
 def _handle_command(services: Services, session: Session, request: Request) -> Outcome | Streaming:

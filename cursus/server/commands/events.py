@@ -31,9 +31,9 @@ from cursus.server.context.auth import Access
 from cursus.server.context.request import Call
 from cursus.server.context.responses import AfterDisk, Outcome, Response, TwoFrames, ok, refuse
 from cursus.server.context.services import require_access
-from cursus.storage.disk.write_queue import Told
+from cursus.storage.disk.write_queue import DurableCallback
 from cursus.storage.errors import StoreError, reason
-from cursus.wire.arguments import unsigned
+from cursus.wire.arguments import parse_unsigned
 from cursus.wire.batch import MAX_RECORDS
 from cursus.wire.error_reply import ErrorReply, refusal
 
@@ -69,7 +69,7 @@ def _require_argument(call: Call, name: str) -> str:
 def _parse_number(call: Call, name: str, default: int | None = None, bits: int = 64) -> int:
     if default is not None and not call.get(name):
         return default
-    value = unsigned(_require_argument(call, name), bits)
+    value = parse_unsigned(_require_argument(call, name), bits)
     if value is None:
         raise refuse(f"invalid_{name}")
     return value
@@ -170,7 +170,7 @@ def read(call: Call) -> Outcome:
     from_version = _parse_number(call, "from_version", 1)
     if not from_version:
         raise refuse("invalid_from_version")
-    max_events = unsigned(call.get("max_events")) if call.get("max_events") else None
+    max_events = parse_unsigned(call.get("max_events")) if call.get("max_events") else None
     if call.get("max_events") and not max_events:
         raise refuse("invalid_batch", maximum=MAX_RECORDS)
     return _in_partition(
@@ -271,7 +271,7 @@ class _PendingSnapshot(NamedTuple):
 
     write: asyncio.Task[None]
 
-    def when_durable(self, callback: Told) -> None:
+    def when_durable(self, callback: DurableCallback) -> None:
         self.write.add_done_callback(
             lambda write: callback(
                 asyncio.CancelledError() if write.cancelled() else write.exception()

@@ -21,7 +21,7 @@ from cursus.server.context.request import Call
 from cursus.server.context.responses import AfterDisk, Outcome, ok, refuse
 from cursus.server.context.services import require_access
 from cursus.storage.errors import StoreError
-from cursus.wire.arguments import parse_offsets, signed, unsigned
+from cursus.wire.arguments import parse_offsets, parse_signed, parse_unsigned
 from cursus.wire.error_reply import ErrorReply
 from cursus.wire.errors import WireError
 
@@ -68,7 +68,7 @@ def _look_up_group(call: Call) -> tuple[str, GroupState | None]:
 
 
 def _parse_partition(call: Call) -> int | None:
-    return signed(call.need("partition"))
+    return parse_signed(call.need("partition"))
 
 
 def offset_list(call: Call) -> str | None:
@@ -107,7 +107,7 @@ async def _register_pattern(call: Call, pattern: str, group: str) -> None:
     """Register a group on a pattern. Each later request checks the policy of its own topic."""
     storage = call.services.storage
     count, maximum = (
-        unsigned(call.get("partition_count")),
+        parse_unsigned(call.get("partition_count")),
         call.services.config.max_partitions_per_topic,
     )
     if not count or count > maximum:
@@ -174,7 +174,7 @@ def _members_document(members: Members) -> list[Any]:
             "last_heartbeat": timestamps.canonical(member.heartbeat),
             "assignments": list(member.partitions),
         }
-        for member in members.in_order()
+        for member in members.sorted_by_id()
     ]
 
 
@@ -295,7 +295,7 @@ def commit(call: Call) -> Outcome:
     if partition is None or partition < 0:
         raise refuse("invalid_partition")
     name, group = _look_up_group(call)
-    offset = unsigned(call.need("offset"))
+    offset = parse_unsigned(call.need("offset"))
     if offset is None:
         raise refuse("invalid_offset")
     topic = resolve_group_topic(call, group, topic)

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from cursus import layout
 from cursus.broker.coordinator.transaction_coordinator import PRODUCER_PREFIX
-from cursus.broker.partition.aggregates import Fetched, NotReadyError
+from cursus.broker.partition.aggregates import NotReadyError, PrefetchedDigests
 from cursus.broker.partition.partition import Accepted
 from cursus.findings import FormatError
 from cursus.formats.fnv1a import fnv1a64
@@ -36,12 +36,12 @@ from cursus.server.context.responses import (
 from cursus.server.context.services import Services, require_access
 from cursus.server.context.session import Session
 from cursus.storage.errors import StoreError, UnwritableError, WriteFailedError
-from cursus.wire.arguments import sent_acks, signed, unsigned
+from cursus.wire.arguments import parse_signed, parse_unsigned, requested_acks
 from cursus.wire.batch import BatchHead, decode_head
 from cursus.wire.columnar.stored_frames import (
-    FEW_RECORDS,
+    MIN_COLUMNAR_RECORDS,
     PublishedBatch,
-    few_records,
+    decode_small_batch,
     frames_of_batch,
 )
 from cursus.wire.error_codes import ErrorClass
@@ -68,7 +68,7 @@ _TRANSACTION_FIELDS: Final = ("transactional_id", "transaction_state", "transact
 _TRANSIENT_CODES: Final = frozenset(
     {"insufficient_disk_space", "partition_open_failed", "storage_closed"}
 )
-_NOTHING_FETCHED: Final = Fetched()
+_NOTHING_FETCHED: Final = PrefetchedDigests()
 
 
 # -- one record ----------------------------------------------------------------------------
@@ -82,7 +82,7 @@ def publish(call: Call) -> Outcome:
     producer = argument("producerId") or call.need("producerId", "missing_producer_id")
     _check_target(topic, producer)
     idempotent = _parse_idempotent(text) if (text := argument("isIdempotent")) else False
-    acks = _parse_acks(text) if (text := sent_acks(call.payload)) else "1"
+    acks = _parse_acks(text) if (text := requested_acks(call.payload)) else "1"
     sequence = _parse_sequence(text) if (text := argument("seqNum")) else 0
     epoch = _parse_epoch(text) if (text := argument("epoch")) else 0
     partition = parse_partition(text) if (text := argument("partition")) else -1
@@ -118,14 +118,14 @@ def _parse_acks(text: str) -> str:
 
 
 def _parse_sequence(text: str) -> int:
-    value = unsigned(text)
+    value = parse_unsigned(text)
     if value is None:
         raise refuse("invalid_seq_num", reason=f"{text} is not an unsigned number")
     return value
 
 
 def _parse_epoch(text: str) -> int:
-    value = signed(text)
+    value = parse_signed(text)
     if value is None or value < 0:
         raise refuse("invalid_epoch", reason=f"{text} is not a number from 0 upwards")
     return value
@@ -133,7 +133,7 @@ def _parse_epoch(text: str) -> int:
 
 def parse_partition(text: str) -> int:
     """Parse the field ``partition``."""
-    value = signed(text, 32)
+    value = parse_signed(text, 32)
     if value is None:
         raise refuse("invalid_partition", reason=f"{text} is not a number")
     return value
@@ -176,8 +176,8 @@ def _decode_records(
 ) -> PublishedBatch | Sequence[Record]:
     """Decode the records of a batch. ``start`` is the result of ``decode_head``."""
     try:
-        if start[1] < FEW_RECORDS:
-            return few_records(data, start)
+        if start[1] < MIN_COLUMNAR_RECORDS:
+            return decode_small_batch(data, start)
         return frames_of_batch(data, start)
     except WireError as error:
         raise refuse("batch_decode_failed", reason=error.message) from error
@@ -190,7 +190,7 @@ def add_batch(
     session: Session,
     head: BatchHead,
     batch: PublishedBatch | Sequence[Record],
-    fetched: Fetched = _NOTHING_FETCHED,
+    fetched: PrefetchedDigests = _NOTHING_FETCHED,
 ) -> Outcome:
     """Add the records of a decoded batch; see :func:`publish_batch`."""
     topic = head.topic.decode("utf-8", "surrogateescape")
@@ -219,7 +219,7 @@ def add_batch(
 
 
 async def _prepare_and_retry(
-    unready: NotReadyError, acks: str, retry: Callable[[Fetched], Outcome]
+    unready: NotReadyError, acks: str, retry: Callable[[PrefetchedDigests], Outcome]
 ) -> Response | TwoFrames | AfterDisk:
     """Load the aggregate state that a batch of events depends on, then retry the batch."""
     try:
@@ -234,7 +234,7 @@ def _check_records(batch: PublishedBatch | Sequence[Record]) -> None:
     """Refuse a batch that is empty, has transaction fields, or uses a reserved producer ID."""
     producers: Iterable[bytes]
     if isinstance(batch, PublishedBatch):
-        transactional, producers = batch.sent.transactional, batch.sent.producers
+        transactional, producers = batch.producer_info.transactional, batch.producer_info.producers
     else:
         transactional = any(
             r.transactional_id or r.transaction_state or r.is_control for r in batch
@@ -319,14 +319,14 @@ def choose_partition(
 def _check_producers(services: Services, batch: PublishedBatch | Sequence[Record]) -> None:
     """Refuse the producer ID of an unfinished transaction, whose commit needs its sequences."""
     names: Iterable[bytes] = (
-        batch.sent.producers
+        batch.producer_info.producers
         if isinstance(batch, PublishedBatch)
         else {r.producer_id for r in batch}
     )
     for name in names:
         if name.startswith(_TRANSACTION_PRODUCER_PREFIX):
             producer = name.decode("utf-8", "surrogateescape")
-            if services.storage.transactions.journal.is_producer_under_way(producer):
+            if services.storage.transactions.journal.has_unfinished_transaction(producer):
                 raise refuse("invalid_producer_id", reason="an unfinished transaction uses it")
 
 
@@ -337,7 +337,7 @@ def _append_records(
     batch: PublishedBatch | Sequence[Record],
     acks: str,
     idempotent: bool,
-    fetched: Fetched = _NOTHING_FETCHED,
+    fetched: PrefetchedDigests = _NOTHING_FETCHED,
 ) -> Outcome:
     """Append checked records to a partition, count the result, and return the outcome."""
     _check_producers(services, batch)
@@ -363,17 +363,19 @@ def _append_records(
         services.counters.acknowledged[acks, "success"] += 1
         return NO_RESPONSE
     try:
-        response: Response = NO_RESPONSE if acks == "0" else _answer(batch, accepted)
+        response: Response = (
+            NO_RESPONSE if acks == "0" else _format_acknowledgement(batch, accepted)
+        )
     except RefusalError:
         services.counters.acknowledged[acks, "failure"] += 1
         raise
     return AfterDisk(accepted, response, lambda error: _publish_error(acks, error), acks)
 
 
-def _answer(batch: PublishedBatch | Sequence[Record], accepted: Accepted) -> bytes:
+def _format_acknowledgement(batch: PublishedBatch | Sequence[Record], accepted: Accepted) -> bytes:
     """Format the JSON acknowledgement of a PUBLISH."""
     if isinstance(batch, PublishedBatch):
-        sent = batch.sent
+        sent = batch.producer_info
         first, last, producer, epoch = sent.first, sent.last, sent.producer, sent.epoch
     else:
         first, last = batch[0].sequence, batch[-1].sequence

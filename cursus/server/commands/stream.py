@@ -19,7 +19,7 @@ from cursus.server.commands.consume import (
     RecordWaiter,
     encode_records,
     fetch_page,
-    find,
+    find_partitions,
     out_of_range_error,
     parse_fetch_arguments,
     require_readable,
@@ -47,7 +47,7 @@ def stream(call: Call) -> Streaming:
     arguments = parse_fetch_arguments(
         call, "invalid_stream_syntax", ("topic", "partition", "group")
     )
-    partition = find(services, call.session, arguments, patterns=False)[0]
+    partition = find_partitions(services, call.session, arguments, patterns=False)[0]
     offset = start_offset(services, arguments, partition, 0)
     if offset < partition.log.log_start:
         raise out_of_range_error(offset, partition)
@@ -165,6 +165,6 @@ class Stream:
                 )
                 return batch, page.runs[-1].last_offset + 1
             except LargeRecordError as error:
-                min_bytes = error.handled()
+                min_bytes = error.take_size()
             finally:
                 services.responses.release(reserved)

@@ -14,14 +14,14 @@ from cursus import layout
 from cursus.findings import FormatError
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.json import canonical as canonical_json
-from cursus.formats.json.schema import written
+from cursus.formats.json.schema import to_json_object
 from cursus.formats.metadata import manifest as tm
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.server.context.auth import may_use
 from cursus.server.context.request import Call
 from cursus.server.context.responses import RefusalError, ok, refuse
 from cursus.storage.errors import StoreError
-from cursus.wire.arguments import signed, unsigned
+from cursus.wire.arguments import parse_signed, parse_unsigned
 
 _USAGE: Final = {
     "CREATE": "CREATE topic=<name> [partitions=<N>]",
@@ -52,7 +52,7 @@ def _checked_name(name: str) -> str:
 
 
 def _parse_positive(text: str) -> int:
-    value = signed(text)
+    value = parse_signed(text)
     if value is None or value <= 0:
         raise ValueError("must be a positive integer")
     return value
@@ -66,7 +66,7 @@ def _parse_boolean(text: str) -> bool:
 
 
 def _parse_number(text: str) -> int:
-    value = signed(text)
+    value = parse_signed(text)
     if value is None:
         raise ValueError(text)
     return value
@@ -197,7 +197,7 @@ async def alter(call: Call) -> bytes:
     text = call.need("min_in_sync_replicas")
     requested = None
     if text.strip().lower() != "default":
-        requested = signed(text)
+        requested = parse_signed(text)
         if requested is None or requested < 1:
             raise refuse("invalid_min_in_sync_replicas", value=text)
     call.services.definition(name)
@@ -260,7 +260,7 @@ async def truncate(call: Call) -> bytes:
     if name == layout.INTERNAL_TOPIC:
         raise refuse("internal_topic_truncate_forbidden", topic=name)
     text = call.need("expected_revision")
-    revision = unsigned(text)
+    revision = parse_unsigned(text)
     if not revision:
         raise refuse("invalid_expected_revision", value=text)
     services = call.services
@@ -310,9 +310,9 @@ def describe(call: Call) -> bytes:
     document: dict[str, Any] = {
         "status": "OK",
         "topic": name,
-        "definition": written(definition, tm.DEFINITION),
+        "definition": to_json_object(definition, tm.DEFINITION),
         "partitions": partitions,
-        "policy": written(definition.policy, tm.POLICY),
+        "policy": to_json_object(definition.policy, tm.POLICY),
     }
     return canonical_json.pretty(document)
 
@@ -344,7 +344,7 @@ def list_offsets(call: Call) -> bytes:
     logs = dict(enumerate(call.services.logs(definition)))
     text = call.get("partition")
     if text:
-        partition = signed(text)
+        partition = parse_signed(text)
         if partition is None:
             raise refuse("invalid_partition", command=call.command.name)
         if partition not in logs:
@@ -360,7 +360,10 @@ def list_offsets(call: Call) -> bytes:
 
 def _count_records(call: Call, topic: str, partitions: Iterable[int]) -> int:
     """Count the records between ``count_from`` and ``count_to``, without transaction markers."""
-    first, end = unsigned(call.get("count_from")), unsigned(call.get("count_to") or str(2**64 - 1))
+    first, end = (
+        parse_unsigned(call.get("count_from")),
+        parse_unsigned(call.get("count_to") or str(2**64 - 1)),
+    )
     if first is None or end is None:
         raise refuse("invalid_offset", command=call.command.name)
     topics, total = call.services.storage.topics, 0

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from cursus import layout
 from cursus.broker.coordinator.group_membership import FencedError
-from cursus.broker.coordinator.transaction_coordinator import Owner, Published
+from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
 from cursus.findings import FormatError
 from cursus.formats.metadata.journal import Transaction
 from cursus.server.commands.groups import offset_list, resolve_group_topic
@@ -23,7 +23,7 @@ from cursus.server.context.responses import AfterDisk, Outcome, RefusalError, Re
 from cursus.server.context.services import require_access
 from cursus.storage.errors import StoreError
 from cursus.wire import reasons
-from cursus.wire.arguments import parse_offsets, signed, unsigned
+from cursus.wire.arguments import parse_offsets, parse_signed, parse_unsigned
 from cursus.wire.error_reply import ErrorReply, refusal
 from cursus.wire.errors import WireError
 
@@ -40,13 +40,13 @@ def _transactional_id(call: Call) -> str:
 
 def _parse_owner(call: Call, name: str) -> Owner:
     producer = call.get("producerId") or call.need("producer_id")
-    epoch = signed(call.get("epoch") or "0")
+    epoch = parse_signed(call.get("epoch") or "0")
     if epoch is None:
         raise refuse("invalid_epoch", reason=f"{call.get('epoch')} is not a number")
     return Owner(name, producer, epoch)
 
 
-def _durably(call: Call, name: str, response: Response) -> AfterDisk:
+def _respond_when_durable(call: Call, name: str, response: Response) -> AfterDisk:
     """Send ``response`` when the latest state of the transactional ID is on disk."""
     return AfterDisk(call.services.storage.coordinator.pending(name), response, _sync_failed)
 
@@ -62,7 +62,7 @@ def _refuse_when_durable(
     if error.code == "transaction_limit_exceeded":
         code = error.code
     timeout_field = _timeout_field(call, name) if error.code == "transaction_not_open" else {}
-    return _durably(call, name, refusal(code, reason=error.message, **timeout_field))
+    return _respond_when_durable(call, name, refusal(code, reason=error.message, **timeout_field))
 
 
 def _timeout_field(call: Call, name: str) -> dict[str, Any]:
@@ -99,7 +99,7 @@ def _initialise(call: Call, name: str) -> AfterDisk:
     except _STORAGE_ERRORS as error:
         return _refuse_when_durable(call, name, "init_producer_failed", error)
     response = ok(transactional_id=name, producerId=state.producer, epoch=state.epoch)
-    return _durably(call, name, response)
+    return _respond_when_durable(call, name, response)
 
 
 def begin(call: Call) -> Outcome:
@@ -109,10 +109,12 @@ def begin(call: Call) -> Outcome:
         call.services.storage.coordinator.begin(owner)
     except _STORAGE_ERRORS as error:
         if error.code == "producer_reinitialization_required":
-            return _durably(call, name, refusal(error.code, transactional_id=name, epoch=epoch))
+            return _respond_when_durable(
+                call, name, refusal(error.code, transactional_id=name, epoch=epoch)
+            )
         return _refuse_when_durable(call, name, "transaction_begin_failed", error)
     response = ok(transactional_id=name, state="open", producerId=producer, epoch=epoch)
-    return _durably(call, name, response)
+    return _respond_when_durable(call, name, response)
 
 
 # -- staging -------------------------------------------------------------------------------
@@ -124,7 +126,7 @@ def publish(call: Call) -> Outcome:
     topic, message = call.need("topic"), call.need("message")
     owner, key = _parse_owner(call, name), call.get("key")
     requested = max(parse_partition(text), -1) if (text := call.get("partition")) else -1
-    sequence = unsigned(call.get("seqNum"))
+    sequence = parse_unsigned(call.get("seqNum"))
     if not sequence:
         text = "seqNum must be a number from 1 upwards"
         raise refuse("invalid_seq_num", command=call.command.name, reason=text)
@@ -135,13 +137,13 @@ def publish(call: Call) -> Outcome:
     chosen = choose_partition(
         services, definition, requested, key.encode("utf-8", "surrogateescape")
     )
-    request = Published(sequence, topic, requested, key, message)
+    request = StageRequest(sequence, topic, requested, key, message)
     try:
         partition = services.storage.coordinator.stage_record(owner, request, chosen)
     except _STORAGE_ERRORS as error:
         return _refuse_when_durable(call, name, "transaction_publish_failed", error)
     response = ok(transactional_id=name, staged_messages=1, topic=topic, partition=partition)
-    return _durably(call, name, response)
+    return _respond_when_durable(call, name, response)
 
 
 def send_offsets(call: Call) -> Outcome:
@@ -164,7 +166,7 @@ def send_offsets(call: Call) -> Outcome:
         raise refuse(error.code, **error.facts) from None
     except _STORAGE_ERRORS as error:
         return _refuse_when_durable(call, name, "transaction_offsets_failed", error)
-    return _durably(call, name, ok(transactional_id=name, staged_offsets=len(offsets)))
+    return _respond_when_durable(call, name, ok(transactional_id=name, staged_offsets=len(offsets)))
 
 
 # -- ending --------------------------------------------------------------------------------
@@ -179,7 +181,7 @@ async def end(call: Call) -> Response | AfterDisk:
         return _refuse_when_durable(call, owner.id, "transaction_not_found", error)
     result = call.get("result") or call.get("action") or call.get("state") or "commit"
     if result.lower() == "abort":
-        return _durably(call, owner.id, _abort(call, owner, state))
+        return _respond_when_durable(call, owner.id, _abort(call, owner, state))
     if result.lower() != "commit":
         raise refuse("invalid_transaction_result", value=result)
     return await _commit(call, owner, state)
@@ -204,11 +206,11 @@ async def _commit(call: Call, owner: Owner, state: Transaction) -> Response | Af
         aborted = refusal(
             "transaction_aborted", transactional_id=name, **_timeout_field(call, name)
         )
-        return _durably(call, name, aborted)
+        return _respond_when_durable(call, name, aborted)
     if state.state == "committed":
-        return _durably(call, name, _status_response(state))
+        return _respond_when_durable(call, name, _status_response(state))
     if state.state == "open" and (obstacle := _decide_commit(call, owner, state)):
-        return _durably(
+        return _respond_when_durable(
             call, name, refusal("transaction_commit_failed", state="open", reason=obstacle)
         )
     try:
@@ -253,7 +255,9 @@ def status(call: Call) -> Outcome:
     name = _transactional_id(call)
     try:
         state = call.services.storage.coordinator.state(name)
-        return _durably(call, name, _status_response(state, **_timeout_field(call, name)))
+        return _respond_when_durable(
+            call, name, _status_response(state, **_timeout_field(call, name))
+        )
     except StoreError as error:
         return _refuse_when_durable(call, name, "transaction_not_found", error)
 

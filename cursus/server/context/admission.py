@@ -79,7 +79,7 @@ class Admission:
     def _fits(self, size: int) -> bool:
         return self.requests < self.max_requests and self.bytes + size <= self.max_bytes
 
-    def judged(self) -> None:
+    def end_handling(self) -> None:
         """Stop counting a request whose handler has checked it. Its bytes still count."""
         self.requests -= 1
         self._wake_waiters()

@@ -8,7 +8,7 @@ from typing import TypeAlias
 from cursus.server.context.responses import Outcome, Streaming, refuse
 from cursus.server.context.services import Services
 from cursus.server.context.session import Session
-from cursus.wire.arguments import signed
+from cursus.wire.arguments import parse_signed
 from cursus.wire.command import CommandPayload
 from cursus.wire.frame import Command
 
@@ -48,7 +48,7 @@ class Call:
 
     def generation(self) -> int:
         """Return the generation, which must be 0 or more (docs/spec/README.md, decision 37)."""
-        value = signed(self.need("generation"))
+        value = parse_signed(self.need("generation"))
         if value is None or value < 0:
             raise refuse("invalid_generation", command=self.command.name)
         return value

@@ -21,7 +21,7 @@ from typing import Any, Final, Literal, Protocol, TypeAlias
 
 import msgspec
 
-from cursus.storage.disk.write_queue import Told
+from cursus.storage.disk.write_queue import DurableCallback
 from cursus.wire.error_reply import ErrorReply, refusal
 from cursus.wire.frame import Payload
 
@@ -60,7 +60,7 @@ class TwoFrames(msgspec.Struct, frozen=True):
 class Pending(Protocol):
     """Records or a transaction state that may not be on disk yet."""
 
-    def when_durable(self, callback: Told) -> None:
+    def when_durable(self, callback: DurableCallback) -> None:
         """Call ``callback(None)`` once the data is on disk, or ``callback(error)`` on failure."""
 
 
@@ -72,7 +72,7 @@ class AfterDisk(msgspec.Struct, frozen=True):
     """
 
     accepted: Pending
-    answer: Response
+    response: Response
     failed: Callable[[BaseException], ErrorReply]
     acks: str = ""
 

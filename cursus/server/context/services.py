@@ -19,7 +19,7 @@ from cursus.server.context.responses import refuse
 from cursus.server.context.session import Session
 from cursus.server.context.warnings import GroupWarnings, RequestWarnings
 from cursus.settings.table import Config
-from cursus.storage.disk.executor import Door, through
+from cursus.storage.disk.executor import Executor, run_job
 from cursus.storage.errors import StoreError
 from cursus.storage.log.partition_log import PartitionLog
 
@@ -44,7 +44,7 @@ class Services:
         config: Config,
         storage: Storage,
         loop: asyncio.AbstractEventLoop,
-        executor: Door,
+        executor: Executor,
         random: Random,
     ) -> None:
         self.config = config
@@ -75,7 +75,7 @@ class Services:
 
     async def run_in_thread(self, job: Callable[[], T]) -> T:
         """Run a function in a thread, so that it does not block the event loop."""
-        result: T = await through(self._executor, self.loop, job)
+        result: T = await run_job(self._executor, self.loop, job)
         return result
 
     # -- topics ----------------------------------------------------------------------------

@@ -157,7 +157,7 @@ def collect(readiness: Readiness, runtime: Runtime, clients: Clients | None) -> 
     if runtime.storage is not None:
         yield from _storage_metrics(runtime.storage)
     if runtime.upkeep is not None:
-        yield from _upkeep(runtime.upkeep)
+        yield from _upkeep_metrics(runtime.upkeep)
     if clients is not None:
         yield _single_gauge("cursus_streams_active", len(clients.services.streams))
         yield from _traffic_metrics(clients.counters, clients)
@@ -216,7 +216,7 @@ def _usage_metrics(usage: Usage) -> Iterator[Metric]:
         yield _single_gauge(f"cursus_storage_{name}", value)
 
 
-def _upkeep(upkeep: Upkeep) -> Iterator[Metric]:
+def _upkeep_metrics(upkeep: Upkeep) -> Iterator[Metric]:
     failing = Counter[str](failure.work for failure in upkeep.failures.values())
     failures = _gauge("cursus_storage_maintenance_failures", ["work"])
     for work in get_args(Work):

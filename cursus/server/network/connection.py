@@ -50,7 +50,7 @@ from cursus.wire.connection import (
 )
 from cursus.wire.error_reply import ErrorReply, refusal
 from cursus.wire.frame import Command, Payload
-from cursus.wire.frame_receiver import AHEAD_BYTES
+from cursus.wire.frame_receiver import SMALL_BUFFER_BYTES
 
 #: Maximum number of requests on one connection whose records are not on disk yet.
 MAX_PIPELINED: Final = 64
@@ -79,14 +79,14 @@ class _PendingRequest:
     outstanding.
     """
 
-    __slots__ = ("answer", "on_disk", "request", "size", "started", "task", "timed_out")
+    __slots__ = ("awaits_disk", "request", "response", "size", "started", "task", "timed_out")
 
     def __init__(self, request: Request, started: float, size: int) -> None:
         self.request = request
         self.started = started
         self.size = size
-        self.answer: Response | Frame | None = None
-        self.on_disk = False
+        self.response: Response | Frame | None = None
+        self.awaits_disk = False
         self.task: asyncio.Task[Any] | None = None
         self.timed_out = False
 
@@ -170,7 +170,7 @@ class Connection(asyncio.BufferedProtocol):
             self._large_request.abandon()
             self._large_request = None
         for slot in self._slots:
-            if slot.task is not None and not slot.on_disk and not has_acks_0(slot.request):
+            if slot.task is not None and not slot.awaits_disk and not has_acks_0(slot.request):
                 slot.task.cancel()
         if self._stream is not None:
             self._stream.cancel()
@@ -279,7 +279,7 @@ class Connection(asyncio.BufferedProtocol):
         if self._slots and not self._can_pipeline(large_request.header.command):
             return False
         length = large_request.header.encoded_length
-        if length > AHEAD_BYTES and not self._payload_allocated:
+        if length > SMALL_BUFFER_BYTES and not self._payload_allocated:
             self._payload_allocated = large_request.count(0)
             if not self._payload_allocated:
                 return False
@@ -290,7 +290,9 @@ class Connection(asyncio.BufferedProtocol):
     def _payload_bytes(self, length: int) -> int:
         """Return how many bytes have arrived of a payload with this length."""
         free = len(self._receiver.get_buffer())
-        return length - free if length > AHEAD_BYTES else min(AHEAD_BYTES - free, length)
+        return (
+            length - free if length > SMALL_BUFFER_BYTES else min(SMALL_BUFFER_BYTES - free, length)
+        )
 
     def _account_while_blocked(self, large_request: LargeRequest) -> None:
         """Update the admission counts of a large request while the client is not reading."""
@@ -309,7 +311,7 @@ class Connection(asyncio.BufferedProtocol):
         pipelined = (
             {Command.SAVE_SNAPSHOT} if last.request.command == Command.SAVE_SNAPSHOT else _PIPELINED
         )
-        return command in pipelined and last.on_disk and len(self._slots) < MAX_PIPELINED
+        return command in pipelined and last.awaits_disk and len(self._slots) < MAX_PIPELINED
 
     def _begin_request(self, request: Request) -> None:
         """Call the handler of a request, and send or queue its response."""
@@ -319,7 +321,7 @@ class Connection(asyncio.BufferedProtocol):
         )
         outcome = handle(self._clients.services, self.session, request)
         if large_request is not None:
-            self._clients.admission.judged()
+            self._clients.admission.end_handling()
         if isinstance(outcome, AfterDisk):
             self._slots.append(slot)
             self._wait_for_disk(slot, outcome)
@@ -332,7 +334,7 @@ class Connection(asyncio.BufferedProtocol):
             slot.task.add_done_callback(lambda _: outcome.close())
             slot.task.add_done_callback(partial(self._task_done, slot))
         else:
-            slot.answer = outcome
+            slot.response = outcome
             if self._slots:
                 self._slots.append(slot)
             else:
@@ -366,10 +368,10 @@ class Connection(asyncio.BufferedProtocol):
         return Frame(await self._clients.services.run_in_thread(encode))
 
     def _wait_for_disk(self, slot: _PendingRequest, outcome: AfterDisk) -> None:
-        slot.on_disk = True
+        slot.awaits_disk = True
 
         def on_durable(error: BaseException | None) -> None:
-            slot.answer = outcome.answer if error is None else outcome.failed(error)
+            slot.response = outcome.response if error is None else outcome.failed(error)
             if outcome.acks:
                 result = "success" if error is None else "failure"
                 self._clients.counters.acknowledged[outcome.acks, result] += 1
@@ -381,16 +383,16 @@ class Connection(asyncio.BufferedProtocol):
         if task.cancelled():
             code = "request_timeout" if slot.timed_out else "request_cancelled"
             without_effect = slot.request.command in _WITHOUT_EFFECT
-            slot.answer = refusal(code, outcome="not_accepted" if without_effect else "unknown")
+            slot.response = refusal(code, outcome="not_accepted" if without_effect else "unknown")
         elif (error := task.exception()) is not None:
-            slot.answer = error_reply_for(error, slot.request.command)
+            slot.response = error_reply_for(error, slot.request.command)
         else:
             outcome = task.result()
             if isinstance(outcome, AfterDisk):
                 self._wait_for_disk(slot, outcome)
                 self._advance()
                 return
-            slot.answer = outcome
+            slot.response = outcome
         self._flush()
 
     # -- responses -------------------------------------------------------------------------
@@ -398,7 +400,7 @@ class Connection(asyncio.BufferedProtocol):
     def _flush(self) -> None:
         """Send the responses that are ready, in order."""
         slots = self._slots
-        while slots and slots[0].answer is not None:
+        while slots and slots[0].response is not None:
             self._finish(slots.popleft())
         waits = self._receiver.in_frame or self._deferred is not None or not self._reading
         if waits or self._closing or self._ended_input:
@@ -406,7 +408,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def _finish(self, slot: _PendingRequest) -> None:
         """Count a finished request, release its memory, and send its response."""
-        response, request = slot.answer, slot.request
+        response, request = slot.response, slot.request
         assert response is not None
         now = self._last_active = self._loop.time()
         code = ""

@@ -93,7 +93,7 @@ class LargeRequest:
         admission.abandoned += self.waits
         admission.paused.pop(self._on_resume, None)
         if self.admitted:
-            admission.judged()
+            admission.end_handling()
             admission.release(self.size)
         else:
             admission.discard_arriving(self.occupied)

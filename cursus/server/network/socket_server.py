@@ -27,7 +27,7 @@ from cursus.server.network.connection import Connection
 from cursus.server.network.connections import Clients
 from cursus.settings.table import SETTINGS, Config, StaticGroup
 from cursus.storage.disk import descriptors
-from cursus.storage.disk.executor import ThreadDoor
+from cursus.storage.disk.executor import ThreadExecutor
 from cursus.storage.errors import StoreError
 
 log = logging.getLogger("cursus.server.serving")
@@ -48,7 +48,7 @@ class Serving:
     """
 
     def __init__(
-        self, services: Services, bound_socket: socket.socket, codec_threads: ThreadDoor
+        self, services: Services, bound_socket: socket.socket, codec_threads: ThreadExecutor
     ) -> None:
         self.services = services
         self.clients = Clients(services)
@@ -60,7 +60,7 @@ class Serving:
     @classmethod
     async def open(cls, config: Config, storage: Storage, loop: asyncio.AbstractEventLoop) -> Self:
         """Register the configured groups and bind the port. Raises ``OSError``."""
-        codec_threads = ThreadDoor(loop, _CODEC_THREADS)
+        codec_threads = ThreadExecutor(loop, _CODEC_THREADS)
         try:
             services = Services(config, storage, loop, codec_threads, SystemRandom())
             _warn_of_deleting_topics(config, storage)

@@ -34,12 +34,12 @@ from typing import Any, Final, Literal, Self
 from cursus import layout
 from cursus.layout import FileClass, FileKind
 from cursus.storage.disk.durable import FileStatus, FileSystem, ReadableFile, WritableFile
-from cursus.storage.disk.executor import Done, Door, Job
+from cursus.storage.disk.executor import DoneCallback, Executor, Job
 from cursus.storage.errors import reason
 
 #: A replaced file of at most this size is kept in memory. Checkpoints are replaced four times a
 #: second, and there can be more of them than descriptors.
-_SMALL: Final = 64 << 10
+_SMALL_FILE_BYTES: Final = 64 << 10
 _MAX_MEMORY_BYTES: Final = 64 << 20
 
 #: What a job will change: only the status of a file, its name, or its size to this number.
@@ -161,7 +161,11 @@ class Cut:
 
     def _preserve(self, path: str, size: int, *, in_place: bool) -> None:
         """Preserve the content of a file in memory or with a descriptor, or else end the cut."""
-        if (in_place or size <= _SMALL) and size <= self._free_memory and path not in self._taken:
+        if (
+            (in_place or size <= _SMALL_FILE_BYTES)
+            and size <= self._free_memory
+            and path not in self._taken
+        ):
             with self._open(self._root + path) as file:
                 self._preserved[path] = content = file.pread(size, 0)
             self._free_memory -= len(content)
@@ -277,7 +281,7 @@ class _CurrentJob(local):
 class Cuts:
     """The open cuts of a broker. All file jobs use :attr:`files` and :meth:`submit`."""
 
-    def __init__(self, files: FileSystem, executor: Door) -> None:
+    def __init__(self, files: FileSystem, executor: Executor) -> None:
         self._executor = executor
         self._job = _CurrentJob()
         self._open: tuple[Cut, ...] = ()
@@ -292,7 +296,7 @@ class Cuts:
         """Should the removal of old segments wait, so that no cut is lost?"""
         return any(cut.crowded for cut in self._open)
 
-    def door(self, job: Job, done: Done) -> None:
+    def submit(self, job: Job, done: DoneCallback) -> None:
         """Pass a job to the executor. The job reports its changes to all cuts that are open now."""
         if self._open:
             self._open = tuple(cut for cut in self._open if cut.ended is None)

@@ -31,16 +31,16 @@ _MAX_THREAD_AGE_SECONDS: Final = 10
 
 Job = Callable[[], Any]
 #: Called on the event loop with the result of a job, or with its error.
-Done = Callable[[Any, BaseException | None], None]
+DoneCallback = Callable[[Any, BaseException | None], None]
 
 
-class Door(Protocol):
+class Executor(Protocol):
     """Runs a job, then calls ``done`` on the event loop."""
 
-    def __call__(self, job: Job, done: Done) -> None: ...
+    def __call__(self, job: Job, done: DoneCallback) -> None: ...
 
 
-def inline_door(job: Job, done: Done) -> None:
+def inline_executor(job: Job, done: DoneCallback) -> None:
     """Run the job immediately, on the caller's thread.
 
     ``done`` gets any exception. ``KeyboardInterrupt`` and similar exceptions are also raised.
@@ -56,7 +56,7 @@ def inline_door(job: Job, done: Done) -> None:
         done(result, None)
 
 
-class ThreadDoor:
+class ThreadExecutor:
     """Runs jobs in at most ``workers`` threads, and callbacks on ``loop``.
 
     A job goes to the thread that became idle last, and wakes no other thread. The threads of
@@ -69,12 +69,12 @@ class ThreadDoor:
         self._max_workers = workers
         self._threads: list[Thread] = []
         self._lock = Lock()
-        self._jobs: deque[tuple[Job, Done]] = deque()
+        self._jobs: deque[tuple[Job, DoneCallback]] = deque()
         #: The locks on which the idle threads wait.
         self._idle: list[Lock] = []
         self._closed = False
 
-    def __call__(self, job: Job, done: Done) -> None:
+    def __call__(self, job: Job, done: DoneCallback) -> None:
         with self._lock:
             if self._closed:
                 raise RuntimeError("the door is closed")
@@ -114,7 +114,7 @@ class ThreadDoor:
             else:
                 self._run(*next_job)
 
-    def _run(self, job: Job, done: Done) -> None:
+    def _run(self, job: Job, done: DoneCallback) -> None:
         result, failure = None, None
         try:
             result = job()
@@ -135,7 +135,7 @@ class ThreadDoor:
             thread.join()
 
 
-async def through(executor: Door, loop: asyncio.AbstractEventLoop, job: Job) -> Any:
+async def run_job(executor: Executor, loop: asyncio.AbstractEventLoop, job: Job) -> Any:
     """Run a job in an executor, and return its result."""
     require_owner(loop, executor)
     future: asyncio.Future[Any] = loop.create_future()

@@ -24,7 +24,7 @@ class EvictableLog(Protocol):
     @property
     def idle(self) -> bool: ...
 
-    async def rest(self) -> None: ...
+    async def release_files(self) -> None: ...
 
 
 class OpenLogs:
@@ -71,7 +71,7 @@ class OpenLogs:
         """Start a task that closes the files of ``log``."""
         if log is not None:
             self.mark_closed(log)
-            task = self._loop.create_task(log.rest())
+            task = self._loop.create_task(log.release_files())
             self._tasks.add(task)
             task.add_done_callback(self._on_evicted)
 

@@ -33,13 +33,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
-from cursus.storage.disk.executor import Done, Door, Job, resolve_future
+from cursus.storage.disk.executor import DoneCallback, Executor, Job, resolve_future
 from cursus.storage.disk.loop_affinity import is_on_loop, require_owner
 from cursus.storage.errors import OpenFailedError, WriteRefusedError
 
 Item = TypeVar("Item")
 #: Called with ``None`` when the data is on disk, or with the error.
-Told = Callable[[BaseException | None], None]
+DurableCallback = Callable[[BaseException | None], None]
 
 #: If a write takes less time than this, in seconds, the next write does not wait for clients.
 _FAST_WRITE_SECONDS: Final = 0.0008
@@ -57,20 +57,20 @@ class _Entry:
     truncates it.
     """
 
-    __slots__ = ("closes", "future", "job", "lasting", "truncates_to")
+    __slots__ = ("closes", "fatal", "future", "job", "truncates_to")
 
     def __init__(
         self,
         job: Job,
         future: asyncio.Future[Any],
         *,
-        lasting: bool = False,
+        fatal: bool = False,
         closes: bool = False,
         truncates_to: int | None = None,
     ) -> None:
         self.job = job
         self.future = future
-        self.lasting = lasting
+        self.fatal = fatal
         self.closes = closes
         self.truncates_to = truncates_to
 
@@ -102,7 +102,7 @@ class LogQueue(Generic[Item]):
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        executor: Door,
+        executor: Executor,
         write: Callable[[Sequence[Item]], Any],
         end: int,
         *,
@@ -119,17 +119,17 @@ class LogQueue(Generic[Item]):
         self.closed = False
         self._retries = retries
         self._loop = loop
-        self._door = executor
+        self._executor = executor
         self._write = write
         self._unavailable = unavailable
-        self._between = after_job
+        self._after_job = after_job
         self._recovers = recovers
         self.confirmed = confirmed
         self._entries: deque[_Entry | _Write[Item]] = deque()
         #: The queued write that still accepts items.
         self._open_write: _Write[Item] | None = None
         #: Callbacks in ascending order, each with the end up to which the log must be durable.
-        self._waiting: deque[tuple[int, Told]] = deque()
+        self._waiting: deque[tuple[int, DurableCallback]] = deque()
         #: Futures that are done when the running job ends.
         self._job_waiters: list[asyncio.Future[None]] = []
         self._busy = False
@@ -149,7 +149,7 @@ class LogQueue(Generic[Item]):
         """Return a future that is done when the running job ends, or ``None`` if no job runs."""
         if not self._busy:
             return None
-        require_owner(self._loop, self._door)
+        require_owner(self._loop, self._executor)
         future: asyncio.Future[None] = self._loop.create_future()
         self._job_waiters.append(future)
         return future
@@ -158,8 +158,8 @@ class LogQueue(Generic[Item]):
 
     def refuse_if_unavailable(self) -> None:
         """Raise an error if the log accepts no writes now, or if the caller is on another loop."""
-        if not is_on_loop(self._loop, self._door):
-            require_owner(self._loop, self._door)
+        if not is_on_loop(self._loop, self._executor):
+            require_owner(self._loop, self._executor)
         if self.failure is not None or self.closed or self._truncating:
             raise self._unavailable(self.failure, True)
         if self.stalled is not None:
@@ -178,7 +178,7 @@ class LogQueue(Generic[Item]):
         write.end = self.next
         if self._timer is not None and len(write.items) >= self._expected_items:
             self._cancel_timer()
-            self._loop.call_soon(self._begin)
+            self._loop.call_soon(self._start_next_job)
         return self.next
 
     def replace(self, end: int, item: Item) -> bool:
@@ -186,7 +186,7 @@ class LogQueue(Generic[Item]):
 
         Returns False if it is too late, because the write or a later job has been queued.
         """
-        require_owner(self._loop, self._door)
+        require_owner(self._loop, self._executor)
         write = self._open_write
         if write is None or end <= write.end - len(write.items):
             return False
@@ -198,13 +198,13 @@ class LogQueue(Generic[Item]):
         self._put(write)
         return write
 
-    def when_durable(self, end: int, callback: Told) -> None:
+    def when_durable(self, end: int, callback: DurableCallback) -> None:
         """Call ``callback`` when everything below ``end`` is on disk.
 
         Callbacks run in ascending order of ``end``, and never before this method returns.
         """
-        if not is_on_loop(self._loop, self._door):
-            require_owner(self._loop, self._door)
+        if not is_on_loop(self._loop, self._executor):
+            require_owner(self._loop, self._executor)
         if end <= self.durable and self.confirmed:
             self._loop.call_soon(callback, None)
             return
@@ -230,13 +230,13 @@ class LogQueue(Generic[Item]):
         self.when_durable(end, lambda error: resolve_future(future, None, error))
         await future
 
-    async def alone(self, job: Job, *, lasting: bool = False) -> Any:
+    async def run_exclusive(self, job: Job, *, fatal: bool = False) -> Any:
         """Run a job after all work that was added earlier. No other job runs at the same time.
 
         If ``fatal`` is true and the job fails, the log accepts no more writes.
         """
         self.refuse_if_unavailable()
-        return await self._entered(_Entry(job, self._loop.create_future(), lasting=lasting))
+        return await self._submit(_Entry(job, self._loop.create_future(), fatal=fatal))
 
     async def between_jobs(self) -> None:
         """Wait until no job is running."""
@@ -247,7 +247,7 @@ class LogQueue(Generic[Item]):
         """Run a job that truncates the log to ``end``. No data can be added until the job ends."""
         self.refuse_if_unavailable()
         self._truncating = True
-        await self._entered(_Entry(job, self._loop.create_future(), truncates_to=end))
+        await self._submit(_Entry(job, self._loop.create_future(), truncates_to=end))
 
     async def close(self, job: Job) -> None:
         """Refuse new work, write everything that was added, and then run ``job``.
@@ -255,11 +255,11 @@ class LogQueue(Generic[Item]):
         ``job`` also runs after a failure. You can call this twice.
         """
         if not self.closed:
-            require_owner(self._loop, self._door)
+            require_owner(self._loop, self._executor)
             self.closed = True
-            await self._entered(_Entry(job, self._loop.create_future(), closes=True))
+            await self._submit(_Entry(job, self._loop.create_future(), closes=True))
 
-    async def _entered(self, entry: _Entry) -> Any:
+    async def _submit(self, entry: _Entry) -> Any:
         """Queue a job, and wait for its result. Later items go into a new write."""
         self._open_write = None
         self._put(entry)
@@ -270,9 +270,9 @@ class LogQueue(Generic[Item]):
     def _put(self, entry: _Entry | _Write[Item]) -> None:
         self._entries.append(entry)
         if not self._busy and len(self._entries) == 1:
-            self._loop.call_soon(self._begin)
+            self._loop.call_soon(self._start_next_job)
 
-    def _begin(self) -> None:
+    def _start_next_job(self) -> None:
         """Start the next job, unless one is running or a write should wait for more data."""
         if self._busy or not self._entries or self._timer is not None:
             return
@@ -287,12 +287,12 @@ class LogQueue(Generic[Item]):
                 self._open_write = None
             self._write_started_at = self._loop.time()
             job: Job = partial(self._write, entry.items)
-            done: Done = partial(self._on_write_done, entry)
+            done: DoneCallback = partial(self._on_write_done, entry)
         else:
             job, done = entry.job, partial(self._on_job_done, entry)
         self._entries.popleft()
         self._busy = True
-        self._door(job, done)
+        self._executor(job, done)
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -303,7 +303,7 @@ class LogQueue(Generic[Item]):
         """Start the write that has waited for more items or for a retry."""
         self._cancel_timer()
         self._expected_items = 0
-        self._begin()
+        self._start_next_job()
 
     def _mark_idle(self) -> None:
         self._busy = False
@@ -332,7 +332,7 @@ class LogQueue(Generic[Item]):
             )
             self._linger_until = now + min(duration / 2, _MAX_LINGER_SECONDS)
         if self._entries:
-            self._loop.call_soon(self._begin)
+            self._loop.call_soon(self._start_next_job)
 
     def _stall(self, write: _Write[Item], error: OpenFailedError) -> None:
         """Keep the data for another attempt. Refuse the callers that have added none."""
@@ -345,17 +345,17 @@ class LogQueue(Generic[Item]):
             self.stalled = error
             self._entries.appendleft(write)
             self._timer = self._loop.call_later(_RETRY_SECONDS, self._resume)
-        self._between()
+        self._after_job()
         while self._waiting and self._waiting[0][0] <= self.durable:
-            self._tell(self._waiting.popleft()[1], _copy_error(error))
+            self._notify(self._waiting.popleft()[1], _copy_error(error))
 
     def _advance(self, end: int) -> None:
         """Record that everything below ``end`` is on disk, and notify the waiting callers."""
         self.durable = end
         self.confirmed = True
-        self._between()
+        self._after_job()
         while self._waiting and self._waiting[0][0] <= end:
-            self._tell(self._waiting.popleft()[1], None)
+            self._notify(self._waiting.popleft()[1], None)
 
     def _on_job_done(self, entry: _Entry, result: Any, error: BaseException | None) -> None:
         """Handle the end of a job that is not a write."""
@@ -365,16 +365,16 @@ class LogQueue(Generic[Item]):
             if error is None:
                 self.next = self.durable = entry.truncates_to
             elif not isinstance(error, WriteRefusedError):
-                entry.lasting = True
+                entry.fatal = True
         repeatable = self._retries and isinstance(error, OpenFailedError)
-        if error is not None and entry.lasting and not repeatable:
+        if error is not None and entry.fatal and not repeatable:
             self._fail(error)
             error = self._unavailable(error, False)
         else:
-            self._between()
+            self._after_job()
         resolve_future(entry.future, result, error)
         if self._entries:
-            self._loop.call_soon(self._begin)
+            self._loop.call_soon(self._start_next_job)
 
     def _fail(self, error: BaseException) -> None:
         """Report the error to every waiting caller.
@@ -387,7 +387,7 @@ class LogQueue(Generic[Item]):
             self.durable = self.next
         else:
             self.failure = error
-        self._between()
+        self._after_job()
         self._open_write = None
         self._cancel_timer()
         waiting, self._waiting = self._waiting, deque()
@@ -396,12 +396,12 @@ class LogQueue(Generic[Item]):
             if isinstance(entry, _Entry) and entry.closes:
                 self._entries.append(entry)
         for _, callback in waiting:
-            self._tell(callback, self._unavailable(error, False))
+            self._notify(callback, self._unavailable(error, False))
         for entry in entries:
             if isinstance(entry, _Entry) and not entry.closes:
                 resolve_future(entry.future, None, self._unavailable(error, False))
 
-    def _tell(self, callback: Told, error: Exception | None) -> None:
+    def _notify(self, callback: DurableCallback, error: Exception | None) -> None:
         """Notify a caller. An exception in its callback must not stop the log."""
         try:
             callback(error)

@@ -5,9 +5,9 @@ synchronous method after another, each as a *job* that can run on any thread, so
 necessary, and no file is closed or replaced during a write. Between two jobs, the event loop reads
 an :class:`Extent`, which is an immutable list of the segments.
 
-The first job that needs the files opens them, and :meth:`PartitionFiles.rest` closes them again,
-because a broker can have more partitions than file descriptors. If a file cannot be opened or
-created, no data is in doubt. The job then raises :class:`OpenFailedError` and can be run again.
+The first job that needs the files opens them, and :meth:`PartitionFiles.release_files` closes them
+again, because a broker can have more partitions than file descriptors. If a file cannot be opened
+or created, no data is in doubt. The job then raises :class:`OpenFailedError` and can be run again.
 
 Source: docs/spec/segments.md, sections 6 to 9, 12, 13, 15 and 17.
 """
@@ -234,7 +234,7 @@ class PartitionFiles:
         if lock is not None:
             lock.close()
 
-    def rest(self) -> None:
+    def release_files(self) -> None:
         """Sync everything and close the files. The next job opens them again."""
         active = self._active
         if active is None:
@@ -250,12 +250,12 @@ class PartitionFiles:
             active.close()
             self._release_lock()
 
-    close = rest
+    close = release_files
 
     def abandon_without_writing(self) -> None:
         """Close the files without a write or a sync, because another process owns them."""
         self._broken = True
-        self.rest()
+        self.release_files()
 
     # -- writing ---------------------------------------------------------------------------
 
@@ -280,7 +280,7 @@ class PartitionFiles:
             if self._internal:
                 self._active.sync_index()
         if self._open_logs.is_over_limit:
-            self.rest()
+            self.release_files()
 
     def roll(self) -> None:
         """Begin a new segment, unless the active one is empty."""

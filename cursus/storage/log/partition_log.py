@@ -37,12 +37,12 @@ from cursus.formats.timestamps import UnixClock
 from cursus.replay.changes.storage_state import LogState
 from cursus.replay.retention_rules import has_to_close
 from cursus.storage.disk.durable import FileSystem
-from cursus.storage.disk.executor import Door, Job, inline_door, through
+from cursus.storage.disk.executor import Executor, Job, inline_executor, run_job
 from cursus.storage.disk.free_space import FreeSpaceGuard
 from cursus.storage.disk.locks import TakeLock
 from cursus.storage.disk.log_once import LoggedFailure
 from cursus.storage.disk.open_logs import OpenLogs
-from cursus.storage.disk.write_queue import LogQueue, Told
+from cursus.storage.disk.write_queue import DurableCallback, LogQueue
 from cursus.storage.errors import (
     ReadError,
     RefusedError,
@@ -92,7 +92,7 @@ class LogContext:
     """Objects that all logs of a broker share. Without ``space``, each log has its own guard."""
 
     loop: asyncio.AbstractEventLoop
-    executor: Door
+    executor: Executor
     fs: FileSystem
     log_dir: str
     clock: UnixClock
@@ -165,7 +165,7 @@ class PartitionLog:
             after_job=self._after_job,
             confirmed=state is None or not state.size,
             # A script would wait for ever, because nothing else runs that could free a descriptor.
-            retries=context.executor is not inline_door,
+            retries=context.executor is not inline_executor,
         )
 
     # -- offsets -----------------------------------------------------------------------------
@@ -279,7 +279,7 @@ class PartitionLog:
         text = f"{count} records from offset {self.next} on would pass the last offset"
         return WriteRefusedError("offset_space_exhausted", text, path=self.topic)
 
-    def when_durable(self, end: int, callback: Told) -> None:
+    def when_durable(self, end: int, callback: DurableCallback) -> None:
         """Call ``callback`` when every record below ``end`` is on disk; see ``LogQueue``."""
         self._queue.when_durable(end, callback)
 
@@ -412,7 +412,7 @@ class PartitionLog:
 
     async def run_concurrently(self, job: Job) -> Any:
         """Run a job outside the queue, because it reads only files that never change."""
-        return await through(self._context.executor, self._context.loop, job)
+        return await run_job(self._context.executor, self._context.loop, job)
 
     # -- jobs of the queue -------------------------------------------------------------------
 
@@ -422,20 +422,20 @@ class PartitionLog:
 
     async def open(self) -> None:
         """Open the files now instead of at first use. Raises an error if this fails."""
-        await self._queue.alone(self._files.open, lasting=True)
+        await self._queue.run_exclusive(self._files.open, fatal=True)
         self._queue.confirmed = True
 
-    async def rest(self) -> None:
+    async def release_files(self) -> None:
         """Close the files until they are needed again."""
         if self.idle and self.writable:
-            await self._queue.alone(self._files.rest, lasting=True)
+            await self._queue.run_exclusive(self._files.release_files, fatal=True)
 
-    async def alone(self, job: Job) -> Any:
+    async def run_exclusive(self, job: Job) -> Any:
         """Run a job on files of this partition that are not part of the log.
 
         The job runs after all work that was added earlier.
         """
-        return await self._queue.alone(job)
+        return await self._queue.run_exclusive(job)
 
     async def roll(self) -> bool:
         """Close the active segment and begin a new one.
@@ -443,7 +443,7 @@ class PartitionLog:
         Return False if the active segment is empty.
         """
         before = self.extent.bases[-1]
-        await self._queue.alone(self._files.roll, lasting=True)
+        await self._queue.run_exclusive(self._files.roll, fatal=True)
         return self.extent.bases[-1] != before
 
     async def roll_if_old(self) -> bool:
@@ -470,7 +470,7 @@ class PartitionLog:
             return result, [] if result.failure else self._files.list_missing()
 
         result: RetentionResult
-        result, missing = await self._queue.alone(job)
+        result, missing = await self._queue.run_exclusive(job)
         self._report_missing(missing)
         return result
 
@@ -516,7 +516,7 @@ class PartitionLog:
             copying.set_result(None)
         self._last_skipped_compaction = (*inputs, result) if result.skipped_reason else None
         for copy in copies:
-            warning = await self._queue.alone(partial(self._files.replace, copy))
+            warning = await self._queue.run_exclusive(partial(self._files.replace, copy))
             self.compacted += 1
             result = replace(result, warning=warning or result.warning)
         return result
@@ -553,7 +553,7 @@ class PartitionLog:
         """
         compacted = self.compacted
         if self.extent.gaps and self._compacted_at_cleanup != compacted and self._copying is None:
-            await self._queue.alone(self._files.remove_empty_segments)
+            await self._queue.run_exclusive(self._files.remove_empty_segments)
             self._compacted_at_cleanup = compacted
 
     async def truncate(self, offset: int) -> bool:

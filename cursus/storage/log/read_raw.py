@@ -17,7 +17,7 @@ from typing import Final
 import numpy as np
 
 from cursus.formats.record import MIN_RECORD_BYTES
-from cursus.formats.segment.frames import RecordFrames, frames_in, window
+from cursus.formats.segment.frames import RecordFrames, frames_in, sliding_view
 from cursus.formats.segment.text_column import UInt64s
 from cursus.storage.disk.durable import FileSystem
 from cursus.storage.errors import ReadError
@@ -54,7 +54,7 @@ class LargeRecordError(Exception):
         super().__init__(f"a record of {size} bytes")
         self._size = size
 
-    def handled(self) -> int:
+    def take_size(self) -> int:
         """Return ``size``, and drop the traceback.
 
         The traceback is part of a reference cycle. It would keep the variables of the caller, and
@@ -227,7 +227,7 @@ def _checked_offsets(frames: RecordFrames, base: int | None, *, gaps: bool) -> U
     start = frames.start
     if (np.diff(start) < 4 + MIN_RECORD_BYTES + topic_length).any():
         raise _NeedsSlowPath
-    view = window(frames.data, 8)[start[:-1] + (_BYTES_BEFORE_OFFSET + topic_length)]
+    view = sliding_view(frames.data, 8)[start[:-1] + (_BYTES_BEFORE_OFFSET + topic_length)]
     offsets = view.view(">u8").astype(np.uint64)
     steps = offsets[1:] - offsets[:-1]
     out_of_order = (offsets[1:] <= offsets[:-1]) if gaps else (steps != 1)

@@ -30,15 +30,15 @@ from cursus import layout
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.segment import control_record
 from cursus.replay.checks.transactions import UNDER_WAY, refers_to
-from cursus.storage.disk.executor import Door
+from cursus.storage.disk.executor import Executor
 from cursus.storage.disk.log_once import LoggedFailure
 from cursus.storage.disk.loop_affinity import require_owner
-from cursus.storage.disk.write_queue import LogQueue, Told
+from cursus.storage.disk.write_queue import DurableCallback, LogQueue
 from cursus.storage.errors import StoreError
 from cursus.storage.metadata.journal_store import (
     JournalStore,
-    encoded,
-    refuse_to_take_back,
+    encode_checked,
+    refuse_reverted_commit,
 )
 
 #: A state, and its frame if it is already encoded.
@@ -58,7 +58,7 @@ class PendingState:
         self._loop = loop
         self._written = False
         self._error: BaseException | None = None
-        self._callback: Told | None = None
+        self._callback: DurableCallback | None = None
 
     def written(self, error: BaseException | None) -> None:
         """Store the result of the write."""
@@ -68,7 +68,7 @@ class PendingState:
         if callback is not None:
             callback(error)
 
-    def when_durable(self, callback: Told) -> None:
+    def when_durable(self, callback: DurableCallback) -> None:
         """Call ``callback`` when the state is on disk, or with the error. Call this only once."""
         if self._written:
             self._loop.call_soon(callback, self._error)
@@ -80,7 +80,7 @@ class Journal:
     """The journal of a broker. After its creation, only jobs of its queue may use ``store``."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, executor: Door, store: JournalStore
+        self, loop: asyncio.AbstractEventLoop, executor: Executor, store: JournalStore
     ) -> None:
         self._loop = loop
         #: Raises ``storage_not_owned`` for a caller on another event loop.
@@ -108,7 +108,9 @@ class Journal:
     def _write(self, items: Sequence[_Item]) -> None:
         """Write states. This runs as a file job."""
         try:
-            self._store.append_all((state, frame or encoded(state)) for state, frame in items)
+            self._store.append_all(
+                (state, frame or encode_checked(state)) for state, frame in items
+            )
         except StoreError as error:
             self._failures += 1
             self._failure.begin(f"requests of transactions fail: {error.message}")
@@ -169,7 +171,7 @@ class Journal:
         latest = self._unfinished | {name: state for name, (state, _) in self._unwritten.items()}
         return [state for state in latest.values() if _is_unfinished(state)]
 
-    def is_producer_under_way(self, producer: str) -> bool:
+    def has_unfinished_transaction(self, producer: str) -> bool:
         """Does an unfinished transaction have this producer ID?"""
         return any(state.producer == producer for state in self._unfinished_states())
 
@@ -199,7 +201,7 @@ class Journal:
         """The producer IDs in the records and markers of unfinished transactions."""
         producers: set[str] = set()
         for state in self._unfinished_states():
-            producers |= {state.producer, control_record.producer(state.id)}
+            producers |= {state.producer, control_record.marker_producer_id(state.id)}
             producers |= {item.message.producer_id for item in state.messages}
         return producers
 
@@ -214,14 +216,14 @@ class Journal:
 
         Source: docs/spec/journal.md, section 3.1.
         """
-        return self._add(state, encoded(state))
+        return self._add(state, encode_checked(state))
 
     def add_prechecked(self, state: Transaction) -> int:
         """Like :meth:`add`, for a state whose validity and size the caller has already checked."""
         return self._add(state, None)
 
     def _add(self, state: Transaction, frame: bytes | None) -> int:
-        refuse_to_take_back(self.latest(state.id), state)
+        refuse_reverted_commit(self.latest(state.id), state)
         waiting, end = self._unwritten.get(state.id, (None, 0))
         replaces = frame is None and waiting is not None and waiting.state == "open"
         if not replaces or not self._queue.replace(end, (state, frame)):
@@ -230,7 +232,7 @@ class Journal:
         self._unwritten[state.id] = (state, end)
         return end
 
-    def when_durable(self, end: int, callback: Told) -> None:
+    def when_durable(self, end: int, callback: DurableCallback) -> None:
         """Call ``callback`` when everything up to ``end`` is on disk."""
         self._queue.when_durable(end, callback)
 
@@ -258,7 +260,7 @@ class Journal:
 
         All states that were added earlier are then durable. Raises :class:`StoreError`.
         """
-        await self._queue.alone(self._store.settle)
+        await self._queue.run_exclusive(self._store.settle)
 
     async def retry(self) -> None:
         """After a failed write, find out whether writes work again. Call this at intervals.
@@ -272,17 +274,17 @@ class Journal:
         )
         if self._failures and no_new_failures:
             with suppress(StoreError):
-                await self._queue.alone(partial(self._write, ()))
+                await self._queue.run_exclusive(partial(self._write, ()))
             self._failures_at_last_retry = self._failures
 
     async def compact(self) -> None:
         """Rewrite the journal with the last state of each ID."""
-        await self._queue.alone(self._store.compact)
+        await self._queue.run_exclusive(self._store.compact)
 
     async def whole(self, transactional_id: str) -> Transaction | None:
         """Return the durable state of an ID with the content of its records, from the file."""
         read = partial(self._store.whole, transactional_id)
-        state: Transaction | None = await self._queue.alone(read)
+        state: Transaction | None = await self._queue.run_exclusive(read)
         return state
 
     async def expire(self, now: int | None = None) -> tuple[str, ...]:
@@ -290,12 +292,14 @@ class Journal:
 
         Returns the changed IDs.
         """
-        changed_ids: tuple[str, ...] = await self._queue.alone(partial(self._store.expire, now))
+        changed_ids: tuple[str, ...] = await self._queue.run_exclusive(
+            partial(self._store.expire, now)
+        )
         return changed_ids
 
     async def forget_topic(self, topic: str) -> tuple[str, ...]:
         """Remove a deleted topic from finished transactions. Return the changed IDs."""
-        changed_ids: tuple[str, ...] = await self._queue.alone(
+        changed_ids: tuple[str, ...] = await self._queue.run_exclusive(
             partial(self._store.forget_topic, topic)
         )
         return changed_ids

@@ -35,7 +35,7 @@ from cursus.findings import FormatError
 from cursus.formats.metadata import journal as tj
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.metadata.journal_compaction import JournalCopy
-from cursus.formats.timestamps import MomentClock
+from cursus.formats.timestamps import TimestampClock
 from cursus.replay.changes.storage_state import JournalState
 from cursus.replay.checks.journal_scan import import_problem
 from cursus.replay.checks.transactions import (
@@ -84,7 +84,7 @@ class JournalStore:
         files: FileSystem,
         log_dir: str,
         *,
-        clock: MomentClock,
+        clock: TimestampClock,
         expiration_ms: int = DEFAULT_EXPIRATION_MS,
     ) -> None:
         self._files = files
@@ -115,7 +115,7 @@ class JournalStore:
         log_dir: str,
         state: JournalState,
         *,
-        clock: MomentClock,
+        clock: TimestampClock,
         expiration_ms: int = DEFAULT_EXPIRATION_MS,
     ) -> JournalStore:
         """Open the journal with the state that was read at startup, or create a new journal.
@@ -125,7 +125,9 @@ class JournalStore:
         :class:`StoreError`.
         """
         store = cls(files, log_dir, clock=clock, expiration_ms=expiration_ms)
-        store._states = {name: tj.outlined(item) for name, item in state.transactions.items()}
+        store._states = {
+            name: tj.summarize_finished(item) for name, item in state.transactions.items()
+        }
         store._lengths, store._positions = dict(state.lengths), dict(state.positions)
         store._live_bytes, store._frame_count = sum(state.lengths.values()), state.frames
         store._end = state.size
@@ -239,7 +241,7 @@ class JournalStore:
     def whole(self, transactional_id: str) -> Transaction | None:
         """The last state of an ID with the content of its records. Raises :class:`StoreError`."""
         state = self._states.get(transactional_id)
-        if state is None or not tj.is_outline(state):
+        if state is None or not tj.is_summarized(state):
             return state
         try:
             with self._files.open_read(self._path) as file:
@@ -312,10 +314,10 @@ class JournalStore:
         """Append and sync frames. Return each state to keep, with the length of its frame."""
         if self._file is None:
             self._file = self._files.open(self._path)
-        self._cut_back(self._file)
+        self._truncate_failed_append(self._file)
         written, chunk, chunk_bytes = [], [], 0
         for state, frame in items:
-            written.append((tj.outlined(state), len(frame)))
+            written.append((tj.summarize_finished(state), len(frame)))
             chunk.append(frame)
             chunk_bytes += len(frame)
             if chunk_bytes >= _CHUNK_BYTES:
@@ -326,7 +328,7 @@ class JournalStore:
         self._file.fsync()
         return written
 
-    def _cut_back(self, file: WritableFile) -> None:
+    def _truncate_failed_append(self, file: WritableFile) -> None:
         """Remove what a failed append has left after the last valid frame."""
         if file.size != self._end:
             file.truncate(self._end)
@@ -386,7 +388,7 @@ class JournalStore:
             number += 1
 
 
-def encoded(state: Transaction) -> bytes:
+def encode_checked(state: Transaction) -> bytes:
     """Encode a state as a frame. Raises :class:`FormatError` if startup would refuse the state."""
     problem = import_problem(state)
     if problem is not None:
@@ -394,7 +396,7 @@ def encoded(state: Transaction) -> bytes:
     return tj.encode_frame(state)
 
 
-def refuse_to_take_back(previous: Transaction | None, state: Transaction) -> None:
+def refuse_reverted_commit(previous: Transaction | None, state: Transaction) -> None:
     """Refuse a state that would revert a decided but unfinished commit."""
     if previous is None or previous.state != "committing" or previous.expired:
         return

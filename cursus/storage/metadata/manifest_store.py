@@ -159,7 +159,7 @@ class ManifestStore:
         new_partitions = range(current.partitions if current else 0, definition.partitions)
         if new_partitions:
             self._check_limits(definition)
-        with self._directories.made(name, new_partitions, new=current is None):
+        with self._directories.creating_logs(name, new_partitions, new=current is None):
             self._save({**self._definitions, name: definition})
         return TopicChange(definition, current is None, changed, new_partitions)
 

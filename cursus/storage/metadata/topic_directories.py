@@ -43,7 +43,7 @@ class TopicDirectories:
     # -- creating ----------------------------------------------------------------------
 
     @contextmanager
-    def made(self, name: str, partitions: range, *, new: bool) -> Iterator[None]:
+    def creating_logs(self, name: str, partitions: range, *, new: bool) -> Iterator[None]:
         """Create empty logs for new partitions. They are durable inside the ``with`` block.
 
         ``new`` means that the topic is not declared yet. If the block raises an exception, the new

@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.formats.segment.frames import window
+from cursus.formats.segment.frames import sliding_view
 from cursus.formats.segment.text_column import Bytes, Int64s, Mask, TextColumn
-from cursus.wire.columnar.writer import Numbers, repeated, simplest
+from cursus.wire.columnar.writer import Numbers, constant_column, scalar_if_constant
 
 
 class UnsupportedRecordError(Exception):
@@ -34,7 +34,7 @@ class Cursor:
         self.data = data
         self.position = start[:-1]
         self.length = start[1:] - start[:-1]
-        stride = simplest(self.length)
+        stride = scalar_if_constant(self.length)
         #: The length of every record, or ``None`` if the lengths differ.
         self.stride = stride if isinstance(stride, int) else None
         self.bytes_read: Numbers = 0
@@ -73,13 +73,13 @@ class Cursor:
             first = int(self.position[0]) + self.bytes_read
             return np.ndarray((len(self.position),), dtype, self.data, first, (self.stride,))
         positions = np.minimum(self.position + self.bytes_read, last)
-        values: NDArray[Any] = window(self.data, dtype.itemsize)[positions].view(dtype)
+        values: NDArray[Any] = sliding_view(self.data, dtype.itemsize)[positions].view(dtype)
         return values
 
     def read_variable(self, sizes: NDArray[Any]) -> TextColumn:
         """Read a value of the given size from each record."""
-        size = simplest(sizes.astype(np.int64))
+        size = scalar_if_constant(sizes.astype(np.int64))
         start = self.position + self.bytes_read
         self.bytes_read = self.bytes_read + size
-        length = repeated(size, len(start)) if isinstance(size, int) else size
+        length = constant_column(size, len(start)) if isinstance(size, int) else size
         return TextColumn(self.data, start, length)

@@ -28,10 +28,10 @@ from cursus.wire.columnar.reader import Cursor, UnsupportedRecordError
 from cursus.wire.columnar.writer import (
     FieldValues,
     Numbers,
+    constant_column,
     join_rows,
     pack_numbers,
-    repeated,
-    simplest,
+    scalar_if_constant,
 )
 
 _U32: Final = np.dtype(">u4")
@@ -110,8 +110,10 @@ class _Reader(Cursor):
         columns: dict[str, Any] = {
             "offset": first_fields["offset"].astype(np.uint64),
             "payload": self.read_variable(first_fields["payload"]),
-            "topic": TextColumn(self.data, self.position + 18, repeated(len(routing) - 8, count)),
-            "partition": repeated(int.from_bytes(routing[-4:], "big", signed=True), count),
+            "topic": TextColumn(
+                self.data, self.position + 18, constant_column(len(routing) - 8, count)
+            ),
+            "partition": constant_column(int.from_bytes(routing[-4:], "big", signed=True), count),
         }
         bits_in_use = self._read_optional_fields(columns, bits)
         self.finish()
@@ -125,14 +127,14 @@ class _Reader(Cursor):
 
         Returns the presence bits that are set in at least one record.
         """
-        common = simplest(bits)
+        common = scalar_if_constant(bits)
         bits_in_use = common if isinstance(common, int) else int(np.bitwise_or.reduce(bits))
 
         def present(bit: int) -> Mask | None:
             return None if isinstance(common, int) else (bits & np.uint64(bit)) != 0
 
         count = len(bits)
-        empty = TextColumn(self.data, repeated(0, count), repeated(0, count))
+        empty = TextColumn(self.data, constant_column(0, count), constant_column(0, count))
         if bits_in_use & wire_record.TIMESTAMP:
             self.read_optional(_I64, present(wire_record.TIMESTAMP))
         if bits_in_use & wire_record.PRODUCER:
@@ -143,10 +145,15 @@ class _Reader(Cursor):
             columns["epoch"] = numbers["epoch"].astype(np.int64)
         else:
             columns["producer_id"] = empty
-            columns["sequence"], columns["epoch"] = repeated(0, count, "u8"), repeated(0, count)
+            columns["sequence"], columns["epoch"] = (
+                constant_column(0, count, "u8"),
+                constant_column(0, count),
+            )
         for bit, name, type_code in OPTIONAL_FIELDS:
             if not bits_in_use & bit:
-                columns[name] = empty if type_code is None else repeated(0, count, type_code[1:])
+                columns[name] = (
+                    empty if type_code is None else constant_column(0, count, type_code[1:])
+                )
             elif type_code is None:
                 columns[name] = self.read_variable(self.read_optional(_U32, present(bit)))
             else:
@@ -161,7 +168,7 @@ def _read_presence_bits(heads: bytes, routing: bytes, count: int) -> UInt64s:
     size = 10 + len(routing)
     first = heads[:size]
     if heads == first * count:
-        bits = repeated(int.from_bytes(first[2:10], "big"), count, "u8")
+        bits = constant_column(int.from_bytes(first[2:10], "big"), count, "u8")
         is_valid = (
             int.from_bytes(first[:2], "big") in wire_record.READ_VERSIONS and first[10:] == routing
         )
@@ -185,7 +192,7 @@ def write_records(columns: RecordColumns, head: BatchHead, prefix: bytes = b"") 
     """
     count = len(columns)
     routing = _encode_routing(head)
-    payload_length = simplest(columns.payload.length)
+    payload_length = scalar_if_constant(columns.payload.length)
     optional = _OptionalFields(count)
     optional.add_producer(columns)
     for bit, name, type_code in OPTIONAL_FIELDS:
@@ -222,7 +229,7 @@ class _OptionalFields:
     def add_producer(self, columns: RecordColumns) -> None:
         """Add producer ID, sequence and epoch. A record has either all three fields or none."""
         producer = columns.producer_id
-        size = simplest(producer.length)
+        size = scalar_if_constant(producer.length)
         present = _nonzero_mask(size)
         if present is not True:
             present = _nonzero_mask((columns.sequence != 0) | (columns.epoch != 0) | (size != 0))
@@ -237,7 +244,7 @@ class _OptionalFields:
 
     def add_text(self, bit: int, column: TextColumn) -> None:
         """Add a value with its length field."""
-        size = simplest(column.length)
+        size = scalar_if_constant(column.length)
         present = _nonzero_mask(size)
         if present is not False:
             self._add(bit, present, pack_numbers(size, ">u4"))
@@ -246,7 +253,7 @@ class _OptionalFields:
 
     def add_number(self, bit: int, column: NDArray[Any], type_code: str) -> None:
         """Add a number."""
-        numbers = simplest(column)
+        numbers = scalar_if_constant(column)
         present = _nonzero_mask(numbers)
         if present is not False:
             self._add(bit, present, pack_numbers(numbers, type_code))

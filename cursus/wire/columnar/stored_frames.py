@@ -11,7 +11,7 @@ finished frames, because the log assigns them last::
     columns = columns_of_frames(frames_in(data))     # then select the visible records
     payload = batch_of_columns(head, [columns.rows(visible)])
 
-For fewer than :data:`FEW_RECORDS` records, it is faster to use
+For fewer than :data:`MIN_COLUMNAR_RECORDS` records, it is faster to use
 :func:`cursus.wire.batch.decode_batch` and :func:`cursus.wire.batch.encode_batch`.
 
 Source: docs/spec/wire-v2.md, section 6; docs/spec/segments.md, sections 3 and 4.
@@ -38,30 +38,34 @@ from cursus.formats.record import (
     encode_frame,
 )
 from cursus.formats.record_fields import FIELDS
-from cursus.formats.segment.columns import SLACK, RecordColumns, decode_frames, from_records
+from cursus.formats.segment.columns import PADDING_BYTES, RecordColumns, decode_frames, from_records
 from cursus.formats.segment.frames import RecordFrames, item_starts
 from cursus.formats.segment.text_column import TextColumn
 from cursus.wire.batch import BatchHead, decode_batch, decode_head, encode_head
 from cursus.wire.columnar.reader import Cursor, UnsupportedRecordError
 from cursus.wire.columnar.records import OPTIONAL_FIELDS, read_records, write_records
-from cursus.wire.columnar.uniform_batch import Sent, are_consecutive, even_frames
+from cursus.wire.columnar.uniform_batch import (
+    BatchProducerInfo,
+    are_consecutive,
+    encode_uniform_frames,
+)
 from cursus.wire.columnar.writer import (
     FieldValues,
     Numbers,
+    constant_column,
     join_rows,
     max_value,
     pack_numbers,
-    repeated,
-    simplest,
+    scalar_if_constant,
 )
 from cursus.wire.errors import WireError
 from cursus.wire.frame import MAX_PAYLOAD_BYTES, Payload
 from cursus.wire.record import PRODUCER, to_stored
-from cursus.wire.simple_records import plain_records
+from cursus.wire.simple_records import decode_simple_records
 
 #: Minimum number of records for which processing by column is faster than processing one record at
 #: a time.
-FEW_RECORDS: Final = 32
+MIN_COLUMNAR_RECORDS: Final = 32
 
 _TRANSACTION_FIELDS: Final = (
     "transactional_id",
@@ -75,12 +79,12 @@ _TRANSACTION_FIELDS: Final = (
 class PublishedBatch:
     """A batch to publish, after decoding. The broker checks it and appends it to the log.
 
-    :attr:`sent` contains the properties that the broker checks.
+    :attr:`producer_info` contains the properties that the broker checks.
     """
 
     head: BatchHead
     frames: RecordFrames
-    sent: Sent
+    producer_info: BatchProducerInfo
 
     def __len__(self) -> int:
         return len(self.frames)
@@ -108,7 +112,7 @@ def frames_of_batch(data: bytes, start: tuple[BatchHead, int, int] | None = None
     stored in a segment, it raises the same errors as :func:`cursus.formats.record.encode`.
     """
     head, count, position = start or decode_head(data)
-    uniform = even_frames(data, head, count, position) if count else None
+    uniform = encode_uniform_frames(data, head, count, position) if count else None
     if uniform is not None:
         frame_bytes, producer_info = uniform
         starts = np.arange(0, len(frame_bytes) + 1, len(frame_bytes) // count)
@@ -122,13 +126,13 @@ def frames_of_batch(data: bytes, start: tuple[BatchHead, int, int] | None = None
     return frames_record_by_record(data)
 
 
-def few_records(data: bytes, start: tuple[BatchHead, int, int]) -> Sequence[Record]:
-    """Decode a batch with fewer than :data:`FEW_RECORDS` records.
+def decode_small_batch(data: bytes, start: tuple[BatchHead, int, int]) -> Sequence[Record]:
+    """Decode a batch with fewer than :data:`MIN_COLUMNAR_RECORDS` records.
 
     ``start`` is the result of :func:`cursus.wire.batch.decode_head`. Raises the same errors as
     :func:`cursus.wire.batch.decode_batch`.
     """
-    records = plain_records(data, *start)
+    records = decode_simple_records(data, *start)
     if records is None:
         return [to_stored(record, 0) for record in decode_batch(data).records]
     return records
@@ -147,28 +151,28 @@ def frames_record_by_record(data: bytes) -> PublishedBatch:
     return PublishedBatch(batch.head, stored, _summarize_producers(columns))
 
 
-def _summarize_producers(columns: RecordColumns) -> Sent:
+def _summarize_producers(columns: RecordColumns) -> BatchProducerInfo:
     """Summarize the producer and transaction fields of a batch, for the broker's checks."""
     if not len(columns):
-        return Sent(
+        return BatchProducerInfo(
             producers=frozenset(),
             producer=b"",
             epoch=0,
             first=0,
             last=0,
             one_producer=False,
-            runs_on=False,
+            is_consecutive=False,
             transactional=False,
         )
     sequence, epoch, producers = columns.sequence, columns.epoch, columns.producer_id.distinct()[0]
-    return Sent(
+    return BatchProducerInfo(
         producers=frozenset(producers),
         producer=columns.producer_id.at(-1),
         epoch=int(epoch[-1]),
         first=int(sequence[0]),
         last=int(sequence[-1]),
         one_producer=len(producers) == 1 and bool((epoch == epoch[0]).all()),
-        runs_on=are_consecutive(sequence),
+        is_consecutive=are_consecutive(sequence),
         transactional=not all(columns.text(name).all_empty for name in _TRANSACTION_FIELDS),
     )
 
@@ -190,9 +194,9 @@ def _write_frames(
         name, type_code = item
         column = getattr(columns, name)
         if not isinstance(column, TextColumn):
-            parts.append(pack_numbers(simplest(column), type_code))
+            parts.append(pack_numbers(scalar_if_constant(column), type_code))
             continue
-        length = simplest(column.length)
+        length = scalar_if_constant(column.length)
         if type_code == ">u2" and max_value(length) > MAX_TEXT:
             return None
         parts += (pack_numbers(length, type_code), column)
@@ -278,7 +282,7 @@ def columns_of_frames(frames: RecordFrames) -> RecordColumns:
             return _read_simple_frames(frames, prefix)
         except UnsupportedRecordError:
             pass
-        data = np.empty(len(frames.data) + SLACK, np.uint8)
+        data = np.empty(len(frames.data) + PADDING_BYTES, np.uint8)
         data[: len(frames.data)] = frames.data
         columns, _ = decode_frames(data, start, length, start, prefix)
         if len(columns) == len(frames):
@@ -321,15 +325,17 @@ def _read_simple_frames(frames: RecordFrames, prefix: bytes) -> RecordColumns:
         or epoch.min() < 0
     ):
         raise UnsupportedRecordError
-    zeros = repeated(0, count)
+    zeros = constant_column(0, count)
     empty = TextColumn(frames.data, zeros, zeros)
     absent = {
-        name: empty if type_code == ">u2" else repeated(0, count, type_code[1:])
+        name: empty if type_code == ">u2" else constant_column(0, count, type_code[1:])
         for name, type_code in _STORED_FIELDS[4:]
     }
     values: dict[str, Any] = {
-        "topic": TextColumn(frames.data, cursor.position + 10, repeated(len(prefix) - 10, count)),
-        "partition": repeated(int.from_bytes(prefix[-4:], "big"), count),
+        "topic": TextColumn(
+            frames.data, cursor.position + 10, constant_column(len(prefix) - 10, count)
+        ),
+        "partition": constant_column(int.from_bytes(prefix[-4:], "big"), count),
         "offset": head["offset"].astype(np.uint64),
         "producer_id": producer,
         "sequence": middle["sequence"].astype(np.uint64),

@@ -25,7 +25,7 @@ from cursus.formats.record import FrameEncoder
 from cursus.formats.segment.text_column import Bytes
 from cursus.wire.batch import BatchHead
 from cursus.wire.record import PRODUCER
-from cursus.wire.simple_records import plain_records
+from cursus.wire.simple_records import decode_simple_records
 
 #: The size and the presence bits of a record in a batch.
 _SIZE_BITS: Final = struct.Struct(">I2xQ")
@@ -37,12 +37,12 @@ _BYTES_BEFORE_PRODUCER: Final = 4 + 4 + 2 + 4 + 8 + 2
 _PAYLOAD_TO_KEY: Final = 2 + 4 + 8 + 2 + 2
 
 
-class Sent(msgspec.Struct, frozen=True):
+class BatchProducerInfo(msgspec.Struct, frozen=True):
     """The properties of a batch that a broker checks before it accepts the batch.
 
     ``producers`` contains all producer IDs. ``producer`` and ``epoch`` are from the last record.
     ``first`` and ``last`` are the sequences of the first and last record. ``one_producer`` is True
-    if all records have the same producer and epoch. :attr:`runs_on` is True if the sequences
+    if all records have the same producer and epoch. :attr:`is_consecutive` is True if the sequences
     are consecutive. ``transactional`` is True if any record has a transaction field.
     """
 
@@ -52,7 +52,7 @@ class Sent(msgspec.Struct, frozen=True):
     first: int
     last: int
     one_producer: bool
-    runs_on: bool
+    is_consecutive: bool
     transactional: bool
 
 
@@ -65,7 +65,9 @@ def are_consecutive(sequences: NDArray[Any]) -> bool:
     return span == len(sequences) - 1 and bool((sequences[1:] > sequences[:-1]).all())
 
 
-def even_frames(data: bytes, head: BatchHead, count: int, start: int) -> tuple[Bytes, Sent] | None:
+def encode_uniform_frames(
+    data: bytes, head: BatchHead, count: int, start: int
+) -> tuple[Bytes, BatchProducerInfo] | None:
     """Encode ``count`` records, which begin at position ``start``, as frames with offset 0.
 
     Returns ``None`` if a record is invalid, or if the records differ in any field other than
@@ -73,7 +75,7 @@ def even_frames(data: bytes, head: BatchHead, count: int, start: int) -> tuple[B
     """
     record_bytes, remainder = divmod(len(data) - start, count)
     first_records = (
-        None if remainder else plain_records(data[: start + record_bytes], head, 1, start)
+        None if remainder else decode_simple_records(data[: start + record_bytes], head, 1, start)
     )
     if first_records is None:
         return None
@@ -132,13 +134,13 @@ def even_frames(data: bytes, head: BatchHead, count: int, start: int) -> tuple[B
             int(sequences[-1]),
             are_consecutive(sequences),
         )
-    return frames, Sent(
+    return frames, BatchProducerInfo(
         producers=frozenset({producer}),
         producer=producer,
         epoch=epoch,
         first=first,
         last=last,
         one_producer=True,
-        runs_on=is_consecutive,
+        is_consecutive=is_consecutive,
         transactional=False,
     )

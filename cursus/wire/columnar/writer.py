@@ -17,7 +17,7 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from cursus.formats.segment.frames import window
+from cursus.formats.segment.frames import sliding_view
 from cursus.formats.segment.text_column import Bytes, Int64s, TextColumn
 
 #: A number for each row, or one number for all rows.
@@ -30,14 +30,14 @@ _MIN_STRIDED_BYTES: Final = 64
 
 
 @lru_cache(256)
-def repeated(value: int, count: int, dtype: str = "i8") -> NDArray[Any]:
+def constant_column(value: int, count: int, dtype: str = "i8") -> NDArray[Any]:
     """Return a read-only column that repeats one number, but stores it only once."""
     column: NDArray[Any] = np.ndarray((count,), dtype, np.array([value], dtype), strides=(0,))
     column.flags.writeable = False
     return column
 
 
-def simplest(column: NDArray[Any]) -> Numbers:
+def scalar_if_constant(column: NDArray[Any]) -> Numbers:
     """Return a single number if all rows of a column are equal, otherwise the column.
 
     The column must have at least one row.
@@ -69,7 +69,7 @@ def join_rows(parts: Sequence[FieldValues], count: int, prefix: bytes = b"") -> 
     fixed_width: list[FieldValues] = []
     size: Numbers = 0
     for part in parts:
-        if isinstance(part, TextColumn) and not isinstance(simplest(part.length), int):
+        if isinstance(part, TextColumn) and not isinstance(scalar_if_constant(part.length), int):
             groups.append((fixed_width, part))
             size = size + part.length
             fixed_width = []
@@ -89,7 +89,7 @@ def join_rows(parts: Sequence[FieldValues], count: int, prefix: bytes = b"") -> 
         matrix = _join_fixed_width(group, count)
         width = len(matrix) // count
         if width:
-            window(output, width)[positions] = matrix.view(f"V{width}")
+            sliding_view(output, width)[positions] = matrix.view(f"V{width}")
             positions = positions + width
         if variable_width is not None:
             _copy_values(variable_width, output, positions)
@@ -134,7 +134,7 @@ def _fixed_width_values(column: TextColumn, width: int) -> NDArray[Any]:
         step = int(start[1] - start[0])
         if step > 0 and (np.diff(start) == step).all():
             return np.ndarray((len(start),), f"V{width}", column.data, int(start[0]), (step,))
-    return window(column.data, width)[start]
+    return sliding_view(column.data, width)[start]
 
 
 def _copy_values(column: TextColumn, output: Bytes, positions: Int64s) -> None:
@@ -149,7 +149,7 @@ def _copy_values(column: TextColumn, output: Bytes, positions: Int64s) -> None:
         rows = np.flatnonzero(powers == power)
         if len(rows):
             width = 1 << power - 1
-            source, target = window(column.data, width), window(output, width)
+            source, target = sliding_view(column.data, width), sliding_view(output, width)
             start, target_start = column.start[rows], positions[rows]
             target[target_start] = source[start]
             rest = column.length[rows] - width

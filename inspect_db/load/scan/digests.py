@@ -17,7 +17,7 @@ from typing import Final
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.fs.files import EvidenceFile
 from cursus.evidence.fs.read_buffer import OnBytes, OnHole
-from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.replay.interfaces import Entry, RecordBatch, SegmentRef, SegmentScan
 
 BLOCK_BYTES: Final = 1 << 20
@@ -125,7 +125,7 @@ class DigestingDirectory(LogDirectory):
         self,
         segment: SegmentRef,
         visit: Callable[[RecordBatch], None] | None = None,
-        index: Prefix | None = None,
+        index: IndexPrefix | None = None,
         *,
         on_bytes: OnBytes | None = None,
         on_hole: OnHole | None = None,

@@ -18,7 +18,7 @@ import apsw
 
 from cursus.evidence.directory import LogDirectory
 from cursus.evidence.fs.files import names_in
-from cursus.host.room import Room
+from cursus.host.room import DiskSpace
 from cursus.replay.plan import Plan
 from cursus.replay.startup_config import StartupConfig
 from inspect_db.check.assessment import Assessment, Impact
@@ -98,15 +98,15 @@ def _host_facts(evidence: LogDirectory) -> Iterator[object]:
     log_dir = os.path.realpath(evidence.log_dir)
     yield log_dir, evidence.location.is_copy, os.environ.get("HOME")
     yield os.geteuid(), os.getgroups(), os.access(log_dir, os.W_OK)
-    needed_bytes = output_folder.of_recovery(evidence).written + output_folder.LEAST
-    for folder in output_folder.usual(log_dir):
+    needed_bytes = output_folder.estimate_recovery(evidence).written + output_folder.MIN_FREE_BYTES
+    for folder in output_folder.list_candidates(log_dir):
         with suppress(OSError):
             # Free space changes all the time, but matters only while some recovery procedure does
             # not fit.
-            room = Room.at(folder)
+            room = DiskSpace.at(folder)
             yield (
                 folder,
-                output_folder.unfit(folder, log_dir),
+                output_folder.why_unsuitable(folder, log_dir),
                 min(room.free, needed_bytes + room.reserve()),
             )
             yield output_folder.can_rename(log_dir, folder)

@@ -12,7 +12,7 @@ from cursus import layout
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
-from inspect_db.check.aggregate_gaps import Examined, examined
+from inspect_db.check.aggregate_gaps import PartitionGaps, find_gaps
 from inspect_db.load.writer import Row, Writer
 from inspect_db.values import difference
 
@@ -80,7 +80,7 @@ def _comparison_columns(stored: int | None, actual: int | None) -> Row:
 def load_aggregates(writer: Writer, evidence: Evidence, plan: Plan) -> None:
     """Write the aggregates of event-sourcing topics, their gaps, and their snapshots."""
     indexes = [item.aggregates for item in plan.partitions.values() if item.live]
-    with_gaps = {(item.topic, item.partition): item for item in examined(evidence, plan)}
+    with_gaps = {(item.topic, item.partition): item for item in find_gaps(evidence, plan)}
     writer.insert(
         "aggregates",
         (
@@ -111,7 +111,7 @@ def load_aggregates(writer: Writer, evidence: Evidence, plan: Plan) -> None:
     )
 
 
-def _gap_rows(with_gaps: Iterable[Examined]) -> Iterator[Row]:
+def _gap_rows(with_gaps: Iterable[PartitionGaps]) -> Iterator[Row]:
     gaps = ((item, gap) for item in with_gaps for gap in item.gaps)
     for number, (item, gap) in enumerate(gaps, 1):
         yield {

@@ -17,7 +17,7 @@ from itertools import groupby
 from operator import le
 from typing import NamedTuple
 
-from cursus.replay.checks.consumer_history import HistoryName, same_offsets
+from cursus.replay.checks.consumer_history import HistoryKey, same_offsets
 from cursus.replay.checks.consumer_state import Snapshots
 from cursus.replay.rows.snapshot_runs import Run
 
@@ -58,7 +58,7 @@ class Summaries:
     offsets, and ``disputed_topics`` has their groups and topics. These have no ``losses``.
     """
 
-    commits: dict[HistoryName, Commits] = field(default_factory=dict)
+    commits: dict[HistoryKey, Commits] = field(default_factory=dict)
     disputed: list[tuple[int, int]] = field(default_factory=list)
     disputed_topics: set[tuple[str, str]] = field(default_factory=set)
     losses: dict[tuple[str, str], list[Loss]] = field(default_factory=dict)
@@ -80,7 +80,7 @@ def summarise_commits(snapshots: Snapshots, registered: dict[str, Registration])
     return summaries
 
 
-def _count_runs(snapshots: Snapshots, name: HistoryName, summaries: Summaries) -> Iterator[Run]:
+def _count_runs(snapshots: Snapshots, name: HistoryKey, summaries: Summaries) -> Iterator[Run]:
     """Yield the runs of a history in revision order, and add them to ``summaries``."""
     commits = Commits()
     for duplicates in snapshots.histories[name].by_revision(

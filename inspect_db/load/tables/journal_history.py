@@ -74,7 +74,7 @@ def read_transactions(
 
     def read(frame: JournalFrame) -> Envelope | None:
         state = decoded.get(frame.position)
-        if state is None or frame.kind != "snapshot" or tj.is_outline(state):
+        if state is None or frame.kind != "snapshot" or tj.is_summarized(state):
             return read_frame(source, frame)
         return Envelope(frame.version, "snapshot", state)
 

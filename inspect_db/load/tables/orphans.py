@@ -16,7 +16,7 @@ from cursus.evidence.directory import LogDirectory
 from cursus.replay.plan import Plan
 from inspect_db.failure import Failure
 from inspect_db.load.writer import Row, Writer
-from inspect_db.salvage.copies import Copy, copied_folders
+from inspect_db.salvage.copies import Backup, find_copied_topics
 from inspect_db.salvage.orphans import compare_orphan
 
 #: The unit of ``st_blocks``.
@@ -33,7 +33,7 @@ def load_orphans(writer: Writer, evidence: LogDirectory, plan: Plan) -> bool:
     folders = {
         str(topic): n for topic, n in writer.connection.execute(sql) if plan.manifest.present
     }
-    copies = {copy.folder: copy for copy in copied_folders(evidence, plan)} if folders else {}
+    copies = {copy.folder: copy for copy in find_copied_topics(evidence, plan)} if folders else {}
     rows = [
         _orphan_row(evidence, plan, folder, copies.get(folder), listed)
         for folder, listed in folders.items()
@@ -43,7 +43,7 @@ def load_orphans(writer: Writer, evidence: LogDirectory, plan: Plan) -> bool:
 
 
 def _orphan_row(
-    evidence: LogDirectory, plan: Plan, folder: str, copy: Copy | None, listed: int
+    evidence: LogDirectory, plan: Plan, folder: str, copy: Backup | None, listed: int
 ) -> Row:
     """Return the row of one orphan. ``listed`` is its number of records in ``segments``."""
     row = {"topic": folder, "disk_bytes": _disk_bytes(evidence, folder)}

@@ -11,11 +11,11 @@ from contextlib import suppress
 from dataclasses import replace
 
 from cursus.replay.checks.consumer_state import ConsumerResult, GroupState
-from cursus.replay.checks.later_groups import LaterResult, with_staged
+from cursus.replay.checks.later_groups import LaterResult, with_staged_offsets
 from cursus.replay.interfaces import Evidence
 from cursus.replay.plan import Plan
 from inspect_db.failure import Failure
-from inspect_db.salvage import Directory, definitions
+from inspect_db.salvage import DirectorySalvage, definitions
 
 
 def groups_after_startup(plan: Plan, replayed: ConsumerResult) -> ConsumerResult:
@@ -23,7 +23,7 @@ def groups_after_startup(plan: Plan, replayed: ConsumerResult) -> ConsumerResult
     if plan.after is None:
         # A decided commit counts even if this broker does not start, as it does in a salvage.
         decided = "committed" if isinstance(replayed, LaterResult) else "committing"
-        return with_staged(replayed, plan.journal, (decided,))
+        return with_staged_offsets(replayed, plan.journal, (decided,))
     groups, epochs = plan.after.groups, plan.after.epochs
     deleted = {name: epochs[name] for name in replayed.groups if name not in groups}
     return replace(replayed, groups=groups, deleted=replayed.deleted | deleted)
@@ -48,7 +48,7 @@ def verify_group_offsets(
         )
     with suppress(Failure, OSError):  # a file has changed, which has a finding of its own
         epochs = result.highest_epochs
-        for salvaged in Directory(evidence, plan).positions.groups:
+        for salvaged in DirectorySalvage(evidence, plan).positions.groups:
             name, epoch = salvaged.group, epochs.get(salvaged.group, 0)
             if salvaged.doubt:
                 doubts[name] = salvaged.doubt

@@ -27,9 +27,9 @@ import apsw
 import msgspec
 
 from cursus.formats import timestamps
-from cursus.formats.consumer_offsets.fast_decoder import Item
+from cursus.formats.consumer_offsets.fast_decoder import OffsetEntry
 from cursus.formats.consumer_offsets.keys import SNAPSHOT, offset_key
-from cursus.replay.checks.consumer_history import HistoryName
+from cursus.replay.checks.consumer_history import HistoryKey
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.rows.snapshot_runs import Run
 from inspect_db.values import SqlValue, name, number, time_text
@@ -55,7 +55,7 @@ def content_digest(content: tuple[object, ...]) -> int:
     return int.from_bytes(digest, "big", signed=True)
 
 
-def store_history_key(history: HistoryName) -> tuple[SqlValue, ...]:
+def store_history_key(history: HistoryKey) -> tuple[SqlValue, ...]:
     """The group, topic and epoch as the database stores them."""
     group, topic, epoch = history
     return name(group), name(topic), number(epoch)
@@ -66,7 +66,7 @@ class SnapshotLoader:
 
     def __init__(self, connection: apsw.Connection) -> None:
         self.connection = connection
-        self._ids: dict[HistoryName, int] = {}
+        self._ids: dict[HistoryKey, int] = {}
 
     def insert(
         self, file_id: int, segment: SegmentRef, runs: Iterable[Run], readable_end: int
@@ -89,7 +89,7 @@ class SnapshotLoader:
         rows.sort(key=itemgetter(0))  # appended rows fill the pages of the table completely
         self.connection.executemany(_INSERT, rows)
 
-    def _history_id(self, history: HistoryName) -> int:
+    def _history_id(self, history: HistoryKey) -> int:
         history_id = self._ids.get(history)
         if history_id is None:
             ((stored,),) = self.connection.execute(
@@ -124,13 +124,13 @@ def _snapshot_columns(run: Run, digits: dict[int, int]) -> tuple[Sequence[Any], 
     if not following:
         revision, time = number(run.revision), _stored_time(run.time)
         row = (start.position, start.length, number(start.offset), revision, time)
-        (content,) = _content_digests(run, [list(map(Item, run.partitions, run.first))])
+        (content,) = _content_digests(run, [list(map(OffsetEntry, run.partitions, run.first))])
         return tuple([value] for value in (*row, content, None, None, revision))
     steps, width = run.steps(), len(run.first)
     items = (
-        map(Item, repeat(partition), accumulate(steps.moves[index::width], initial=first))
+        map(OffsetEntry, repeat(partition), accumulate(steps.moves[index::width], initial=first))
         if index in digits
-        else repeat(Item(partition, first), run.count)
+        else repeat(OffsetEntry(partition, first), run.count)
         for index, (partition, first) in enumerate(zip(run.partitions, run.first, strict=True))
     )
     moves_format = b"".join(b"%%0%dd" % count for count in digits.values())
@@ -148,7 +148,7 @@ def _snapshot_columns(run: Run, digits: dict[int, int]) -> tuple[Sequence[Any], 
     )
 
 
-def _content_digests(run: Run, snapshots: Iterable[Sequence[Item]]) -> list[int]:
+def _content_digests(run: Run, snapshots: Iterable[Sequence[OffsetEntry]]) -> list[int]:
     return [content_digest((SNAPSHOT, run.topic, 0, items, ())) for items in snapshots]
 
 

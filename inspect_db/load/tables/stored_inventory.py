@@ -55,7 +55,7 @@ def inventory_to_store(
     return canonical_json.pretty(document), None
 
 
-def completed(rows: Rows, stored: bytes) -> bytes:
+def add_consumer_records(rows: Rows, stored: bytes) -> bytes:
     """Add the consumer records to a stored document that lacks them. Raises ``ValueError``."""
     document = msgspec.json.decode(stored, type=dict[str, Any])
     document[_RECORDS] = [

@@ -146,7 +146,7 @@ def _read_state(evidence: Evidence, frame: JournalFrame) -> Transaction | None:
         state = transaction_journal.decode(payload, versions=VERSIONS["B"]).transaction
     except (OSError, FormatError):
         return None  # the journal has changed since it was scanned
-    return None if state is None else transaction_journal.packed(state)
+    return None if state is None else transaction_journal.pack_staged(state)
 
 
 def _out_of_range_time(

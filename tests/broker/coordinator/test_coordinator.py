@@ -9,7 +9,7 @@ import pytest
 from support import group_storage
 from support.group_storage import SETTINGS, Storage
 
-from cursus.broker.coordinator.transaction_coordinator import Owner, Published
+from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
 from cursus.storage.errors import StoreError
 
 
@@ -28,7 +28,7 @@ def begun(coordinator, name):
 
 
 def stage(coordinator, owner, payload, sequence=1):
-    coordinator.stage_record(owner, Published(sequence, "orders", 0, "", payload), 0)
+    coordinator.stage_record(owner, StageRequest(sequence, "orders", 0, "", payload), 0)
 
 
 def test_a_time_out_is_logged_and_remembered_for_its_epoch(storage, caplog):

@@ -135,4 +135,4 @@ def test_a_compaction_does_not_hide_a_damaged_frame(tmp_path):
 
 def test_an_outline_is_never_written():
     with pytest.raises(ValueError, match="only in the journal"):
-        tj.encode_frame(tj.outlined(aborted("t", kept="value")))
+        tj.encode_frame(tj.summarize_finished(aborted("t", kept="value")))

@@ -15,7 +15,7 @@ from support.store_help import NOW, Tape, plan_of
 
 from cursus import layout
 from cursus.broker.coordinator.group_offsets import MAX_GROUP_NAME_BYTES
-from cursus.catalogue import explained
+from cursus.catalogue import look_up_error
 from cursus.formats.consumer_offsets import records as cm
 from cursus.formats.consumer_offsets.keys import (
     SNAPSHOT,
@@ -107,7 +107,7 @@ def test_write_path(vector: dict[str, Any], tmp_path: Path) -> None:
                 run(storage, step)
             code = NAMED_OTHERWISE.get(step["code"], step["code"])
             assert (error.value.code, error.value.message) == (code, step["error"])
-            assert explained(code)
+            assert look_up_error(code)
         else:
             run(storage, step)
         before, written = written, len(storage.records())

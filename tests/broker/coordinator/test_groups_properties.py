@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from support.consumer_vectors import as_vector, fed
+from support.consumer_vectors import as_vector, start_replay
 from support.store_help import NOW
 
 from cursus.broker.coordinator.group_offsets import Groups
@@ -44,7 +44,7 @@ class Topic:
         return Groups(found.groups, found.highest_epochs, place, self.partitions, lambda: NOW)
 
     def replayed(self) -> ConsumerResult:
-        return fed(self.records, self.partitions).finish()
+        return start_replay(self.records, self.partitions).finish()
 
 
 class Log:
@@ -162,7 +162,7 @@ def run(topic: Topic, step: tuple[Any, ...]) -> None:
 
 def live(groups: Groups, record: ConsumerRecord | None) -> None:
     if record is not None:
-        now(groups.write_life(record))
+        now(groups.write_lifecycle_record(record))
 
 
 def now(work: Coroutine[Any, Any, object]) -> None:

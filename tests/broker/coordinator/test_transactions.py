@@ -20,7 +20,7 @@ import inspect_db
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
-from cursus.catalogue import explained
+from cursus.catalogue import look_up_error
 from cursus.evidence.directory import LogDirectory
 from cursus.findings import FormatError
 from cursus.formats import timestamps
@@ -66,7 +66,7 @@ def test_what_a_commit_writes_is_what_the_reference_wrote(name: str, tmp_path: P
             continue
         for key, staged in staged_records(state).items():
             compacted = "compact" in found.manifest.by_name[key[0]].policy.cleanup_policy
-            for item in (*staged, control_record.commit(state.id, state.epoch, *key)):
+            for item in (*staged, control_record.commit_marker(state.id, state.epoch, *key)):
                 if compacted and item not in there:
                     continue
                 assert item in there
@@ -93,7 +93,7 @@ def test_the_commits_of_a_capture_are_finished(name: str, tmp_path: Path) -> Non
         state = after.journal.transactions[item.finished.id]
         assert state.state == "committed"
         for key, staged in staged_records(state).items():
-            assert there.count(control_record.commit(state.id, state.epoch, *key)) == 1
+            assert there.count(control_record.commit_marker(state.id, state.epoch, *key)) == 1
             assert all(there.count(record) == 1 for record in staged)
 
 
@@ -293,7 +293,7 @@ def test_plan_and_start_refuse_the_same_commits(
     refusal = found.first_refusal
     assert refusal is not None
     assert (refusal.code, refusal.step, refusal.path) == (code, 4, layout.JOURNAL)
-    assert explained(code)
+    assert look_up_error(code)
     assert found.actions == ()
     running = tmp_path / "running"
     running.mkdir()

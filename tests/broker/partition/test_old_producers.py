@@ -8,7 +8,7 @@ import pytest
 from campaigns.crash import recording
 from campaigns.crash.memory import ROOT, MemoryFileSystem
 from campaigns.crash.model import Disk
-from support.upkeep_help import MINUTE, SETTINGS, World, ends_clean, producers_of, store
+from support.upkeep_help import MINUTE, SETTINGS, World, assert_starts_clean, producers_of, store
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -117,7 +117,7 @@ def test_emptied_segments_go_unless_they_explain_a_gap(tmp_path):
     names = [it.name for it in tmp_path.glob("prices/*segment*")]
     bases = [layout.classify(("prices", name), directory=False).base for name in names]
     assert sorted(bases) == [0, 0, 0, 2, 2, 3, 3, 3, 6, 6, 7, 7]
-    ends_clean(tmp_path)
+    assert_starts_clean(tmp_path)
 
 
 @pytest.mark.slow

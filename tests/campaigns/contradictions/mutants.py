@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 from campaigns.contradictions import encoding
 from cursus import layout
-from cursus.broker.startup_repairs import Opener
+from cursus.broker.startup_repairs import StartupRepairer
 from cursus.formats.segment import control_record
 from cursus.replay import openings, startup
 from cursus.replay.changes import commit, planner, storage_state
@@ -52,7 +52,7 @@ def _by_checkpoint(planner: Any, state: Any, key: Any, staged: Sequence[Any]) ->
     log = planner._storage.logs.get(key)
     known = {} if log is None else log.producers
     names = {record.producer_id.decode() for record in staged}
-    names.add(control_record.producer(state.id))
+    names.add(control_record.marker_producer_id(state.id))
     if all(name in known and known[name].epoch >= state.epoch for name in names):
         return None
     return _APPEND(planner, state, key, staged)
@@ -73,7 +73,7 @@ _MISSING: Final = storage_state.StorageState.append
 def _marker_by_producer(planner: Any, state: Any, key: Any, staged: Sequence[Any]) -> Any:
     """A marker is taken for written when any record has its producer."""
     written = planner._written.get(key)
-    if written is None or control_record.producer(state.id) not in written.producers:
+    if written is None or control_record.marker_producer_id(state.id) not in written.producers:
         return _APPEND(planner, state, key, staged)
 
     def without_marker(storage: Any, where: Any, records: Sequence[Any]) -> Any:
@@ -98,16 +98,16 @@ def _no_last_offset() -> Iterator[None]:
 
 # -- what a start does to files --------------------------------------------------------------------
 
-_CARRY_OUT: Final = Opener.carry_out
-_OUTCOMES: Final = openings._outcomes
+_CARRY_OUT: Final = StartupRepairer.apply_changes
+_OUTCOMES: Final = openings._predict_outcomes
 
 
-def _skips_one(opener: Opener, planned: Iterable[Opening]) -> None:
+def _skips_one(opener: StartupRepairer, planned: Iterable[Opening]) -> None:
     """The last thing that was announced is not done."""
     _CARRY_OUT(opener, list(planned)[:-1])
 
 
-def _does_more(opener: Opener, planned: Iterable[Opening]) -> None:
+def _does_more(opener: StartupRepairer, planned: Iterable[Opening]) -> None:
     """Cutting a file, it takes one more byte."""
 
     def further(change: Any) -> Any:
@@ -120,7 +120,7 @@ def _does_more(opener: Opener, planned: Iterable[Opening]) -> None:
     )
 
 
-def _finishes_otherwise(opener: Opener, planned: Iterable[Opening]) -> None:
+def _finishes_otherwise(opener: StartupRepairer, planned: Iterable[Opening]) -> None:
     """A transaction is finished with payloads in capital letters."""
 
     def shouted(change: Any) -> Any:
@@ -193,7 +193,7 @@ PLANNERS: Final[dict[str, Mutant]] = {
     ),
     "events-not-foreseen": Mutant(
         "the events that a commit writes are not judged",
-        _replaced(startup._Judge, "_take_commits", lambda *_: None),
+        _replaced(startup._StartupCheck, "_take_commits", lambda *_: None),
     ),
     "journal-loss-untold": Mutant(
         "nobody compares the epochs of journal and logs",
@@ -205,7 +205,7 @@ PLANNERS: Final[dict[str, Mutant]] = {
     ),
     "head-not-missed": Mutant(
         "a log that never loses its head may begin anywhere",
-        _replaced(startup, "head_missing", lambda *_: None),
+        _replaced(startup, "check_log_start", lambda *_: None),
     ),
     "snapshots-not-compared": Mutant(
         "a snapshot may be ahead of its aggregate",
@@ -217,15 +217,19 @@ PLANNERS: Final[dict[str, Mutant]] = {
     ),
     "leftovers-unsaid": Mutant(
         "a leftover that goes with a checkpoint is no part of the action",
-        _replaced(openings, "_outcomes", _silent_leftover),
+        _replaced(openings, "_predict_outcomes", _silent_leftover),
     ),
 }
 
 EXECUTORS: Final[dict[str, Mutant]] = {
-    "skips-one": Mutant("the last action is skipped", _replaced(Opener, "carry_out", _skips_one)),
-    "does-more": Mutant("a cut takes one more byte", _replaced(Opener, "carry_out", _does_more)),
+    "skips-one": Mutant(
+        "the last action is skipped", _replaced(StartupRepairer, "apply_changes", _skips_one)
+    ),
+    "does-more": Mutant(
+        "a cut takes one more byte", _replaced(StartupRepairer, "apply_changes", _does_more)
+    ),
     "finishes-otherwise": Mutant(
         "a transaction is finished with other payloads",
-        _replaced(Opener, "carry_out", _finishes_otherwise),
+        _replaced(StartupRepairer, "apply_changes", _finishes_otherwise),
     ),
 }

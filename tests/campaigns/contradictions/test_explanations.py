@@ -7,7 +7,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from support.explaining import explained
+from support.explaining import assess_and_render
 
 from campaigns.contradictions import bending, encoding, faces, laws, scene
 from campaigns.contradictions.encoding import INTERNAL, LAST
@@ -75,7 +75,7 @@ def examine(files: Files, copy: Files | None, place: Path) -> bool:
     """Explain and save a directory. Has something happened to it?"""
     log_dir = written(files, place / "logs")
     copies = [str(written(copy, place / "copy"))] if copy else []
-    found = explained(log_dir, AS_OF, copies)
+    found = assess_and_render(log_dir, AS_OF, copies)
     if found is not None:
         report = salvage_with_report(str(log_dir), str(place / "saved"), fill_from=copies)
         assert all(0 <= it.first <= it.last <= LAST for log in report.partitions for it in log.gaps)

@@ -15,14 +15,14 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import Self
 
-from support.sources import Positioned
+from support.sources import ByteSourceBase
 
 from campaigns.crash.memory import ROOT, Leaf, Tree
 from cursus import layout
 from cursus.evidence.fs.entry_findings import findings_of_names, unreadable
 from cursus.evidence.scan.vectorized import scan_segment
 from cursus.findings import Finding
-from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.replay.interfaces import (
     Entry,
     RecordBatch,
@@ -38,7 +38,7 @@ def _name(path: str, directory: bool) -> layout.Name:
     return layout.classify(tuple(path.split("/")), directory=directory)
 
 
-class Bytes(Positioned):
+class Bytes(ByteSourceBase):
     """Bytes as an open file."""
 
     __slots__ = ("_data", "size")
@@ -117,7 +117,7 @@ class MemoryEvidence:
         self,
         segment: SegmentRef,
         visit: Callable[[RecordBatch], None] | None = None,
-        index: Prefix | None = None,
+        index: IndexPrefix | None = None,
         *,
         resume_from: SegmentScan | None = None,
     ) -> SegmentScan:

@@ -70,10 +70,10 @@ def _nothing(*_: Any, **__: Any) -> None:
 
 def _go_on(queue: LogQueue[Any], error: BaseException) -> None:
     """Pass the error to the waiters, but keep accepting writes."""
-    queue._between()
+    queue._after_job()
     waiting, queue._waiting = queue._waiting, deque()
     for _, told in waiting:
-        queue._tell(told, queue._unavailable(error, False))
+        queue._notify(told, queue._unavailable(error, False))
 
 
 def _fail_quietly(queue: LogQueue[Any], error: BaseException) -> None:
@@ -81,7 +81,7 @@ def _fail_quietly(queue: LogQueue[Any], error: BaseException) -> None:
     waiting, queue._waiting = queue._waiting, deque()
     _FAIL(queue, error)
     for _, told in waiting:
-        queue._tell(told, None)
+        queue._notify(told, None)
 
 
 def _write_and_forget(segment: ActiveSegment) -> None:
@@ -149,6 +149,6 @@ FAULT_MUTANTS: Final = {
         "the engine writes a journal frame after a frame whose fsync failed",
         "transactions",
         WORLD | law("starts"),
-        patched=_patched((JournalStore, "_cut_back", _nothing)),
+        patched=_patched((JournalStore, "_truncate_failed_append", _nothing)),
     ),
 }

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final, Literal, Self
 
-from support.sources import Positioned
+from support.sources import ByteSourceBase
 
 from cursus.storage.disk.durable import (
     DIRECTORY_MODE,
@@ -481,7 +481,7 @@ class MemoryFile:
             raise
 
 
-class MemoryReader(Positioned):
+class MemoryReader(ByteSourceBase):
     """Positioned reads of a file as it is now, also after its name is gone."""
 
     def __init__(self, file: File) -> None:

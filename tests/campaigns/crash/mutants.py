@@ -23,7 +23,7 @@ from cursus import layout
 from cursus.broker.coordinator.group_offsets import Groups
 from cursus.broker.coordinator.transaction_state import Transactions
 from cursus.broker.partition.partition import Partition
-from cursus.broker.startup_repairs import Opener
+from cursus.broker.startup_repairs import StartupRepairer
 from cursus.formats.metadata.journal import Transaction
 from cursus.replay.openings import Sync
 from cursus.storage.checkpoint_store import write_hwm
@@ -127,7 +127,7 @@ def _write_later(queue: LogQueue[Any]) -> None:
 def _put(queue: LogQueue[Any], entry: Any) -> None:
     """Whatever comes next takes the waiting write along."""
     queue._entries.append(entry)
-    queue._loop.call_soon(queue._begin)
+    queue._loop.call_soon(queue._start_next_job)
 
 
 @contextmanager
@@ -161,7 +161,7 @@ async def _committed_first(transactions: Transactions, name: str) -> Transaction
     state = await transactions.journal.decided(name)
     done = structs.replace(state, state="committed", revision=state.revision + 1)
     await transactions.journal.until_durable(transactions.journal.add(done))
-    for accepted in transactions._carried_out(state):
+    for accepted in transactions._append_commit(state):
         await accepted.durable()
     return done
 
@@ -228,7 +228,7 @@ def _same_revision(groups: Groups, group: Any, topic: str, given: Any) -> Any:
 
 async def _forget_in_memory(partition: Partition, since: int, under_way: set[str]) -> int:
     """Silent producers are forgotten; the checkpoint that knows them stays."""
-    silent = partition.producers.silent(since) - under_way
+    silent = partition.producers.inactive_since(since) - under_way
     partition.producers.forget(silent)
     return len(silent)
 
@@ -239,7 +239,7 @@ def _rename_unsynced(files: AggregateFiles) -> None:
         _REWRITE(files)
 
 
-def _unsynced(opener: Opener, openings: Any) -> None:
+def _unsynced(opener: StartupRepairer, openings: Any) -> None:
     """At startup, treat the writes of a killed process as durable without an fsync."""
     _CARRY_OUT(
         opener,
@@ -250,7 +250,7 @@ def _unsynced(opener: Opener, openings: Any) -> None:
     )
 
 
-def _uncut(opener: Opener, openings: Any) -> None:
+def _uncut(opener: StartupRepairer, openings: Any) -> None:
     """At startup, do not truncate a torn tail."""
     _CARRY_OUT(opener, [item for item in openings if item.action.kind != "cut_log"])
 
@@ -258,17 +258,17 @@ def _uncut(opener: Opener, openings: Any) -> None:
 def _early() -> AbstractContextManager[Any]:
     stack = ExitStack()
     stack.enter_context(patch.object(LogQueue, "when_durable", _acknowledge_early))
-    stack.enter_context(patch.object(LogQueue, "_begin", _write_later))
+    stack.enter_context(patch.object(LogQueue, "_start_next_job", _write_later))
     stack.enter_context(patch.object(LogQueue, "_put", _put))
     return stack
 
 
-_BEGIN = LogQueue._begin
+_BEGIN = LogQueue._start_next_job
 _UNDECLARE = ManifestStore.undeclare
-_CARRY_OUT = Opener.carry_out
+_CARRY_OUT = StartupRepairer.apply_changes
 _REPLACE = compaction.replace_segment
-_WRITE_LIFE = Groups.write_life
-_SNAPSHOT = Groups._snapshot
+_WRITE_LIFE = Groups.write_lifecycle_record
+_SNAPSHOT = Groups._add_snapshot
 _REWRITE = AggregateFiles._rewrite
 
 
@@ -309,13 +309,13 @@ MUTANTS: Final = {
         "the engine registers a group only in memory",
         "groups",
         WORLD,
-        patched=_method(Groups, "write_life", _remember_only),
+        patched=_method(Groups, "write_lifecycle_record", _remember_only),
     ),
     "revision-repeated": Mutant(
         "two snapshots of a group have the same revision",
         "groups",
         law("starts"),
-        patched=_method(Groups, "_snapshot", _same_revision),
+        patched=_method(Groups, "_add_snapshot", _same_revision),
     ),
     "manifest-not-synced": Mutant(
         "the engine renames a new manifest without an fsync of the file",
@@ -333,7 +333,7 @@ MUTANTS: Final = {
         "the manifest declares a topic before its logs exist",
         "topics",
         law("starts"),
-        patched=_method(TopicDirectories, "made", _manifest_first),
+        patched=_method(TopicDirectories, "creating_logs", _manifest_first),
     ),
     "directory-before-manifest": Mutant(
         "the engine removes the directory of a topic before it changes the manifest",
@@ -442,13 +442,13 @@ MUTANTS: Final = {
         "the engine does not remove a torn tail at startup",
         "produce",
         law("settled"),
-        patched=_method(Opener, "carry_out", _uncut),
+        patched=_method(StartupRepairer, "apply_changes", _uncut),
     ),
     "opening-not-synced": Mutant(
         "at startup, the engine treats the unsynced writes of a killed process as durable",
         "groups",
         law("starts"),
-        patched=_method(Opener, "carry_out", _unsynced),
+        patched=_method(StartupRepairer, "apply_changes", _unsynced),
         killed=True,
     ),
 }

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from campaigns.incidents.laws import consumed
-from cursus.broker.coordinator.transaction_coordinator import Owner, Published
+from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
 from cursus.broker.topics import partition_of
 from cursus.formats.record import Record
 
@@ -174,7 +174,7 @@ class Application:
         owner = Owner(state.id, state.producer, state.epoch)
         coordinator.begin(owner)
         for number, item in enumerate(payments, 1):
-            request = Published(number, item.topic, item.partition, item.key, item.value)
+            request = StageRequest(number, item.topic, item.partition, item.key, item.value)
             coordinator.stage_record(owner, request, item.partition)
         coordinator.stage_offsets(owner, "rides", ("billing", "member", 1), offsets)
         await journal.decided(owner.id)

@@ -9,7 +9,7 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
-from support.rides import assessed
+from support.rides import verdict_document
 
 from campaigns.incidents.advice import history
 from campaigns.incidents.advice_laws import LOST, bounds
@@ -65,7 +65,7 @@ def _announced(mishap, backups, gone):
     """For each partition, how many of the records in ``gone`` the verdict allows to be lost."""
     with tempfile.TemporaryDirectory() as work:
         put(mishap.files, Path(work, "logs"))
-        impact = assessed(Path(work, "logs"), *backups)["impact"]
+        impact = verdict_document(Path(work, "logs"), *backups)["impact"]
     most = Counter()
     for row in (row for row in impact if row["measure"] in LOST):
         for topic, partition in gone:

@@ -4,7 +4,7 @@ import json
 from types import SimpleNamespace
 
 import pytest
-from support.rides import ACTIVE, SECOND, assessed, bill, copy, history, logs, swap  # noqa: F401
+from support.rides import ACTIVE, SECOND, bill, copy, history, logs, swap, verdict_document  # noqa: F401
 
 from campaigns.incidents.days import Days
 from campaigns.incidents.recovery import Operator
@@ -116,24 +116,24 @@ def test_the_warning_outlasts_an_interrupted_replacement(outrun, tmp_path):
     (guard := directory / layout.GUARD).mkdir()
     (guard / layout.GUARD_RECORD).write_bytes(replace_record.encode(record))
     (guard / layout.GUARD_SEGMENT).write_bytes(b"guard")
-    assert WARNING in owners(assessed(directory)["way_out"])["text"]
+    assert WARNING in owners(verdict_document(directory)["way_out"])["text"]
 
 
 def test_a_crash_after_the_new_records_does_not_hide_the_warning(outrun):
     directory = outrun("rides", late=LATE)
     with (directory / SECOND).open("ab") as file:
         file.write(b"\0\0\0\x50ab")
-    assert WARNING in owners(assessed(directory)["way_out"])["text"]
+    assert WARNING in owners(verdict_document(directory)["way_out"])["text"]
 
 
 def test_no_broker_has_appended_to_a_log_that_ends_with_damage(outrun):
     directory = outrun()
     (directory / ACTIVE).write_bytes((directory / ACTIVE).read_bytes()[:200] + bytes(500))
-    assert "beyond the end" not in owners(assessed(directory)["way_out"])["text"]
+    assert "beyond the end" not in owners(verdict_document(directory)["way_out"])["text"]
 
 
 def test_a_backup_that_continues_the_log_shows_that_its_records_are_old(outrun, history):  # noqa: F811
     assert (
         "beyond the end"
-        not in owners(assessed(outrun("rides"), history / "new")["way_out"])["text"]
+        not in owners(verdict_document(outrun("rides"), history / "new")["way_out"])["text"]
     )

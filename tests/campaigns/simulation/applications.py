@@ -24,20 +24,20 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from campaigns.simulation.ledger import law
+from campaigns.simulation.ledger import check_invariant
 from campaigns.simulation.network import Link
 from campaigns.simulation.run import BUSY, ROOT
-from campaigns.simulation.universe import Accidents, Universe
+from campaigns.simulation.universe import FaultSchedule, Universe
 from campaigns.simulation.visitors import SETTINGS
 from cursus.broker.runtime import Runtime
 from cursus.client import Client, Consumer, NotAccepted, OutcomeUnknown, Producer
 from cursus.client.network.address import Address
-from cursus.client.network.connection import Link as ClientLink
+from cursus.client.network.connection import BrokerConnection as ClientLink
 from cursus.server.context.services import Services
 from cursus.server.network.connection import Connection
 from cursus.server.network.connections import Clients as Server
 from cursus.settings.load import load
-from cursus.storage.disk.executor import Done, Job
+from cursus.storage.disk.executor import DoneCallback, Job
 
 PARTITIONS = 3
 TIMEOUT = 4.0
@@ -58,7 +58,7 @@ class Broker:
         self._life[0] = False  # of a start that was cancelled
         life = self._life = [True]
 
-        def door(job: Job, done: Done) -> None:
+        def door(job: Job, done: DoneCallback) -> None:
             """What a dead process has begun has no effect any more."""
             if life[0]:
                 self.universe.door(
@@ -68,7 +68,7 @@ class Broker:
 
         machine = self.universe.machine()
         runtime = await Runtime.start(ROOT, BUSY, machine, door=door)
-        law("starts", runtime.storage is not None, str(runtime.plan.first_cause))
+        check_invariant("starts", runtime.storage is not None, str(runtime.plan.first_cause))
         assert runtime.storage is not None
         config, loop = load(SETTINGS).config, self.universe.loop
         services = Services(config, runtime.storage, loop, door, self.universe.rng)
@@ -158,7 +158,7 @@ class Applications:
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
-        self.universe = Universe(self.rng, {}, 0.0, Accidents())
+        self.universe = Universe(self.rng, {}, 0.0, FaultSchedule())
         self.broker = Broker(self.universe)
         self.counts: Counter[str] = Counter()
         #: By topic and value: an offset, "not there" or "unknown".
@@ -167,9 +167,9 @@ class Applications:
         self.over = False
 
     def run(self) -> Counter[str]:
-        """Run one seed; raises :class:`campaigns.simulation.ledger.BrokenLawError`."""
+        """Run one seed; raises :class:`campaigns.simulation.ledger.InvariantError`."""
         self.universe.loop.run(self._main())
-        law("answer", not self.universe.errors, "; ".join(self.universe.errors))
+        check_invariant("answer", not self.universe.errors, "; ".join(self.universe.errors))
         self.universe.end()
         return self.counts
 
@@ -224,7 +224,9 @@ class Applications:
                     told = "not there"
                 self.told[topic, value] = told
                 self.counts[told if isinstance(told, str) else "there"] += 1
-                law("answer", loop.time() - started <= TIMEOUT + 0.2, f"{topic}: a call is late")
+                check_invariant(
+                    "answer", loop.time() - started <= TIMEOUT + 0.2, f"{topic}: a call is late"
+                )
                 await asyncio.sleep(self.rng.expovariate(60))
         await client.close()
 
@@ -262,13 +264,15 @@ class Applications:
             there = found[topic, value]
             text = f"{topic} {value!r}: the client said {told}, the log has {there}"
             if isinstance(told, tuple):
-                law("there", there == [told], text)
+                check_invariant("there", there == [told], text)
             elif told == "not there":
-                law("there", not there, text)
-            law("once", len(there) <= 1, text)
+                check_invariant("there", not there, text)
+            check_invariant("once", len(there) <= 1, text)
         until = asyncio.get_running_loop().time() + 60
         while any(set(range(end)) - set(self.read[part]) for part, end in everything.items()):
-            law("delivered", asyncio.get_running_loop().time() < until, "records are not delivered")
+            check_invariant(
+                "delivered", asyncio.get_running_loop().time() < until, "records are not delivered"
+            )
             await asyncio.sleep(0.1)
         self.over = True
         await asyncio.gather(*members)

@@ -24,7 +24,7 @@ from campaigns.crash.memory import ROOT, File, Leaf, MemoryReader, Tree
 from campaigns.simulation.bank import STORAGE, Bank, run_seed
 from campaigns.simulation.bank_audit import Book, Served, served
 from campaigns.simulation.bank_clients import Staff, open_bank
-from campaigns.simulation.ledger import law
+from campaigns.simulation.ledger import check_invariant
 from campaigns.simulation.run import Report
 from cursus.backup import copy_files
 from cursus.broker.storage import Storage
@@ -157,7 +157,9 @@ class Backups(Bank):
                 self.report.counts["files kept in memory"] += 1
                 content = MemoryReader(File(0, bytearray(content)))
             cut.copied(())
-            pieces = copy_files.pieces(content, 0, status.size, copy_files.log_bytes(path, listing))
+            pieces = copy_files.read_chunks(
+                content, 0, status.size, copy_files.log_bytes(path, listing)
+            )
             data = b"".join(piece for _, piece in pieces)
             tree[path] = Leaf(data, status.mode, status.mtime_ns)
             cut.copied([path])
@@ -168,7 +170,7 @@ class Backups(Bank):
     async def _audit(self, taken: TakenBackup) -> Served:
         machine, counts = self.machine, self.report.counts
         problem = validate_backup(MemoryEvidence(taken.tree)).problem
-        law("valid", problem is None, str(problem))
+        check_invariant("valid", problem is None, str(problem))
         machine.install(taken.tree)
         machine.settings = STORAGE
         await machine.start()
@@ -176,15 +178,19 @@ class Backups(Bank):
             found = await served(client)
         known_before(taken.book, self.book).check(found)
         shape = _shape(machine.storage)
-        law("topics", shape in self.shapes[taken.shapes], f"{shape} at no moment of the cut")
+        check_invariant(
+            "topics", shape in self.shapes[taken.shapes], f"{shape} at no moment of the cut"
+        )
         for topic, end in taken.ends.items():
             log = machine.storage.topics.partition(topic, 0).log
             records = await log.read(log.log_start)
             offsets = [record.offset for record in records]
-            law("there", [int(item.payload) for item in records] == offsets, f"{topic} is mixed up")
-            law("there", log.hwm >= end, f"{topic} ends at {log.hwm}, and not at {end}")
+            check_invariant(
+                "there", [int(item.payload) for item in records] == offsets, f"{topic} is mixed up"
+            )
+            check_invariant("there", log.hwm >= end, f"{topic} ends at {log.hwm}, and not at {end}")
             latest = list(range(max(log.hwm - KEYS, log.log_start), log.hwm))
-            law("there", offsets[-KEYS:] == latest, f"{topic} lacks its last records")
+            check_invariant("there", offsets[-KEYS:] == latest, f"{topic} lacks its last records")
             counts[f"backups with {topic} segments"] += len(offsets) < log.hwm
         counts["backups"] += 1
         counts["backups with transfers"] += bool(found.entries)
@@ -210,5 +216,5 @@ def known_before(before: Book, last: Book) -> Book:
 def simulate_backups(seed: int) -> Report:
     """Run one seed."""
     # The segments of the simulation are so small that none would need a descriptor.
-    with patch.object(cuts, "_SMALL", 200):
+    with patch.object(cuts, "_SMALL_FILE_BYTES", 200):
         return run_seed(Backups(seed))

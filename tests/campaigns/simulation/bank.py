@@ -30,23 +30,23 @@ from campaigns.crash.operations import INTERNAL_TAIL
 from campaigns.simulation.applications import ClientEndpoint
 from campaigns.simulation.bank_audit import Book, Served, check_with_sql, served
 from campaigns.simulation.bank_clients import Staff, open_bank
-from campaigns.simulation.ledger import BrokenLawError, law
+from campaigns.simulation.ledger import InvariantError, check_invariant
 from campaigns.simulation.network import Link
 from campaigns.simulation.run import BUSY, Report
-from campaigns.simulation.universe import Accidents, PowerLossError, Universe
+from campaigns.simulation.universe import FaultSchedule, PowerLossError, Universe
 from campaigns.simulation.visitors import SETTINGS
 from cursus.broker.runtime import Runtime
 from cursus.broker.settings import Settings, UpkeepSettings
 from cursus.client import Client
 from cursus.client.network.address import Address
-from cursus.client.network.connection import Link as ClientLink
+from cursus.client.network.connection import BrokerConnection as ClientLink
 from cursus.formats.metadata import journal as transaction_journal
 from cursus.server.context.services import Services
 from cursus.server.network.connection import Connection
 from cursus.server.network.connections import Clients as Server
 from cursus.settings.load import load
 from cursus.storage.disk.durable import Operation
-from cursus.storage.disk.executor import Done, Job
+from cursus.storage.disk.executor import DoneCallback, Job
 
 CONFIG = load(
     SETTINGS
@@ -139,16 +139,20 @@ class Machine:
             # The specification refuses a torn tail of the internal topic.
             assert runtime.diagnostics is not None
             excused = runtime.diagnostics.code == INTERNAL_TAIL or self.ever_failed
-            law("starts", excused, str(runtime.diagnostics))
-        law("starts", runtime.storage is not None, "no disk that the crash has left is accepted")
-        law("there", runtime.plan.verdict != "starts_with_damage", str(runtime.plan.first_cause))
+            check_invariant("starts", excused, str(runtime.diagnostics))
+        check_invariant(
+            "starts", runtime.storage is not None, "no disk that the crash has left is accepted"
+        )
+        check_invariant(
+            "there", runtime.plan.verdict != "starts_with_damage", str(runtime.plan.first_cause)
+        )
         universe, self.storage = self.universe, runtime.storage
         self._server = Server(Services(CONFIG, runtime.storage, universe.loop, door, universe.rng))
 
-    def _new_life(self) -> Callable[[Job, Done], None]:
+    def _new_life(self) -> Callable[[Job, DoneCallback], None]:
         life = self._life = object()
 
-        def door(job: Job, done: Done) -> None:
+        def door(job: Job, done: DoneCallback) -> None:
             """What a dead broker has begun has no effect any more."""
 
             def run() -> object:
@@ -185,7 +189,7 @@ class Bank:
         self.rng = random.Random(seed)
         self.report = Report(seed)
         self.book = Book(counts=self.report.counts)
-        self.universe = Universe(self.rng, {}, 0.0, Accidents())
+        self.universe = Universe(self.rng, {}, 0.0, FaultSchedule())
         self.machine = Machine(self.universe, self.report, self.settings)
         self._calm = False
 
@@ -195,11 +199,11 @@ class Bank:
         try:
             found = universe.loop.run(self._main())
             errors = [text for text in universe.errors if not text.startswith(_DEAD_TASK)]
-            law("answer", not errors, "; ".join(errors))
+            check_invariant("answer", not errors, "; ".join(errors))
             self._check_database(found)
             report.requests = len(self.book.orders) + len(self.book.events)
             report.trace = repr((universe.time, found))
-        except BrokenLawError as error:
+        except InvariantError as error:
             report.violation = str(error)
         except Exception as error:  # whatever else is raised here is also a violation
             report.violation = f"answer: {type(error).__name__}: {error}"
@@ -262,7 +266,7 @@ class Bank:
         done, _ = await asyncio.wait(tasks, timeout=120, return_when=asyncio.FIRST_COMPLETED)
         for task in filter(done.__contains__, tasks):
             task.result()
-        law("answer", wanted.done(), "the work is not done after two minutes")
+        check_invariant("answer", wanted.done(), "the work is not done after two minutes")
 
     @staticmethod
     async def _cancel(*tasks: asyncio.Future[object]) -> None:

@@ -22,7 +22,7 @@ from typing import Any
 
 import inspect_db
 from campaigns.simulation.bank_clients import AGGREGATES, GROUP, PARTITIONS
-from campaigns.simulation.ledger import law
+from campaigns.simulation.ledger import check_invariant
 from cursus.client import Client, Consumer, EventStore, Record
 
 _BALANCES = """
@@ -132,44 +132,64 @@ class Book:
 
     def _check_orders(self, found: Served) -> None:
         there = Counter(order.value.decode() for order in found.orders)
-        law("once", there.total() == len(there), f"orders are repeated: {there.most_common(1)}")
-        law("there", set(there) <= set().union(*self.orders), "nobody has placed an order")
+        check_invariant(
+            "once", there.total() == len(there), f"orders are repeated: {there.most_common(1)}"
+        )
+        check_invariant(
+            "there", set(there) <= set().union(*self.orders), "nobody has placed an order"
+        )
         for orders, outcome in self.orders.items():
             count = sum(there[order] for order in orders)
-            law("whole", count in {0, len(orders)}, f"only {count} of {orders} are there")
+            check_invariant(
+                "whole", count in {0, len(orders)}, f"only {count} of {orders} are there"
+            )
             wrong = outcome == ("no" if count else "yes")
-            law("there", not wrong, f"the client said {outcome} to {orders}; {count} are there")
+            check_invariant(
+                "there", not wrong, f"the client said {outcome} to {orders}; {count} are there"
+            )
 
     def _check_ledger(self, found: Served) -> None:
         there = Counter(entry.value.decode() for entry in found.entries)
-        law("once", there.total() == len(there), f"entries are repeated: {there.most_common(1)}")
-        law("sum", sum(found.balances.values()) == 0, f"the balances are {found.balances}")
+        check_invariant(
+            "once", there.total() == len(there), f"entries are repeated: {there.most_common(1)}"
+        )
+        check_invariant(
+            "sum", sum(found.balances.values()) == 0, f"the balances are {found.balances}"
+        )
         due = set()
         for order in set(found.orders) - set(found.pending):
             name, source, target, amount = order.value.decode().split()
             due |= {f"{name} {source} -{amount}", f"{name} {target} {amount}"}
-        law("offsets", due == set(there), f"at {found.offsets}: {sorted(due ^ set(there))}")
+        check_invariant(
+            "offsets", due == set(there), f"at {found.offsets}: {sorted(due ^ set(there))}"
+        )
         for partition, offset in self.done.items():
             text = f"offset {offset} of partition {partition} was committed: {found.offsets}"
-            law("there", found.offsets[partition] >= offset, text)
+            check_invariant("there", found.offsets[partition] >= offset, text)
         places = {(item.partition, item.offset, item.value.decode()) for item in found.entries}
-        law("there", self.seen <= places, f"read, and now gone: {sorted(self.seen - places)}")
+        check_invariant(
+            "there", self.seen <= places, f"read, and now gone: {sorted(self.seen - places)}"
+        )
 
     def _check_aggregates(self, found: Served) -> None:
         there, last = set(), dict.fromkeys(AGGREGATES, (0, "-"))
         for key, version, value in found.events:
             name, previous = value.split()
             text = f"{key}: version {version} ({value}) follows {last[key]}"
-            law("history", (version - 1, previous) == last[key], text)
+            check_invariant("history", (version - 1, previous) == last[key], text)
             last[key] = (version, name)
             there.add((key, version, name))
-        law("there", there <= set(self.events), "nobody has appended an event")
+        check_invariant("there", there <= set(self.events), "nobody has appended an event")
         for event, outcomes in self.events.items():
             wrong = "no" if event in there else "yes"
-            law("there", wrong not in outcomes, f"the client said {wrong} to the event {event}")
-        law("there", self.snapshots <= set(found.snapshots), "a snapshot is gone")
+            check_invariant(
+                "there", wrong not in outcomes, f"the client said {wrong} to the event {event}"
+            )
+        check_invariant("there", self.snapshots <= set(found.snapshots), "a snapshot is gone")
         for key, saved in found.snapshots.items():
-            law("history", (key, *saved) in there, f"the snapshot {saved} of {key} has no event")
+            check_invariant(
+                "history", (key, *saved) in there, f"the snapshot {saved} of {key} has no event"
+            )
 
 
 def check_with_sql(found: Served, log_dir: Path, database: Path) -> None:
@@ -181,14 +201,14 @@ def check_with_sql(found: Served, log_dir: Path, database: Path) -> None:
             return connection.execute(statement, values).fetchall()
 
         balances, offsets = dict(rows(_BALANCES)), dict(rows(_OFFSETS, GROUP))
-        law("sql", balances == found.balances, f"{balances} are not {found.balances}")
+        check_invariant("sql", balances == found.balances, f"{balances} are not {found.balances}")
         wanted = {partition: offset for partition, offset in found.offsets.items() if offset}
-        law("sql", offsets == wanted, f"the offsets {offsets} are not {wanted}")
-        law("sql", rows(_EVENTS) == found.events, "the histories differ")
+        check_invariant("sql", offsets == wanted, f"the offsets {offsets} are not {wanted}")
+        check_invariant("sql", rows(_EVENTS) == found.events, "the histories differ")
         saved = rows("select cast(key as text), version from aggregate_snapshots where current")
         versions = {key: version for key, (version, _) in found.snapshots.items()}
-        law("sql", dict(saved) == versions, f"the snapshots {saved} are not {versions}")
+        check_invariant("sql", dict(saved) == versions, f"the snapshots {saved} are not {versions}")
         for view in ("aggregate_gaps", "producer_gaps", "offset_losses"):
             gaps = rows(f"select * from {view}")
-            law("sql", not gaps, f"{view}: {gaps}")
+            check_invariant("sql", not gaps, f"{view}: {gaps}")
     database.unlink()

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from campaigns.simulation.ledger import law
+from campaigns.simulation.ledger import check_invariant
 from cursus.client import (
     Client,
     ConnectionFailed,
@@ -84,7 +84,7 @@ class Staff:
             yield
         except (NotAccepted, OutcomeUnknown) as error:
             expected = isinstance(error, EXPECTED) or self._disk_failed()
-            law("answer", expected, f"{type(error).__name__}: {error}")
+            check_invariant("answer", expected, f"{type(error).__name__}: {error}")
             self.note("count", type(error).__name__)
 
     async def _pause(self, mean: float) -> None:
@@ -133,7 +133,7 @@ class Staff:
         if fate == "commit":
             self.note("orders", orders, "yes")
         else:
-            law("fenced", fate == "abort", f"{name} has committed after its {fate}")
+            check_invariant("fenced", fate == "abort", f"{name} has committed after its {fate}")
 
     async def _spoil(self, client: Client, transaction: Transaction, fate: str) -> None:
         """Make sure that the transaction must not commit."""
@@ -149,7 +149,7 @@ class Staff:
                 if (await client.transaction_status(name)).state == "aborted":
                     break
             else:
-                law("time-out", False, f"{name} is still open after 20 s")
+                check_invariant("time-out", False, f"{name} is still open after 20 s")
         self.note("count", fate)
 
     # -- tellers ---------------------------------------------------------------------------
@@ -225,7 +225,9 @@ class Staff:
             self.note("event", key, version, name, "no")
             if not isinstance(error, VersionConflict):
                 raise
-            law("back", error.current >= version, f"{key} was at {version - 1}: {error}")
+            check_invariant(
+                "back", error.current >= version, f"{key} was at {version - 1}: {error}"
+            )
             self.note("count", "VersionConflict")
             return
         self.note("event", key, version, name, "yes")

@@ -14,7 +14,13 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 from campaigns.crash.workloads import state_of
-from campaigns.simulation.ledger import GroupEpoch, Ledger, TopicEpoch, TrackedTransaction, law
+from campaigns.simulation.ledger import (
+    GroupEpoch,
+    Ledger,
+    TopicEpoch,
+    TrackedTransaction,
+    check_invariant,
+)
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
 from cursus.findings import FormatError
@@ -95,17 +101,19 @@ class Clients:
         self.history.append(name)
         task = asyncio.get_running_loop().create_task(work)
         done, _ = await asyncio.wait([task], timeout=PATIENCE)
-        law("answer", bool(done), f"{name} has no answer after {PATIENCE} s")
+        check_invariant("answer", bool(done), f"{name} has no answer after {PATIENCE} s")
         try:
             return task.result()
         except (UnwritableError, WriteRefusedError) as error:
-            law("answer", self.broken() or self.closing, f"{name} was refused: {error}")
+            check_invariant("answer", self.broken() or self.closing, f"{name} was refused: {error}")
             raise Refused(error.code) from error
         except (StoreError, FormatError) as error:
             self.history.append(f"{name}: {error.code}")
             if error.code in REFUSALS:
                 raise Refused(error.code) from error
-            law("answer", self.broken() or self.closing, f"{name} failed: {error.code}: {error}")
+            check_invariant(
+                "answer", self.broken() or self.closing, f"{name} failed: {error.code}: {error}"
+            )
             raise Unknown(error.code) from error
 
     async def keep(self, act: Callable[[], Awaitable[None]], pause: float) -> None:
@@ -119,7 +127,7 @@ class Clients:
             except (Refused, Unknown):
                 self.counts["refused or failed"] += 1
             except StoreError as error:
-                law("answer", error.code == "storage_closed", f"{error.code}: {error}")
+                check_invariant("answer", error.code == "storage_closed", f"{error.code}: {error}")
 
     def _topic(self, *names: str, ending: bool = False) -> TopicEpoch | None:
         known = [self.ledger.topics[name] for name in names if name in self.ledger.topics]
@@ -240,7 +248,7 @@ class Clients:
             return
         state = self.storage.groups.get(group.name)
         self.counts["fetch offsets"] += 1
-        law("there", state is not None, f"group {group.name} is gone")
+        check_invariant("there", state is not None, f"group {group.name} is gone")
         assert state is not None
         group.look(state.offsets.get("plain", {}))
 
@@ -257,7 +265,7 @@ class Clients:
                 raise
             epoch = self.storage.groups.epoch(name)
             text = f"group {name} begins at epoch {epoch}, which it had"
-            law("back", epoch > self.ledger.epochs.get(name, 0), text)
+            check_invariant("back", epoch > self.ledger.epochs.get(name, 0), text)
             self.ledger.epochs[name] = epoch
             self.ledger.groups[name] = GroupEpoch(name, epoch)
             self.ledger.registering.discard(name)
@@ -302,7 +310,9 @@ class Clients:
         try:
             if how == "delete":
                 gone = await self.ask(how, lifecycle.delete_topic(name))
-                law("answer", gone or self.broken(), f"the directory of {name} is still there")
+                check_invariant(
+                    "answer", gone or self.broken(), f"the directory of {name} is still there"
+                )
                 self.ledger.deleted(name, gone=gone)
             else:
                 revision = self.storage.topics.definitions[name].revision
@@ -392,7 +402,9 @@ class Clients:
         aggregates = partition.events
         await self.ask("aggregates", aggregates.ready())
         version = aggregates.version(key)
-        law("there", version >= self.ledger.versions.get(key, 0), f"{key!r} is at {version}")
+        check_invariant(
+            "there", version >= self.ledger.versions.get(key, 0), f"{key!r} is at {version}"
+        )
         self.ledger.versions[key] = version
         record = Record(key=key, payload=b"%d" % (version + 1), aggregate_version=version + 1)
 

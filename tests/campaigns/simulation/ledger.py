@@ -20,14 +20,14 @@ from itertools import count
 from cursus.layout import MAX_OFFSET
 
 
-class BrokenLawError(AssertionError):
+class InvariantError(AssertionError):
     """The engine has violated the invariant that the message names."""
 
 
-def law(name: str, holds: bool, text: str) -> None:
+def check_invariant(name: str, holds: bool, text: str) -> None:
     """Raise an error that names the invariant, unless ``holds`` is true."""
     if not holds:
-        raise BrokenLawError(f"{name}: {text}")
+        raise InvariantError(f"{name}: {text}")
 
 
 @dataclass
@@ -67,7 +67,7 @@ class TopicEpoch:
         """Answers come in the order of the log."""
         last = self.answered.get(partition, -1)
         text = f"{self.name} {partition} answers {offsets} behind {last}"
-        law("order", offsets.start > last, text)
+        check_invariant("order", offsets.start > last, text)
         self.answered[partition] = offsets.start
 
     def tell(self, partition: int, first: int, numbers: Iterable[int]) -> None:
@@ -75,32 +75,40 @@ class TopicEpoch:
         for offset, number in enumerate(numbers, first):
             held = self.told.setdefault((partition, offset), number)
             text = f"offset {offset} of {self.name} {partition} was given to {held} and {number}"
-            law("there", held == number, text)
+            check_invariant("there", held == number, text)
 
     def look(self, partition: int, found: Mapping[int, int], offsets: range) -> None:
         """Somebody read these numbers, by offset, in a log that held these offsets."""
         where, last = f"{self.name} {partition}", dict[str, int]()
         self.shown.update(found.values())
-        law("there", len(set(found.values())) == len(found), f"{where} has a record twice")
+        check_invariant(
+            "there", len(set(found.values())) == len(found), f"{where} has a record twice"
+        )
         for offset, number in found.items():
-            law("dead", number in self.sent, f"{where} has {number}, which nobody sent to it")
+            check_invariant(
+                "dead", number in self.sent, f"{where} has {number}, which nobody sent to it"
+            )
             target, sender = self.sent[number]
-            law("there", target == partition, f"{where} has {number}, sent to {target}")
-            law("there", number > last.get(sender, 0), f"{where} has {number} of {sender} late")
+            check_invariant("there", target == partition, f"{where} has {number}, sent to {target}")
+            check_invariant(
+                "there", number > last.get(sender, 0), f"{where} has {number} of {sender} late"
+            )
             last[sender] = number
             for name, known in (("there", self.told), ("back", self.seen)):
                 held = known.get((partition, offset), number)
-                law(name, held == number, f"{where} has {number} at {offset}, it was {held}")
+                check_invariant(
+                    name, held == number, f"{where} has {number} at {offset}, it was {held}"
+                )
             self.seen[partition, offset] = number
         if offsets.stop >= MAX_OFFSET:  # after a start: nothing is on its way
             for at, number in self.promised:
                 gone = at == partition and number not in found.values()
-                law("there", not gone, f"{where} has lost {number}")
+                check_invariant("there", not gone, f"{where} has lost {number}")
         if not self.thins:
             for name, known in (("there", self.told), ("back", self.seen)):
                 for (at, offset), number in known.items():
                     gone = at == partition and offset in offsets and offset not in found
-                    law(name, not gone, f"{where} has lost {number} at {offset}")
+                    check_invariant(name, not gone, f"{where} has lost {number} at {offset}")
 
 
 @dataclass
@@ -127,13 +135,15 @@ class GroupEpoch:
         for partition, offset in found.items():
             where = f"group {self.name} partition {partition}"
             known = offset in self.asked.get(partition, set())
-            law("dead", known, f"{where} is at {offset}, which nobody committed in this life")
+            check_invariant(
+                "dead", known, f"{where} is at {offset}, which nobody committed in this life"
+            )
             text = f"{where} is at {offset} and was seen at {self.seen.get(partition)}"
-            law("back", offset >= self.seen.get(partition, 0), text)
+            check_invariant("back", offset >= self.seen.get(partition, 0), text)
             self.seen[partition] = offset
         for partition, offset in self.told.items():
             text = f"group {self.name} partition {partition} is at {found.get(partition)}"
-            law("there", found.get(partition, 0) >= offset, f"{text}, not {offset}")
+            check_invariant("there", found.get(partition, 0) >= offset, f"{text}, not {offset}")
 
 
 @dataclass
@@ -154,9 +164,11 @@ class TrackedTransaction:
             if lives.get(topic) is life
         ]
         where = f"transaction {self.name} {self.epoch}"
-        law("whole", self.asked or not any(there), f"{where} wrote before its decision")
-        law("whole", len(set(there)) < 2, f"{where} is there in part: {there}")
-        law("there", all(there) or not self.decided, f"{where} was decided, and is not there")
+        check_invariant("whole", self.asked or not any(there), f"{where} wrote before its decision")
+        check_invariant("whole", len(set(there)) < 2, f"{where} is there in part: {there}")
+        check_invariant(
+            "there", all(there) or not self.decided, f"{where} was decided, and is not there"
+        )
 
 
 @dataclass

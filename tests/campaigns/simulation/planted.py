@@ -64,16 +64,16 @@ def _acknowledge_at_once(queue: LogQueue[Any], _end: int, told: Any) -> None:
 
 def _last_first(queue: LogQueue[Any], end: int) -> None:
     queue.durable, queue.confirmed = end, True
-    queue._between()
+    queue._after_job()
     done = [item for item in queue._waiting if item[0] <= end]
     queue._waiting = deque(item for item in queue._waiting if item[0] > end)
     for _, told in reversed(done):
-        queue._tell(told, None)
+        queue._notify(told, None)
 
 
 async def _roll_and_forget(log: PartitionLog) -> bool:
     before = log.extent.bases[-1]
-    await log._queue.alone(log._files.roll, lasting=True)
+    await log._queue.run_exclusive(log._files.roll, fatal=True)
     if log._queue._waiting:
         log._queue._waiting.popleft()
     return log.extent.bases[-1] != before
@@ -86,10 +86,10 @@ def _sync_the_index(segment: ActiveSegment) -> None:
 
 def _go_on_after_failure(queue: LogQueue[Any], error: BaseException) -> None:
     """Only those who wait are told; the queue goes on."""
-    queue._between()
+    queue._after_job()
     waiting, queue._waiting = queue._waiting, deque()
     for _, told in waiting:
-        queue._tell(told, queue._unavailable(error, False))
+        queue._notify(told, queue._unavailable(error, False))
 
 
 def _fail_quietly(queue: LogQueue[Any], error: BaseException) -> None:
@@ -98,7 +98,7 @@ def _fail_quietly(queue: LogQueue[Any], error: BaseException) -> None:
     queue._waiting = deque()
     _FAIL(queue, error)
     for _, told in waiting:
-        queue._tell(told, None)
+        queue._notify(told, None)
 
 
 async def _close_at_once(queue: LogQueue[Any], job: Any) -> None:
@@ -107,9 +107,9 @@ async def _close_at_once(queue: LogQueue[Any], job: Any) -> None:
         queue.closed = True
         queue._entries.clear()
         for _, told in queue._waiting:
-            queue._tell(told, None)
+            queue._notify(told, None)
         queue._waiting.clear()
-        await queue._entered(_entry(queue, job))
+        await queue._submit(_entry(queue, job))
 
 
 def _entry(queue: LogQueue[Any], job: Any) -> Any:
@@ -175,10 +175,10 @@ def _unsynced_snapshot(files: AggregateFiles, snapshots: Any) -> Any:
 
 _FAIL = LogQueue._fail
 _WRITE = PartitionFiles.write
-_SNAPSHOT = Groups._snapshot
-_WRITE_LIFE = Groups.write_life
+_SNAPSHOT = Groups._add_snapshot
+_WRITE_LIFE = Groups.write_lifecycle_record
 _ADDED = Producers.added
-_CARRIED_OUT = Transactions._carried_out
+_CARRIED_OUT = Transactions._append_commit
 _SAVE_SNAPSHOT = AggregateFiles.save_snapshots
 
 from cursus.formats.metadata.journal import Transaction  # noqa: E402
@@ -193,7 +193,7 @@ MUTANTS: Final = {
     "tentative-shown": _bug(
         "a committed offset that others see before it is durable",
         Groups,
-        "_snapshot",
+        "_add_snapshot",
         _shown_at_once,
     ),
     "failure-kept-quiet": _bug(
@@ -215,7 +215,7 @@ MUTANTS: Final = {
     "one-partition-only": _bug(
         "a transaction finished in one partition only",
         Transactions,
-        "_carried_out",
+        "_append_commit",
         _first_partition_only,
     ),
     "repeat-answered-early": _bug(
@@ -234,7 +234,7 @@ MUTANTS: Final = {
     "group-before-registration": _bug(
         "a group that takes commits before its registration is durable",
         Groups,
-        "write_life",
+        "write_lifecycle_record",
         _live_at_once,
     ),
     "topic-not-marked": _bug(

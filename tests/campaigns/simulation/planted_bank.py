@@ -17,7 +17,7 @@ from cursus.broker.partition.partition import Accepted
 from cursus.client import Consumer, Transaction
 from cursus.server.commands import events, transactions
 
-_added = engine._added
+_added = engine._add_missing
 _check = PartitionAggregates.check
 
 
@@ -67,7 +67,7 @@ async def _nothing(*_: Any) -> int:
 
 async def _go_on(self: Transaction, _attempts: Any) -> None:
     """Take the steps without an answer for executed."""
-    self._forget_answers()
+    self._discard_responses()
 
 
 def _mutant_case(
@@ -77,16 +77,22 @@ def _mutant_case(
 
 
 MUTANTS: Final = (
-    _mutant_case("stages before the disk", transactions, "_durably", _at_once, 4, "once"),
+    _mutant_case(
+        "stages before the disk", transactions, "_respond_when_durable", _at_once, 4, "once"
+    ),
     _mutant_case("lets a fenced producer commit", Coordinator, "owned", _any_epoch, 1, "fenced"),
     _mutant_case("lets a former member commit", Membership, "require_owner", _anybody, 2, "once"),
     _mutant_case(
         "commits without the offsets", engine, "staged_offsets", _no_offsets, 1, "offsets"
     ),
-    _mutant_case("skips a partition", engine, "_added", _without_the_first_partition, 0, "there"),
+    _mutant_case(
+        "skips a partition", engine, "_add_missing", _without_the_first_partition, 0, "there"
+    ),
     _mutant_case("never times out", Coordinator, "abort_overdue", _nothing, 9, "time-out"),
     _mutant_case("accepts two writers", PartitionAggregates, "check", _durable_version, 0, "there"),
     _mutant_case("appends before the disk", events, "AfterDisk", _event_at_once, 0, "answer"),
     _mutant_case("client skips aborted records", Consumer, "rewind", _nothing, 2, "offsets"),
-    _mutant_case("client trusts lost steps", Transaction, "_start_over", _go_on, 20, "whole"),
+    _mutant_case(
+        "client trusts lost steps", Transaction, "_restart_in_new_epoch", _go_on, 20, "whole"
+    ),
 )

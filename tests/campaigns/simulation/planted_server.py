@@ -21,27 +21,27 @@ from cursus.server.context.admission import Admission
 from cursus.server.context.responses import AfterDisk
 from cursus.server.network.connection import Connection
 
-_answer = publish._answer
+_answer = publish._format_acknowledgement
 _fetch_page = stream.fetch_page
-_find = stream.find
-_shares = group_membership.shares
-_deal = Members.deal
+_find = stream.find_partitions
+_shares = group_membership.assign_ranges
+_deal = Members.rebalance
 _accept = Partition.accept
 _commit = Groups.commit
-_snapshot = Groups._snapshot
+_snapshot = Groups._add_snapshot
 _register_group = Lifecycle.register_group
 
 
 def _at_once(self: Connection, slot: Any, outcome: AfterDisk) -> None:
     """Do not wait for the disk."""
-    slot.on_disk = True
-    slot.answer = outcome.answer
+    slot.awaits_disk = True
+    slot.response = outcome.response
     self._loop.call_soon(self._flush)
 
 
 def _any_order(self: Connection) -> None:
     """Send whatever is ready."""
-    for slot in [slot for slot in self._slots if slot.answer is not None]:
+    for slot in [slot for slot in self._slots if slot.response is not None]:
         self._slots.remove(slot)
         self._finish(slot)
     self._advance()
@@ -117,7 +117,7 @@ def _not_idempotent(self: Partition, records: Sequence[Any], **__: Any) -> Accep
 
 def _forgotten(self: Connection) -> None:
     """Send one answer, and forget what waits behind it."""
-    if self._slots and self._slots[0].answer is not None:
+    if self._slots and self._slots[0].response is not None:
         self._finish(self._slots.popleft())
 
 
@@ -157,16 +157,16 @@ MUTANTS: Final = (
     Mutant("answers before the disk", ((Connection, "_wait_for_disk", _at_once),)),
     Mutant("answers in any order", ((Connection, "_flush", _any_order),)),
     Mutant("forgets who waits behind an answer", ((Connection, "_flush", _forgotten),)),
-    Mutant("names the wrong offset", ((publish, "_answer", _one_further),)),
+    Mutant("names the wrong offset", ((publish, "_format_acknowledgement", _one_further),)),
     Mutant("appends repetitions", ((Partition, "accept", _not_idempotent),)),
-    Mutant("keeps the generation", ((Members, "deal", _same_generation),)),
-    Mutant("gives a partition to everybody", ((group_membership, "shares", _everybody),)),
-    Mutant("gives a border to two", ((group_membership, "shares", _overlapping),)),
+    Mutant("keeps the generation", ((Members, "rebalance", _same_generation),)),
+    Mutant("gives a partition to everybody", ((group_membership, "assign_ranges", _everybody),)),
+    Mutant("gives a border to two", ((group_membership, "assign_ranges", _overlapping),)),
     Mutant("lets anybody commit", ((Membership, "require_owner", _anybody),)),
-    Mutant("never makes room", ((Admission, "judged", _never_released),)),
+    Mutant("never makes room", ((Admission, "end_handling", _never_released),)),
     Mutant("mixes groups up", ((Groups, "get", _any_group),)),
     Mutant("streams a record twice", ((stream, "fetch_page", _once_more),)),
-    Mutant("streams another partition", ((stream, "find", _first_of_topic),)),
+    Mutant("streams another partition", ((stream, "find_partitions", _first_of_topic),)),
     Mutant("does not write commits", ((Groups, "commit", _not_written),)),
     Mutant("mixes partitions up", ((Groups, "commit", _first_partition),)),
     Mutant("shows commits too early", ((Groups, "commit", _shown_at_once),)),
@@ -174,6 +174,6 @@ MUTANTS: Final = (
     Mutant("keeps ended streams", ((stream.Stream, "release", _nothing),)),
     Mutant("keeps silent members", ((Membership, "expire", _nothing),)),
     Mutant("ignores heartbeats", ((Membership, "heartbeat", Membership.member),)),
-    Mutant("waits for the wrong log", ((Groups, "_snapshot", _in_the_new_log),)),
+    Mutant("waits for the wrong log", ((Groups, "_add_snapshot", _in_the_new_log),)),
     Mutant("registers for a deleted topic", ((Lifecycle, "register_group", _counted_early),)),
 )

@@ -29,8 +29,14 @@ from campaigns.crash.memory import ROOT, Tree
 from campaigns.crash.operations import INTERNAL_TAIL, NO_MANIFEST, OUT_OF_RANGE, UNDECLARED
 from campaigns.crash.recording import SETTINGS
 from campaigns.simulation.clients import CHURN, PATIENCE, TOPICS, Clients
-from campaigns.simulation.ledger import BrokenLawError, GroupEpoch, Ledger, TopicEpoch, law
-from campaigns.simulation.universe import Accidents, Universe
+from campaigns.simulation.ledger import (
+    GroupEpoch,
+    InvariantError,
+    Ledger,
+    TopicEpoch,
+    check_invariant,
+)
+from campaigns.simulation.universe import FaultSchedule, Universe
 from cursus.broker.runtime import Diagnostics, Runtime
 from cursus.broker.settings import UpkeepSettings
 from cursus.broker.storage import Storage
@@ -84,7 +90,7 @@ class Simulation:
         try:
             while report.requests < self.requests or not report.counts["power lost"]:
                 trees = self._life(trees)
-        except BrokenLawError as error:
+        except InvariantError as error:
             report.violation = str(error)
         except Exception as error:  # whatever an engine raises here is a violation
             report.violation = f"answer: {type(error).__name__}: {error}"
@@ -107,7 +113,7 @@ class Simulation:
             self.time = universe.time
             self.report.operations.append(universe.operations)
             self._digest.update(repr((universe.disk.trace, universe.history[-50:])).encode())
-            law("answer", not universe.errors, "; ".join(universe.errors))
+            check_invariant("answer", not universe.errors, "; ".join(universe.errors))
             if refused is not None:
                 remedied = self._remedied(tree, refused)
                 if remedied is None:
@@ -116,13 +122,13 @@ class Simulation:
             if universe.dead_by_accident:
                 return universe.left_by_power_loss()
             return [universe.disk.tree()]
-        raise BrokenLawError("starts: no disk that the crash may have left is accepted")
+        raise InvariantError("starts: no disk that the crash may have left is accepted")
 
-    def _accidents(self) -> Accidents:
+    def _accidents(self) -> FaultSchedule:
         rng = self.rng
         power = rng.randrange(1, 1500) if rng.random() < 0.75 else None
         failures = frozenset(rng.randrange(1, 900) for _ in range(rng.choice([0, 1, 2])))
-        return Accidents(power, failures)
+        return FaultSchedule(power, failures)
 
     # -- one life --------------------------------------------------------------------------
 
@@ -145,7 +151,7 @@ class Simulation:
         storage = runtime.storage
         clients = self._clients(universe, storage)
         damaged = runtime.plan.verdict == "starts_with_damage"
-        law("there", not damaged, f"after a crash: {runtime.plan.first_cause}")
+        check_invariant("there", not damaged, f"after a crash: {runtime.plan.first_cause}")
         await self._check(storage, clients)
         await self._create(storage, clients)
         universe.armed = True
@@ -171,10 +177,10 @@ class Simulation:
         clients.closing = True
         closing = asyncio.ensure_future(clients.end(runtime))
         await asyncio.wait([closing], timeout=PATIENCE)
-        law("answer", closing.done(), "closing has no end")
+        check_invariant("answer", closing.done(), "closing has no end")
         clients.over = True
         done, _ = await asyncio.wait([closing, *tasks], timeout=2 * PATIENCE)
-        law("answer", len(done) == len(tasks) + 1, "a client waits behind the close")
+        check_invariant("answer", len(done) == len(tasks) + 1, "a client waits behind the close")
         for task in done:
             if task is not closing or not clients.broken():
                 task.result()
@@ -197,7 +203,7 @@ class Simulation:
         """Hold what was recovered against what clients were told."""
         self._settle_topics(storage)
         for name, life in self.ledger.topics.items():
-            law("there", name in storage.topics.definitions, f"topic {name} is gone")
+            check_invariant("there", name in storage.topics.definitions, f"topic {name} is gone")
             life.partitions = storage.topics.definitions[name].partitions
             if name == "carts":
                 continue
@@ -221,7 +227,7 @@ class Simulation:
                 epoch = declared[name].lifecycle_epoch
             if life is None:
                 text = f"topic {name} was deleted, and is there"
-                law("dead", name not in declared or name in ledger.creating, text)
+                check_invariant("dead", name not in declared or name in ledger.creating, text)
                 if name in declared:
                     ledger.topics[name] = TopicEpoch(
                         name, declared[name].partitions, sent=ledger.late[name]
@@ -243,7 +249,9 @@ class Simulation:
         for name, group in list(ledger.groups.items()):
             state = found.get(name)
             if state is None or state.epoch != group.epoch:
-                law("there", group.ending, f"group {name} of epoch {group.epoch} is gone")
+                check_invariant(
+                    "there", group.ending, f"group {name} of epoch {group.epoch} is gone"
+                )
                 del ledger.groups[name]
             else:
                 group.ending = False
@@ -251,8 +259,8 @@ class Simulation:
         for name, state in found.items():
             if name not in ledger.groups:
                 text = f"group {name} was deleted, and is there at epoch {state.epoch}"
-                law("dead", name in ledger.registering, text)
-                law("back", state.epoch > ledger.epochs.get(name, 0), text)
+                check_invariant("dead", name in ledger.registering, text)
+                check_invariant("back", state.epoch > ledger.epochs.get(name, 0), text)
                 ledger.groups[name] = GroupEpoch(name, state.epoch)
             ledger.epochs[name] = state.epoch
         ledger.registering.clear()
@@ -261,7 +269,9 @@ class Simulation:
         for deal in self.ledger.deals:
             deal.look(self.ledger.topics)
         for name, state in storage.transactions.journal.states.items():
-            law("whole", state.state != "committing", f"transaction {name} was not finished")
+            check_invariant(
+                "whole", state.state != "committing", f"transaction {name} was not finished"
+            )
 
     async def _check_events(self, storage: Storage) -> None:
         if "carts" not in storage.topics.definitions:
@@ -270,13 +280,13 @@ class Simulation:
         await aggregates.ready()
         for key, version in self.ledger.versions.items():
             held = aggregates.version(key)
-            law("there", held >= version, f"{key!r} is at {held}, not {version}")
+            check_invariant("there", held >= version, f"{key!r} is at {held}, not {version}")
         for key, version in self.ledger.snapshots.items():
             saved = await aggregates.snapshot(key)
             text = f"the snapshot of {key!r} is {saved}, not of {version}"
-            law("there", saved is not None and saved[0] >= version, text)
+            check_invariant("there", saved is not None and saved[0] >= version, text)
             assert saved is not None
-            law("there", saved[1] == b"%d" % saved[0], text)
+            check_invariant("there", saved[1] == b"%d" % saved[0], text)
 
     def _remedied(self, tree: Tree, refused: Diagnostics) -> Tree | None:
         """What the catalogue says for this refusal; ``None``: look at another disk."""
@@ -290,7 +300,7 @@ class Simulation:
         if code == OUT_OF_RANGE:
             return _without_undeclared_partitions(tree)
         allowed = code == NO_MANIFEST or (code == UNDECLARED and (moving or path == INTERNAL_TOPIC))
-        law("starts", allowed, f"refuses {code} at {refused.path}: {refused.reason}")
+        check_invariant("starts", allowed, f"refuses {code} at {refused.path}: {refused.reason}")
         gone = INTERNAL_TOPIC if code == NO_MANIFEST else path
         return {p: leaf for p, leaf in tree.items() if p.split("/")[0] != gone}
 

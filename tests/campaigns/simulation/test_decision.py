@@ -18,7 +18,7 @@ from campaigns.crash.recording import Workload, record
 from campaigns.crash.workloads import WORKLOADS
 from campaigns.crash.world import World
 from cursus.broker.blocking import BlockingStorage
-from cursus.storage.disk.executor import Done, Job, inline_door
+from cursus.storage.disk.executor import DoneCallback, Job, inline_executor
 from cursus.storage.metadata.journal_log import Journal as JournalLog
 
 
@@ -37,7 +37,7 @@ class CommitAtOnce(Operation):
             transactions.add(self.decision.values)
             await transactions.finish(self.finish.name)
 
-        with patch.object(storage.inner.transactions.journal._queue, "_door", _slow):
+        with patch.object(storage.inner.transactions.journal._queue, "_executor", _slow):
             return storage.run(committed())
 
     def after(self, world: World) -> Stages:
@@ -46,12 +46,12 @@ class CommitAtOnce(Operation):
                 yield stage.copy()
 
 
-def _slow(job: Job, done: Done, turns: int = 30) -> None:
+def _slow(job: Job, done: DoneCallback, turns: int = 30) -> None:
     """The journal's disk is slower than those of the logs."""
     if turns:
         asyncio.get_running_loop().call_soon(_slow, job, done, turns - 1)
     else:
-        inline_door(job, done)
+        inline_executor(job, done)
 
 
 def examined(**options: int) -> Report:

@@ -26,7 +26,7 @@ from campaigns.crash.recording import NOON
 from cursus.broker.machine import Machine
 from cursus.storage.blocking_loop import CallersLoop
 from cursus.storage.disk.durable import Operation
-from cursus.storage.disk.executor import Done, Job
+from cursus.storage.disk.executor import DoneCallback, Job
 
 
 class PowerLossError(BaseException):
@@ -41,7 +41,7 @@ class _Unlocked:
 
 
 @dataclass
-class Accidents:
+class FaultSchedule:
     """What goes wrong, by the number of the disk operation: from 1, ``None`` for never.
 
     ``failures``: operations that fail with ``EIO``, counted from the moment at which the
@@ -59,7 +59,7 @@ class Universe:
     rng: random.Random
     tree: Tree
     time: float
-    accidents: Accidents
+    accidents: FaultSchedule
     operations: int = 0
     dead: bool = False
     dead_by_accident: bool = False
@@ -107,7 +107,7 @@ class Universe:
             self.history.append(f"{operation.kind} of {operation.path} fails")
             raise OSError(errno.EIO, os.strerror(errno.EIO), operation.path)
 
-    def door(self, job: Job, done: Done) -> None:
+    def door(self, job: Job, done: DoneCallback) -> None:
         """Run a job in virtual time; what it does appears when it begins, or when it ends."""
         spent = min(self.rng.expovariate(400), 0.05)
         if self.rng.random() < 0.5:
@@ -115,7 +115,7 @@ class Universe:
         else:
             self.loop.call_later(spent, self._run_and_tell, job, done, 0.0)
 
-    def _run_and_tell(self, job: Job, done: Done, later: float) -> None:
+    def _run_and_tell(self, job: Job, done: DoneCallback, later: float) -> None:
         result, error = self._run(job)
         if later:
             self.loop.call_later(later, done, result, error)

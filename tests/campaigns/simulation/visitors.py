@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from campaigns.simulation.clients import CHURN, Clients, Refused, Unknown
-from campaigns.simulation.ledger import GroupEpoch, Ledger, TopicEpoch, law
+from campaigns.simulation.ledger import GroupEpoch, Ledger, TopicEpoch, check_invariant
 from campaigns.simulation.network import Link
 from campaigns.simulation.universe import Universe
 from cursus.broker.runtime import Runtime
@@ -100,7 +100,9 @@ class Caller:
             room[:count], data = data[:count], data[count:]
             self._wire.buffer_updated(count)
             while (event := self._wire.next_event()) is not None:
-                law("answer", not isinstance(event, Violation), f"the broker sent {event}")
+                check_invariant(
+                    "answer", not isinstance(event, Violation), f"the broker sent {event}"
+                )
                 self._put(event)
 
     async def event(self, what: str) -> Any:
@@ -110,7 +112,7 @@ class Caller:
             self.visitors.waiting += 1
             done, _ = await asyncio.wait([self._waiting], timeout=LONG_ENOUGH)
             self.visitors.waiting -= 1
-            law("answer", bool(done), f"{what} has no answer after {LONG_ENOUGH} s")
+            check_invariant("answer", bool(done), f"{what} has no answer after {LONG_ENOUGH} s")
         if self._events[0] is None:
             raise Unknown("cut off")
         return self._events.popleft()
@@ -140,9 +142,9 @@ class Caller:
         visitors.history.append(f"{what}: {error.code}")
         visitors.counts[f"refused: {error.code}"] += 1
         text = f"{what}: {error.code} {dict(error.fields)}"
-        law("answer", "internal error" not in text, text)
+        check_invariant("answer", "internal error" not in text, text)
         if error.code in _UNKNOWN and error.retryable | (error.code != "broker_error"):
-            law("answer", visitors.broken() or visitors.closing, text)
+            check_invariant("answer", visitors.broken() or visitors.closing, text)
             raise Unknown(error.code)
         raise Refused(error.code)
 
@@ -199,7 +201,9 @@ class Visitors(Clients):
             self.server.admission.bytes,
             self.services.responses.bytes,
         )
-        law("free", not any(held), f"streams, bytes of requests and of answers at the end: {held}")
+        check_invariant(
+            "free", not any(held), f"streams, bytes of requests and of answers at the end: {held}"
+        )
 
     # -- asking ----------------------------------------------------------------------------
 
@@ -317,11 +321,15 @@ class Visitors(Clients):
     @staticmethod
     def _hold(life: TopicEpoch, partition: int, offset: int, number: int) -> None:
         where = f"{life.name} {partition} at {offset}"
-        law("dead", number in life.sent, f"{where} has {number}, which nobody sent to it")
-        law("there", life.sent[number][0] == partition, f"{where} has {number} of another one")
+        check_invariant(
+            "dead", number in life.sent, f"{where} has {number}, which nobody sent to it"
+        )
+        check_invariant(
+            "there", life.sent[number][0] == partition, f"{where} has {number} of another one"
+        )
         for known in (life.told, life.seen):
             held = known.get((partition, offset), number)
-            law("there", held == number, f"{where} has {number}, it was {held}")
+            check_invariant("there", held == number, f"{where} has {number}, it was {held}")
         life.seen[partition, offset] = number
         life.shown.add(number)
 
@@ -363,11 +371,13 @@ class Visitors(Clients):
             payload = await caller.reply("STREAM")
             if payload.startswith(b"CBV2"):
                 batch = decode_batch(payload)
-                law("order", batch.records[0].offset >= at, "a stream goes back")
+                check_invariant("order", batch.records[0].offset >= at, "a stream goes back")
                 skipped = set(range(at, batch.records[-1].offset))
                 skipped -= {record.offset for record in batch.records}
                 lost = [offset for offset in skipped if (partition, offset) in life.told]
-                law("there", not lost, f"a stream of {life.name} {partition} skips {lost}")
+                check_invariant(
+                    "there", not lost, f"a stream of {life.name} {partition} skips {lost}"
+                )
                 at = self._found(life, partition, at, payload)
             elif payload:
                 break
@@ -382,7 +392,7 @@ class Visitors(Clients):
         for partition in partitions:
             held = self.owners.setdefault((group, generation, partition), member)
             text = f"{group} gives partition {partition} of generation {generation} to {held}"
-            law("owner", held == member, f"{text} and {member}")
+            check_invariant("owner", held == member, f"{text} and {member}")
         return member, generation, partitions
 
     async def _ask_group(self, command: str, group: str, **fields: object) -> dict[str, str]:
@@ -443,7 +453,7 @@ class Visitors(Clients):
                         "COMMIT_OFFSET", group, **me, partition=partition, offset=offset
                     )
                     owner = self.owners.get((group, generation, partition))
-                    law("owner", owner == member, f"{member} commits for {owner}")
+                    check_invariant("owner", owner == member, f"{member} commits for {owner}")
                     life.tell(partition, offset)
             await asyncio.sleep(self.rng.expovariate(100))
             chance = self.rng.random()
@@ -455,7 +465,9 @@ class Visitors(Clients):
             elif chance < 0.3:
                 await asyncio.sleep((SESSION_MS + 2 * CHECK_MS) / 1000)
                 await self._ask_group("HEARTBEAT", group, **me)
-                law("session", False, f"{member} is still a member after its session has ended")
+                check_invariant(
+                    "session", False, f"{member} is still a member after its session has ended"
+                )
 
     async def _heartbeat(self, group: str, me: dict[str, Any], heard: float | None) -> float:
         """Send a heartbeat, and return when it was sent. ``heard`` is the time of the last one."""
@@ -465,7 +477,9 @@ class Visitors(Clients):
             await self._ask_group("HEARTBEAT", group, **me)
         except Refused as error:
             early = heard is not None and now() - heard < SESSION_MS / 1000
-            law("session", not early or str(error) != "member_not_found", f"{me} expired early")
+            check_invariant(
+                "session", not early or str(error) != "member_not_found", f"{me} expired early"
+            )
             raise
         return sent
 
@@ -479,7 +493,7 @@ class Visitors(Clients):
             self.storage.topics.refuse_if_marked(topic)  # the deletion may still be running
             left = self.storage.lifecycle.is_partly_deleted(topic)
             excused = self.broken() or topic in self._left_by_a_crash
-            law("dead", not left or excused, f"a group has outlived the topic {topic}")
+            check_invariant("dead", not left or excused, f"a group has outlived the topic {topic}")
 
     async def _intrude(
         self, group: str, member: str, generation: int, partitions: Sequence[int]
@@ -496,7 +510,9 @@ class Visitors(Clients):
             if str(error) in {"GEN_MISMATCH", "member_not_found"}:
                 raise
         else:
-            law("owner", False, f"{member} commits for partition {partition} of {group}")
+            check_invariant(
+                "owner", False, f"{member} commits for partition {partition} of {group}"
+            )
 
     async def watch_offsets(self, caller: Caller) -> None:
         """Look at what groups have committed."""
@@ -510,9 +526,9 @@ class Visitors(Clients):
             )
             offset = int(text.split(b"=")[1])
             where = f"group {group.name} partition {partition}"
-            law("back", offset >= least, f"{where} is at {offset}, and was at {least}")
+            check_invariant("back", offset >= least, f"{where} is at {offset}, and was at {least}")
             known = not offset or offset in group.asked.get(partition, set())
-            law("dead", known, f"{where} is at {offset}, which nobody committed")
+            check_invariant("dead", known, f"{where} is at {offset}, which nobody committed")
             group.seen[partition] = max(offset, group.seen.get(partition, 0))
 
     # -- topics ----------------------------------------------------------------------------
@@ -538,7 +554,9 @@ class Visitors(Clients):
             try:
                 if life.ending == "delete":
                     gone = b"cleanup_pending=true" not in await self.once("DELETE", topic=name)
-                    law("answer", gone or self.broken(), f"the directory of {name} is still there")
+                    check_invariant(
+                        "answer", gone or self.broken(), f"the directory of {name} is still there"
+                    )
                     self.ledger.deleted(name, gone=gone)
                 else:
                     revision = self.storage.topics.definitions[name].revision

@@ -34,7 +34,7 @@ from support.upkeep_help import HOUR, MINUTE, World, store
 
 from cursus import layout
 from cursus.backup.staging import back_up
-from cursus.broker.coordinator.transaction_coordinator import Owner, Published
+from cursus.broker.coordinator.transaction_coordinator import Owner, StageRequest
 from cursus.broker.machine import Machine
 from cursus.broker.partition.fetch import fetch
 from cursus.broker.settings import Settings
@@ -261,7 +261,7 @@ class Year:
         owner = Owner(name, state.producer, state.epoch)
         engine.coordinator.begin(owner)
         for number, order in enumerate(orders, 1):
-            request = Published(number, "bills", 0, "", order.payload.decode())
+            request = StageRequest(number, "bills", 0, "", order.payload.decode())
             engine.coordinator.stage_record(owner, request, 0)
         engine.coordinator.stage_offsets(owner, "orders", ("billing", "member", 1), {0: end})
         engine.coordinator.decide(owner)

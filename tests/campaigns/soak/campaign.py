@@ -34,7 +34,7 @@ from support.broker_process import BrokerProcess
 from support.transports import tls_in
 
 from campaigns.simulation import bank_audit
-from campaigns.simulation.ledger import BrokenLawError, law
+from campaigns.simulation.ledger import InvariantError, check_invariant
 from campaigns.soak import planted, usage
 from campaigns.soak.ledger import SEGMENT_BYTES
 from campaigns.soak.load import PATIENCE, Load, until
@@ -164,7 +164,9 @@ class Run:
             before = counts.copy()
             for _ in range(min(60, left)):
                 await asyncio.sleep(seconds / steps)
-                law("answer", self._broker.process.poll() is None, "the broker has ended")
+                check_invariant(
+                    "answer", self._broker.process.poll() is None, "the broker has ended"
+                )
                 self.samples.append(usage.usage_of(self._broker.process.pid))
             await until(
                 lambda before=before: all(counts[name] > before[name] for name in IN_EVERY_LIFE),
@@ -178,7 +180,9 @@ class Run:
             # One job, so that the clients can close quickly if the run fails in the meantime.
             await asyncio.to_thread(lambda: (self._broker.kill(how), self._broker.start()))
         status = process.returncode
-        law("answer", status == (0 if how == signal.SIGTERM else -how), f"{how.name}: {status}")
+        check_invariant(
+            "answer", status == (0 if how == signal.SIGTERM else -how), f"{how.name}: {status}"
+        )
         self.load.phase += 1
         await self.load.audit()
         self.load.counts[f"restarts with {how.name}"] += 1
@@ -203,7 +207,7 @@ class Run:
 def soak(
     folder: Path, seconds: float, restarts: int, seed: int, plant: str | None = None
 ) -> Result:
-    """Run the load for at least ``seconds``. Raises :class:`BrokenLawError` or a client's error."""
+    """Run the load for at least ``seconds``. Raises :class:`InvariantError` or a client's error."""
     broker = BrokerProcess(folder / "logs", tls_in(folder), **SETTINGS)
     # Memory is measured, so the broker must not share any with a process that forked it.
     broker.program = ["-m", "cursus.cli.main"] if plant is None else [planted.__file__, plant]
@@ -211,7 +215,9 @@ def soak(
     with (folder / "broker.log").open("ab") as broker.log, broker:
         asyncio.run(run.run())
     alarms = _ALARM.findall((folder / "broker.log").read_text())
-    law("answer", not alarms, f"the broker has logged {len(alarms)} errors: {alarms[:3]}")
+    check_invariant(
+        "answer", not alarms, f"the broker has logged {len(alarms)} errors: {alarms[:3]}"
+    )
     bank_audit.check_with_sql(run.served, broker.log_dir, folder / "bank.db")
     return Result(run.load.counts, run.samples)
 
@@ -255,8 +261,8 @@ def main() -> int:
         _report(result, time.monotonic() - began)
         judged = len(result.samples) >= usage.FEWEST
         leaks = usage.leaks(result.samples) if judged else []
-        law("flat", not leaks, "; ".join(leaks))
-    except BrokenLawError as error:
+        check_invariant("flat", not leaks, "; ".join(leaks))
+    except InvariantError as error:
         print(f"FAILED, {error}\nThe log directory and the logs remain in {folder}.")
         return 1
     shutil.rmtree(folder)

@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from campaigns.simulation.ledger import law
+from campaigns.simulation.ledger import check_invariant
 from cursus.client import PartitionOffsets
 
 SEGMENT_BYTES = 128 << 10
@@ -68,21 +68,27 @@ class Ledger:
     def stored(self, number: int, partition: int, offset: int) -> None:
         """The broker has acknowledged or returned a record at this place."""
         place = f"offset {offset} of {self.topic}/{partition}"
-        law("there", self._sent[number][1] == partition, f"{place} belongs to another partition")
+        check_invariant(
+            "there", self._sent[number][1] == partition, f"{place} belongs to another partition"
+        )
         other = self._numbers[partition].setdefault(offset, number)
-        law("there", other == number, f"{place} had record {other}, and now has record {number}")
+        check_invariant(
+            "there", other == number, f"{place} had record {other}, and now has record {number}"
+        )
         first = self._offsets.setdefault(number, offset)
-        law("once", first == offset, f"record {number} is at offset {first} and at {place}")
+        check_invariant(
+            "once", first == offset, f"record {number} is at offset {first} and at {place}"
+        )
         marks = self.marks[partition]
         marks.end = max(marks.end, offset + 1)
 
     def read(self, partition: int, due: int, offset: int, value: bytes) -> None:
         """A reader has received a record. ``due`` is the offset that it had to receive."""
         place = f"offset {offset} of {self.topic}/{partition}"
-        law("order", offset == due, f"a reader got {place} instead of offset {due}")
+        check_invariant("order", offset == due, f"a reader got {place} instead of offset {due}")
         number = int.from_bytes(value[:8])
         sent = number < len(self._sent) and value == self._value(number)
-        law("there", sent, f"nobody has sent the value at {place}")
+        check_invariant("there", sent, f"nobody has sent the value at {place}")
         self.stored(number, partition, offset)
 
     def read_in_group(self, partition: int, offset: int, value: bytes) -> None:
@@ -93,33 +99,43 @@ class Ledger:
     def committed(self, partition: int, offset: int, at_least: int = 0) -> None:
         """The broker has acknowledged or returned a committed offset of the group."""
         text = f"the committed offset of {self.topic}/{partition} is {offset}"
-        law("back", offset >= at_least, f"{text}, and was {at_least}")
+        check_invariant("back", offset >= at_least, f"{text}, and was {at_least}")
         received = self.received[partition]
-        law("group", offset <= received, f"{text}, but no member has received offset {received}")
+        check_invariant(
+            "group", offset <= received, f"{text}, but no member has received offset {received}"
+        )
         marks = self.marks[partition]
         marks.committed = max(marks.committed, offset)
 
     def listed(self, found: Sequence[PartitionOffsets], before: Sequence[Marks]) -> None:
         """The broker has returned the ends of all partitions."""
         fewest = (self.retention_bytes - 2 * SEGMENT_BYTES) // (self._value_bytes + _OVERHEAD)
-        law("there", len(found) == self.partitions, f"{self.topic} has the partitions {found}")
+        check_invariant(
+            "there", len(found) == self.partitions, f"{self.topic} has the partitions {found}"
+        )
         for item, old, marks in zip(found, before, self.marks, strict=True):
             text = f"{self.topic} has {item}"
-            law("there", item.latest >= old.end, f"{text}, but had records below {old.end}")
-            law("back", item.earliest >= old.start, f"{text}, but began at {old.start}")
-            law("retention", not item.earliest or item.latest - item.earliest >= fewest, text)
+            check_invariant(
+                "there", item.latest >= old.end, f"{text}, but had records below {old.end}"
+            )
+            check_invariant("back", item.earliest >= old.start, f"{text}, but began at {old.start}")
+            check_invariant(
+                "retention", not item.earliest or item.latest - item.earliest >= fewest, text
+            )
             marks.start, marks.end = max(marks.start, item.earliest), max(marks.end, item.latest)
 
     def close(self) -> None:
         """Check the whole history, when all producers have their answers."""
         missing = len(self._sent) - len(self._offsets)
-        law("there", not missing, f"{missing} records of {self.topic} have no offset")
+        check_invariant("there", not missing, f"{missing} records of {self.topic} have no offset")
         for partition, numbers in enumerate(self._numbers):
             text = f"{self.topic}/{partition} has offsets whose records nobody knows"
-            law("once", len(numbers) == self.marks[partition].end, text)
+            check_invariant("once", len(numbers) == self.marks[partition].end, text)
             by_producer = defaultdict(list)
             for _, number in sorted(numbers.items()):
                 by_producer[self._sent[number][0]].append(number)
             for own in by_producer.values():
                 for earlier, later in itertools.pairwise(own):
-                    law("order", earlier < later, f"record {later} follows record {earlier}")
+                    check_invariant(
+                        "order", earlier < later, f"record {later} follows record {earlier}"
+                    )

@@ -23,7 +23,7 @@ from support.broker_process import BrokerProcess
 
 from campaigns.simulation import bank_audit
 from campaigns.simulation.bank_clients import Staff, open_bank
-from campaigns.simulation.ledger import law
+from campaigns.simulation.ledger import check_invariant
 from campaigns.soak.ledger import SEGMENT_BYTES, Ledger
 from cursus.client import (
     Client,
@@ -139,9 +139,11 @@ class Load:
                         with self.excused_by_restart(OutcomeUnknown):
                             await client.delete_topic(ledger.topic, missing_ok=True)
                     except Conflict as error:
-                        law("answer", error.code == "topic_delete_blocked", str(error))
+                        check_invariant("answer", error.code == "topic_delete_blocked", str(error))
                         await self.pause(0.5)
-            law("dead", ledger.topic not in await client.groups(), "a group outlives its topic")
+            check_invariant(
+                "dead", ledger.topic not in await client.groups(), "a group outlives its topic"
+            )
         self.counts["topics deleted"] += 1
 
     # -- readers ---------------------------------------------------------------------------
@@ -211,11 +213,15 @@ class Load:
             except Conflict as error:
                 await self.check_offsets(client)
                 start = ledger.marks[partition].start
-                law("there", error.code == "OFFSET_OUT_OF_RANGE" and due < start, str(error))
+                check_invariant(
+                    "there", error.code == "OFFSET_OUT_OF_RANGE" and due < start, str(error)
+                )
                 due = start
                 self.counts["readers overtaken by retention"] += 1
             else:
-                law("there", due >= end, f"{ledger.topic}/{partition} ends at {due}, not {end}")
+                check_invariant(
+                    "there", due >= end, f"{ledger.topic}/{partition} ends at {due}, not {end}"
+                )
 
     async def read_old_records(self) -> None:
         """Read the last records of a partition. The oldest ticks are often gone already."""
@@ -252,7 +258,9 @@ class _PacedStaff(Staff):
             try:
                 yield
             except (ConnectionFailed, OutcomeUnknown, Unavailable) as error:
-                law("answer", self._load.restarted_since(before), f"{error!r} without a restart")
+                check_invariant(
+                    "answer", self._load.restarted_since(before), f"{error!r} without a restart"
+                )
                 raise
 
 
@@ -262,4 +270,4 @@ async def until(condition: Callable[[], object], what: str) -> None:
         async with asyncio.timeout(PATIENCE):
             while not condition():
                 await asyncio.sleep(0.1)
-    law("answer", bool(condition()), f"waited in vain until {what}")
+    check_invariant("answer", bool(condition()), f"waited in vain until {what}")

@@ -15,7 +15,7 @@ from contextlib import closing
 
 from server.running import RefusedError
 
-from campaigns.simulation.ledger import law
+from campaigns.simulation.ledger import check_invariant
 from campaigns.soak.load import PATIENCE, Load
 from cursus.client.network import responses
 from cursus.wire.batch import decode_batch
@@ -55,7 +55,7 @@ class SlowClients:
             await asyncio.to_thread(self._stall, place, seconds)
             self._load.counts["stalled clients that the broker closed"] += 1
         except TimeoutError:
-            law("answer", not stubborn, f"the broker never closes a stalled {place}")
+            check_invariant("answer", not stubborn, f"the broker never closes a stalled {place}")
         self._load.counts["stalled clients"] += 1
 
     def _stall(self, place: str, seconds: float) -> None:
@@ -77,7 +77,7 @@ class SlowClients:
         """Send a request byte by byte."""
         before = self._load.events.known()
         answer = await asyncio.to_thread(self._trickle)
-        self._load.events.listed(responses.offsets(answer), before)
+        self._load.events.listed(responses.parse_offsets(answer), before)
         self._load.counts["requests sent byte by byte"] += 1
 
     def _trickle(self) -> bytes:
@@ -99,7 +99,9 @@ class SlowClients:
             return
         for batch in await asyncio.to_thread(self._fetch, partition, first, reads):
             records = decode_batch(batch).records
-            law("there", bool(records), f"events/{partition} has no record at offset {first}")
+            check_invariant(
+                "there", bool(records), f"events/{partition} has no record at offset {first}"
+            )
             for due, record in enumerate(records, first):
                 ledger.read(partition, due, record.offset, record.payload)
         self._load.counts["clients that read late or never"] += 1
@@ -136,7 +138,7 @@ class SlowClients:
         for partition, marks in enumerate(before):
             found = [end for labels, end in ends.items() if f'partition="{partition}"' in labels]
             text = f"events/{partition} has records below {marks.end}, but the metrics say {found}"
-            law("back", len(found) == 1 and found[0] >= marks.end, text)
+            check_invariant("back", len(found) == 1 and found[0] >= marks.end, text)
         self._load.counts["scrapes"] += 1
 
     @staticmethod

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from campaigns.simulation.ledger import BrokenLawError
+from campaigns.simulation.ledger import InvariantError
 from campaigns.soak.campaign import soak
 from campaigns.soak.ledger import Ledger, Marks
 from campaigns.soak.usage import Usage, leaks, usage_of
@@ -28,7 +28,7 @@ def test_every_answer_under_mixed_load_agrees_with_the_ledger(tmp_path: Path) ->
 
 
 def test_a_lost_record_is_noticed(tmp_path: Path) -> None:
-    with pytest.raises(BrokenLawError, match=r"^(there|back): .*events"):
+    with pytest.raises(InvariantError, match=r"^(there|back): .*events"):
         soak(tmp_path, seconds=30, restarts=0, seed=1, plant="record")
 
 
@@ -59,7 +59,7 @@ def test_the_ledger_refuses_a_wrong_answer(law: str, answer) -> None:
         ledger.stored(number, 0, offset)
         values.append(value)
     ledger.close()
-    with pytest.raises(BrokenLawError, match=f"^{law}: "):
+    with pytest.raises(InvariantError, match=f"^{law}: "):
         answer(ledger, values)
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from support.broker_process import BrokerProcess
 from support.transports import Transport
-from wire.sessions import steps
+from wire.sessions import session_steps
 
 from client.help import run
 from cursus.client import (
@@ -25,7 +25,7 @@ from cursus.client import (
 )
 from cursus.client.consumer.fetcher import StreamSource
 
-RECORDED = steps("transcripts/stream.jsonl")
+RECORDED = session_steps("transcripts/stream.jsonl")
 
 
 async def replayed(connection: str) -> tuple[list[Any], CursusError | None, bool]:

@@ -7,7 +7,7 @@ import pytest
 
 from client.help import Proxy, run
 from cursus.client import Client, ConnectionFailed, EventStore, OutcomeUnknown, Producer
-from cursus.client.network.requests import sendable
+from cursus.client.network.requests import encode_command
 from cursus.wire.frame import Command
 
 SHORT = 0.02
@@ -34,7 +34,7 @@ async def begun(work):
 
 
 async def connection_of(client):
-    return await client.shared.link(asyncio.get_running_loop().time() + 60)
+    return await client.shared.get_connection(asyncio.get_running_loop().time() + 60)
 
 
 def test_only_the_expired_calls_fail_and_appends_keep_their_order(served):
@@ -122,10 +122,10 @@ def test_an_expired_fetch_or_step_of_a_transaction_closes_its_connection(served,
     async def main():
         async with stalled(served) as (_, store):
             link = await connection_of(store.client)
-            other = link.send(Command.HELP, sendable(Command.HELP, {}))
+            other = link.send(Command.HELP, encode_command(Command.HELP, {}))
             deadline = asyncio.get_running_loop().time() + SHORT
             with pytest.raises((ConnectionFailed, OutcomeUnknown)):
-                await link.ask(command, sendable(command, fields), deadline)
+                await link.ask(command, encode_command(command, fields), deadline)
             assert not link.usable
             assert isinstance(other.exception(), ConnectionFailed)
 

@@ -39,8 +39,8 @@ def test_an_outage_is_reported_once_and_then_every_ten_seconds(
             now[0] = due[task]
             due[task] += backoff.wait(DOWN)
             attempts += 1
-        backoff.served()
-        backoff.served()
+        backoff.record_success()
+        backoff.record_success()
     levels = [record.levelno for record in caplog.records]
     assert levels == [logging.WARNING] * 6 + [logging.INFO]
     assert "b:9000" in caplog.messages[0]
@@ -53,7 +53,7 @@ def test_only_an_answer_resets_the_delay() -> None:
     delays = [backoff.wait(DOWN) for _ in range(12)]
     assert delays[0] <= 0.05
     assert all(0.5 <= delay <= 1 for delay in delays[5:])
-    backoff.served()
+    backoff.record_success()
     assert backoff.wait(DOWN) <= 0.05
 
 

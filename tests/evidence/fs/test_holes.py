@@ -10,7 +10,7 @@ import pytest
 from support import database_help
 from support import segment_scans as scans
 from support.segment_scans import scan_plain
-from support.sources import Positioned
+from support.sources import ByteSourceBase
 
 from cursus import layout
 from cursus.evidence.directory import LogDirectory
@@ -25,7 +25,7 @@ TERABYTE = 1 << 40
 NAME = "small-healthy"
 
 
-class Sparse(Positioned):
+class Sparse(ByteSourceBase):
     """A file that is a hole but for some parts, and counts what is read of it."""
 
     def __init__(self, size: int, parts: dict[int, bytes]) -> None:
@@ -111,8 +111,8 @@ def test_a_journal_with_a_hole() -> None:
 def test_keys_are_counted_however_few_differ(monkeypatch: pytest.MonkeyPatch) -> None:
     """Zeros are records of one empty key each."""
     monkeypatch.setattr(aggregates, "MAX_KEYS", 10)
-    file = aggregates._File("keys", scans.Source(bytes(1005)))
-    assert aggregates._keys(file, []) is None
+    file = aggregates._BufferedFile("keys", scans.Source(bytes(1005)))
+    assert aggregates._read_key_hashes(file, []) is None
 
 
 @pytest.mark.parametrize("whole", [False, True])

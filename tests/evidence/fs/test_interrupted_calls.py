@@ -36,7 +36,7 @@ def test_an_interrupted_call_is_repeated(monkeypatch):
     }
     with monkeypatch.context() as patch:
         interrupt(patch, lambda number: number % 3 < 2)
-        with sources.opened(log_dir) as source, LogDirectory.at(source.location) as evidence:
+        with sources.open_source(log_dir) as source, LogDirectory.at(source.location) as evidence:
             assert {entry.path for entry in evidence.entries} == paths
             assert plan(evidence).verdict == "starts_clean"
 

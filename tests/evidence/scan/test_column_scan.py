@@ -21,9 +21,9 @@ from hypothesis import strategies as st
 from support.segment_scans import (
     LARGER,
     TUNINGS,
-    ByColumns,
-    Plainly,
+    ReferenceScanDirectory,
     Source,
+    VectorizedScanDirectory,
     entries_of,
     judged_by,
     log_of,
@@ -40,8 +40,8 @@ from cursus.evidence.scan import frame_boundaries
 from cursus.evidence.scan.vectorized import Tuning, scan_segment
 from cursus.formats.record import MAX_RECORD_BYTES, Record, encode_frame
 from cursus.formats.segment import offset_index
-from cursus.formats.segment.columns import SLACK, decode_frames, record_prefix
-from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.columns import PADDING_BYTES, decode_frames, record_prefix
+from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.layout import FileKind
 from cursus.replay.interfaces import RecordBatch, SegmentRef, SegmentScan
 from cursus.replay.rows.records import ScannedRecord
@@ -54,7 +54,9 @@ FIXTURES = Path(__file__).resolve().parents[3] / "fixtures"
 Seen = list[tuple[bool, ScannedRecord]]
 
 
-def by_plain(data: bytes, segment: SegmentRef, index: Prefix | None) -> tuple[SegmentScan, Seen]:
+def by_plain(
+    data: bytes, segment: SegmentRef, index: IndexPrefix | None
+) -> tuple[SegmentScan, Seen]:
     seen: Seen = []
     found = scan_plain(
         Source(data), segment, lambda b: seen.extend((b.reachable, item) for item in b), index
@@ -63,7 +65,7 @@ def by_plain(data: bytes, segment: SegmentRef, index: Prefix | None) -> tuple[Se
 
 
 def by_columns(
-    data: bytes, segment: SegmentRef, index: Prefix | None, tuning: Tuning
+    data: bytes, segment: SegmentRef, index: IndexPrefix | None, tuning: Tuning
 ) -> tuple[SegmentScan, Seen]:
     """The records both ways: walked over, and out of the columns."""
     seen: Seen = []
@@ -88,7 +90,9 @@ def by_columns(
     return found, seen
 
 
-def compare(data: bytes, segment: SegmentRef, index: Prefix | None, tuning: Tuning) -> SegmentScan:
+def compare(
+    data: bytes, segment: SegmentRef, index: IndexPrefix | None, tuning: Tuning
+) -> SegmentScan:
     expected = by_plain(data, segment, index)
     found = by_columns(data, segment, index, tuning)
     assert found == expected
@@ -153,8 +157,8 @@ def test_every_capture(capture: fixtures.Fixture, tmp_path: Path) -> None:
     """Directories that brokers left behind, healthy, killed and damaged."""
     log_dir = fixtures.materialise(capture, tmp_path)
     assert compare_logs(log_dir, itertools.cycle(LARGER)) > 0
-    plainly = judged_by(Plainly, log_dir)
-    assert plainly == judged_by(ByColumns, log_dir)
+    plainly = judged_by(ReferenceScanDirectory, log_dir)
+    assert plainly == judged_by(VectorizedScanDirectory, log_dir)
     assert plainly == judged_by(LogDirectory, log_dir)
 
 
@@ -171,7 +175,7 @@ JUDGED = sorted(
 def test_every_directory_is_judged_the_same(part: int) -> None:
     for log_dir in JUDGED[part::4]:
         judged = []
-        for kind in (Plainly, ByColumns, LogDirectory):
+        for kind in (ReferenceScanDirectory, VectorizedScanDirectory, LogDirectory):
             try:
                 with kind.at(str(log_dir)) as evidence:
                     judged.append(plain(plan(evidence)))
@@ -207,8 +211,8 @@ def test_damaged_directories_are_judged_the_same(name: str, tmp_path: Path) -> N
         path.write_bytes(
             changed[: chance.randrange(len(changed) + 1)] if chance.random() < 0.2 else changed
         )
-        plainly = judged_by(Plainly, log_dir)
-        assert plainly == judged_by(ByColumns, log_dir)
+        plainly = judged_by(ReferenceScanDirectory, log_dir)
+        assert plainly == judged_by(VectorizedScanDirectory, log_dir)
         assert plainly == judged_by(LogDirectory, log_dir)
         path.write_bytes(data)
 
@@ -382,7 +386,7 @@ def test_the_walk_is_the_plain_walk(
             break
         expected.append(at)
         at += 4 + length
-    buffer = bytearray(data + bytes(SLACK))
+    buffer = bytearray(data + bytes(PADDING_BYTES))
     places = np.array(sorted(g for g in guesses if 0 < g < len(data) - 4), np.int64)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(frame_boundaries, "_FEW_CHAINS", few)
@@ -398,7 +402,7 @@ def test_the_walk_is_the_plain_walk(
 
 
 def test_frames_outside_of_the_window_are_not_decoded() -> None:
-    data = np.frombuffer(encode_frame(Record(b"orders")) + bytes(SLACK - 1), np.uint8)
+    data = np.frombuffer(encode_frame(Record(b"orders")) + bytes(PADDING_BYTES - 1), np.uint8)
     one = np.zeros(1, np.int64)
     with pytest.raises(ValueError):
         decode_frames(data, one, one + 90, one, record_prefix(b"orders", 0))

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.plan_help import scanned_log
-from support.sources import Positioned
+from support.sources import ByteSourceBase
 
 from cursus.catalogue import FINDINGS
 from cursus.evidence.directory import LogDirectory
@@ -34,7 +34,7 @@ from cursus.replay.survey.topics import judge_topics
 TOPIC = "orders"
 
 
-class Source(Positioned):
+class Source(ByteSourceBase):
     """Bytes as a file; counts what is read. ``shrunk``: the file is this long by now."""
 
     def __init__(self, data: bytes, *, shrunk: int | None = None, piece: int = 1 << 30) -> None:
@@ -476,7 +476,7 @@ def test_nothing_is_allocated_by_an_unchecked_length() -> None:
 
 
 def test_memory_is_bounded_by_the_window_not_by_the_file() -> None:
-    class Endless(Positioned):
+    class Endless(ByteSourceBase):
         """A log of 40 MiB that never exists as a whole."""
 
         step = encode_frame(Record(topic=b"orders", payload=bytes(4096)))

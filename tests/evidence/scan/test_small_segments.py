@@ -17,7 +17,14 @@ from pathlib import Path
 
 import pytest
 from msgspec import structs
-from support.segment_scans import Plainly, entries_of, log_of, mutations, prefix_of, records
+from support.segment_scans import (
+    ReferenceScanDirectory,
+    entries_of,
+    log_of,
+    mutations,
+    prefix_of,
+    records,
+)
 
 from cursus import layout
 from cursus.evidence.directory import LogDirectory
@@ -25,7 +32,7 @@ from cursus.evidence.scan import small_segments
 from cursus.evidence.scan.small_segments import SmallSegments
 from cursus.evidence.scan.vectorized import DEFAULT
 from cursus.formats.record import encode_frame
-from cursus.formats.segment.offset_index import Prefix
+from cursus.formats.segment.offset_index import IndexPrefix
 from cursus.layout import FileKind
 from cursus.replay.interfaces import Entry, RecordBatch, SegmentRef, SegmentScan
 
@@ -65,7 +72,7 @@ def ref_of(entry: Entry, **changes: bool) -> SegmentRef:
 
 
 def scanned(
-    evidence: LogDirectory, index: Callable[[Entry], Prefix | None], *, expected: bool
+    evidence: LogDirectory, index: Callable[[Entry], IndexPrefix | None], *, expected: bool
 ) -> list[Answer]:
     """Every segment, as somebody judges it who walks over the records and over the columns."""
     answers: list[Answer] = []
@@ -95,9 +102,14 @@ def scanned(
     return answers
 
 
-def compare(log_dir: Path, index: Callable[[Entry], Prefix | None] = lambda _: None) -> list[str]:
+def compare(
+    log_dir: Path, index: Callable[[Entry], IndexPrefix | None] = lambda _: None
+) -> list[str]:
     """Both ways; returns how the scans ended."""
-    with LogDirectory.at(str(log_dir)) as together, Plainly.at(str(log_dir)) as alone:
+    with (
+        LogDirectory.at(str(log_dir)) as together,
+        ReferenceScanDirectory.at(str(log_dir)) as alone,
+    ):
         found = scanned(together, index, expected=True)
         assert found == scanned(alone, index, expected=False)
     return [scan.end for scan, _ in found]
@@ -172,7 +184,7 @@ def test_gaps_and_repeated_offsets(tmp_path: Path) -> None:
 
 def test_indexes_beside_them(tmp_path: Path) -> None:
     chance = random.Random(4)
-    prefixes: dict[str, Prefix] = {}
+    prefixes: dict[str, IndexPrefix] = {}
     for partition in range(60):
         data = good_log(partition, 12, chance)
         path = write(tmp_path, partition, data)
@@ -232,7 +244,10 @@ def test_a_directory_is_let_go_without_the_collector_of_cycles(tmp_path: Path) -
 def test_what_became_of_a_file_since_the_walk_is_told_as_ever(tmp_path: Path) -> None:
     chance = random.Random(6)
     paths = [write(tmp_path, number, good_log(number, 5, chance)) for number in range(6)]
-    with LogDirectory.at(str(tmp_path)) as together, Plainly.at(str(tmp_path)) as alone:
+    with (
+        LogDirectory.at(str(tmp_path)) as together,
+        ReferenceScanDirectory.at(str(tmp_path)) as alone,
+    ):
         paths[1].write_bytes(paths[1].read_bytes()[:-3])
         paths[2].unlink()
         paths[3].unlink()

@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.consumer_vectors import decode_unversioned
 
-from cursus.catalogue import explained
+from cursus.catalogue import look_up_error
 from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.consumer_offsets import fast_decoder
@@ -94,7 +94,7 @@ def test_rejected_payload(vector: dict[str, Any]) -> None:
     with pytest.raises(FormatError) as error:
         cm.decode(payload_of(vector))
     assert error.value.code == vector["code"]
-    assert explained(error.value.code)
+    assert look_up_error(error.value.code)
     if vector.get("error_text_normative"):
         assert error.value.message == vector.get("error", vector.get("reference_error"))
 

@@ -25,7 +25,7 @@ def admitted(policy):
 
 def test_a_topic_is_named_exactly_if_the_broker_would_admit_another_client():
     for new, old in product(POLICIES, repeat=2):
-        named = access_risks.risks({"t": new}, {"a": {"t": new}, "b": {"t": old}})
+        named = access_risks.find_risks({"t": new}, {"a": {"t": new}, "b": {"t": old}})
         assert [it.sources for it in named] == [("b",)] * bool(admitted(new) - admitted(old))
 
 
@@ -41,17 +41,17 @@ def test_a_topic_is_named_exactly_if_the_broker_would_admit_another_client():
     ],
 )
 def test_a_lost_compaction_is_named(old, new, named):
-    found = access_risks.risks(
+    found = access_risks.find_risks(
         {"t": Policy(cleanup_policy=new)}, {"a": {"t": Policy(cleanup_policy=old)}}
     )
     assert [it.kind for it in found] == ["lost_compaction"] * named
 
 
 def test_the_first_lines_name_five_topics_and_count_the_rest():
-    found = access_risks.risks(
+    found = access_risks.find_risks(
         dict.fromkeys("abcdefgh", Policy()), {"X": dict.fromkeys("abcdefg", CLOSED)}, "h"
     )
-    assert list(access_risks.warnings(found)) == [
+    assert list(access_risks.risk_warnings(found)) == [
         'OPEN TO EVERYONE: "h", whose settings are unknown',
         'ACCESS WIDENS: "a", "b", "c", "d", "e" and 2 more will admit clients that X denies',
     ]

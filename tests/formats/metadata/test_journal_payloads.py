@@ -123,7 +123,7 @@ def test_what_brokers_write_needs_no_strict_reader(monkeypatch: pytest.MonkeyPat
 
 
 def test_a_packed_state_is_the_same_state() -> None:
-    packed = tj.packed(STATE)
+    packed = tj.pack_staged(STATE)
     assert (packed, repr(packed)) == (STATE, repr(STATE))
     assert packed.messages != STATE.messages[:1]
     assert (packed.messages[-1], packed.offsets[:1]) == (STATE.messages[-1], STATE.offsets[:1])

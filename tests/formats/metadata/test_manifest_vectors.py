@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from support.manifest_vectors import GOLDEN, VECTORS, definition_of, plain, policy_of
 
-from cursus.catalogue import explained
+from cursus.catalogue import look_up_error
 from cursus.findings import FormatError
-from cursus.formats.json.schema import written
+from cursus.formats.json.schema import to_json_object
 from cursus.formats.metadata import manifest as tm
 
 OVERRIDES = {
@@ -26,7 +26,7 @@ def named(section: str) -> Any:
 
 
 def code_of(error: pytest.ExceptionInfo[FormatError]) -> str:
-    assert explained(error.value.code)
+    assert look_up_error(error.value.code)
     return error.value.code
 
 
@@ -54,7 +54,7 @@ def test_cleanup_policy(vector: dict[str, Any]) -> None:
 def test_policy(vector: dict[str, Any]) -> None:
     if vector["valid"]:
         found = tm.normalize_policy(policy_of(vector["input"]))
-        assert json.loads(tm.canonical_json.compact(written(found, tm.POLICY))) == {
+        assert json.loads(tm.canonical_json.compact(to_json_object(found, tm.POLICY))) == {
             **vector["canonical"]
         }
     else:

@@ -126,7 +126,7 @@ def test_a_manifest_of_an_unknown_version_is_not_decoded():
     ],
 )
 def test_the_high_watermark_in_json(data, value):
-    assert checkpoints.later_hwm(data) == value
+    assert checkpoints.decode_later_hwm(data) == value
 
 
 ONE, TWO = later.snapshot("a", 1, "one"), later.snapshot("a", 2, "two")
@@ -194,8 +194,8 @@ def reservations(*held, revision=1):
 def test_the_rules_of_consumer_metadata(valid, written):
     key, payload = written
     found = later_consumer_records.decode(payload.encode())
-    assert (later_consumer_records.broken_rule(found, key.encode()) is None) == valid
-    assert later_consumer_records.broken_rule(found, b"another key")
+    assert (later_consumer_records.find_violated_rule(found, key.encode()) is None) == valid
+    assert later_consumer_records.find_violated_rule(found, b"another key")
 
 
 @pytest.mark.parametrize(

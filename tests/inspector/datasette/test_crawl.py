@@ -9,7 +9,7 @@ from urllib.parse import parse_qsl, urlsplit
 import pytest
 from support import older_storage
 from support.browse_help import Site
-from support.released_databases import KINDS, kinds_of, said_by
+from support.released_databases import KINDS, recorded_output_of, unpack_release
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.runtime import Settings
@@ -94,7 +94,7 @@ def test_binary_and_odd_payloads(copied, tmp_path, size):
 @pytest.mark.sample(every=len(older_storage.NAMES))
 @pytest.mark.parametrize("name", older_storage.NAMES)
 def test_storage_of_an_older_release(name, tmp_path, size):
-    logs = older_storage.unpacked(name, tmp_path)
+    logs = older_storage.unpack_log_dir(name, tmp_path)
     load.build(str(logs), str(tmp_path / "a.db"), load.BuildOptions(0, payload_bytes=20))
     texts = crawl(tmp_path / "a.db", logs, tables=size(10, 100))
     assert not advice_of(texts)
@@ -109,8 +109,10 @@ def test_storage_of_an_older_release(name, tmp_path, size):
 @pytest.mark.sample(every=len(PARTIAL))
 @pytest.mark.parametrize("kind", PARTIAL)
 def test_partial_evidence(kind, tmp_path, size):
-    words = said_by("0.3.0")[kind]["build"].split()
-    load.build(str(kinds_of("0.3.0") / words[0]), str(tmp_path / "a.db"), load.BuildOptions(0))
+    words = recorded_output_of("0.3.0")[kind]["build"].split()
+    load.build(
+        str(unpack_release("0.3.0") / words[0]), str(tmp_path / "a.db"), load.BuildOptions(0)
+    )
     texts = crawl(tmp_path / "a.db", tables=size(10, 100))
     assert "This database was built from" in texts[HOME]
     assert not advice_of(texts)
@@ -121,7 +123,7 @@ def test_partial_evidence(kind, tmp_path, size):
 def test_databases_of_earlier_releases(release, kind):
     # The way out that recent releases have stored is still current, so the overview shows it.
     current = {HOME: "orphan archive"} if kind == "orphan" and release in RECENT else {}
-    assert advice_of(crawl(kinds_of(release) / f"{kind}.db")) == current
+    assert advice_of(crawl(unpack_release(release) / f"{kind}.db")) == current
 
 
 @pytest.mark.parametrize(
@@ -129,7 +131,7 @@ def test_databases_of_earlier_releases(release, kind):
     [("0.2.0", "orphan"), ("0.2.0", "older-release"), ("0.3.0", "older-release")],
 )
 def test_stored_advice_gives_way_to_the_current_one(release, kind):
-    site = Site({"db": kinds_of(release) / f"{kind}.db"})
+    site = Site({"db": unpack_release(release) / f"{kind}.db"})
     assert re.search(OLD_ADVICE, str(site.rows("db", "select action from findings")))
     ((number, code),) = site.rows(
         "db", "select finding_id, code from findings, build where finding_id = first_cause"
@@ -141,7 +143,7 @@ def test_stored_advice_gives_way_to_the_current_one(release, kind):
 
 
 def test_the_way_out_of_0_3_0_is_kept_but_called_out_of_date(caplog):
-    path = kinds_of("0.3.0") / "older-release.db"
+    path = unpack_release("0.3.0") / "older-release.db"
     assert not [it for it in judge(str(path)).findings if re.search(OLD_ADVICE, it.action)]
     assert "are out of date" in caplog.text
     site = Site({"db": path})
@@ -152,7 +154,7 @@ def test_the_way_out_of_0_3_0_is_kept_but_called_out_of_date(caplog):
 
 
 def test_serve_can_name_the_evidence_that_has_payloads(tmp_path):
-    folder, path = kinds_of("0.3.0"), str(tmp_path / "a.db")
+    folder, path = unpack_release("0.3.0"), str(tmp_path / "a.db")
     for name in ("logs", "logs/parcels", "logs.tar/logs", "manifest.json"):
         load.build(str(folder / name), path, load.BuildOptions(0, force=True))
         option = None if name.endswith(".json") else f"--evidence {folder / name}"

@@ -50,7 +50,7 @@ def damaged(tmp_path_factory):
     ],
 )
 def test_the_json_view_changes_only_white_space(payload, shown):
-    assert html.unescape("\n".join(filters.lines(payload))) == shown
+    assert html.unescape("\n".join(filters.split_payload_lines(payload))) == shown
     listed = filters.render_payload({"payload": payload, "payload_bytes": len(payload)}, "json")
     assert shown in html.unescape(str(listed))
 

@@ -11,7 +11,7 @@ import httpx
 import pytest
 from support import database_help as help_
 from support.browse_help import Site, site
-from support.released_databases import kinds_of
+from support.released_databases import unpack_release
 from support.served import environment_of, free_port, running
 
 from cursus import layout
@@ -219,7 +219,7 @@ def test_an_initialisation_is_not_called_an_abort():
 
 
 def test_a_database_of_an_earlier_release_says_what_it_lacks():
-    path = kinds_of("0.4.0") / "directory.db"
+    path = unpack_release("0.4.0") / "directory.db"
     own, ((name,), *_) = (
         Site({"a": path}),
         help_.rows(path, "select * from (select transactional_id from transactions)"),

@@ -11,7 +11,7 @@ import pytest
 from support import database_help as help_
 from support import growing_logs, older_storage, released_databases
 from support.fixture_cases import as_ordinary_user, open_directory, tree  # noqa: F401
-from support.sent_evidence import private, said, tarred, write_reports  # noqa: F401
+from support.sent_evidence import private, run_inspector, write_reports, write_tar  # noqa: F401
 
 import inspect_db
 from cursus import layout
@@ -119,7 +119,7 @@ def test_damage_comes_first_and_the_other_direction_mirrors_it(name, first, line
 def test_one_changed_payload_byte_is_found(copy, capsys, private):  # noqa: F811
     offset = change_last_payload_byte(copy / CLOSED)
     before = tree(copy)
-    code, out, _ = said(capsys, "diff", help_.log_dir(HEALTHY), copy, "--json")
+    code, out, _ = run_inspector(capsys, "diff", help_.log_dir(HEALTHY), copy, "--json")
     found = json.loads(out)
     assert (code, found["result"], found["not_compared"]) == (3, "different", [])
     records, file = found["changes"]
@@ -152,8 +152,8 @@ def test_a_database_says_which_payloads_it_lacks(copy, tmp_path):
 
 
 def test_digests_prove_that_archives_and_databases_are_equal(tmp_path, capsys, private):  # noqa: F811
-    archive = tarred(tmp_path / "a.tar", {"log": help_.log_dir(HEALTHY)})
-    code, out, _ = said(capsys, "diff", help_.built(HEALTHY), archive)
+    archive = write_tar(tmp_path / "a.tar", {"log": help_.log_dir(HEALTHY)})
+    code, out, _ = run_inspector(capsys, "diff", help_.built(HEALTHY), archive)
     assert (code, out.split(":")[0]) == (0, "EQUAL")
 
 
@@ -227,7 +227,7 @@ def test_parts_of_a_directory_are_never_equal_to_it(tmp_path, capsys):
     inventory, records, orphans = write_reports(healthy, tmp_path / "reports")
     for part in (inventory, records, orphans, healthy / "orders", healthy / layout.INTERNAL_TOPIC):
         for other in (healthy, part):
-            code, out, _ = said(capsys, "diff", part, other)
+            code, out, _ = run_inspector(capsys, "diff", part, other)
             assert (code, out.split(":")[0]) == (6, "UNDETERMINED"), out
     line = "group billing goes back from 444 to 109 on payments/0"
     assert line in messages(diff(inventory, older), "offset")
@@ -304,7 +304,7 @@ def test_windows_give_what_sets_give(seed, tmp_path, monkeypatch):
 
 
 def test_offsets_that_are_unknown_after_a_loss_are_not_named(tmp_path):
-    a, b = (older_storage.unpacked("v010-clean", tmp_path / name) for name in "ab")
+    a, b = (older_storage.unpack_log_dir("v010-clean", tmp_path / name) for name in "ab")
     (b / "clicks/partition_0_segment_12.log").unlink()
     assert messages(diff(a, b), "records") == ["clicks/0 loses 10 records: offsets 120 to 129"]
     for logs in (a, b):

@@ -12,7 +12,7 @@ import pandas as pd
 import pyarrow.parquet as pq
 import pytest
 from support import database_help as help_
-from support.sent_evidence import CAPTURES, private, said, write_reports  # noqa: F401
+from support.sent_evidence import CAPTURES, private, run_inspector, write_reports  # noqa: F401
 
 import inspect_db
 from cursus import layout
@@ -33,7 +33,7 @@ def _made_outside_the_private_folder():
 
 
 def asked(capsys, folder, sql):
-    code, out, err = said(capsys, "fleet", "query", folder, "--sql", sql, "--json")
+    code, out, err = run_inspector(capsys, "fleet", "query", folder, "--sql", sql, "--json")
     assert code == 0, err
     return [tuple(row.values()) for row in json.loads(out)]
 
@@ -72,7 +72,7 @@ def exact(columns, values):
 def test_duckdb_and_pandas_read_the_values_of_sqlite(name, tmp_path, capsys):
     database, folder = tmp_path / "a.db", tmp_path / "exports"
     inspect_db.build(help_.log_dir(name), database, payload_bytes=40)
-    assert said(capsys, "export", database, "-o", folder, "--broker", "007")[0] == 0
+    assert run_inspector(capsys, "export", database, "-o", folder, "--broker", "007")[0] == 0
     config = {"autoinstall_known_extensions": False}
     with closing(sqlite3.connect(database)) as stored, duckdb.connect(config=config) as duck:
         for table, described in EXPORTED.items():
@@ -101,7 +101,7 @@ def test_extreme_numbers_and_names_are_exact(tmp_path, capsys, monkeypatch):
         )
     )
     (log / "t" / f"partition_{10**30}.hwm").touch()
-    assert said(capsys, "export", log, "-o", folder)[0] == 0
+    assert run_inspector(capsys, "export", log, "-o", folder)[0] == 0
     assert asked(capsys, folder, "select sequence, producer, hex(producer_raw) from records") == [
         (2**53 + 1, "\\xff", "FF"),
         (2**63, "\\xff", None),
@@ -118,14 +118,19 @@ def test_a_second_export_replaces_the_first_and_all_files_fit(tmp_path, capsys, 
     inventory, *_ = write_reports(help_.log_dir(HEALTHY), tmp_path / "reports")
     for broker in ("a/b", "a-b"):
         assert (
-            said(capsys, "export", help_.built(HEALTHY), "-o", folder, "--broker", broker)[0] == 0
+            run_inspector(capsys, "export", help_.built(HEALTHY), "-o", folder, "--broker", broker)[
+                0
+            ]
+            == 0
         )
-    assert "note: " in said(capsys, "export", inventory, "-o", folder, "--broker", "a/b")[2]
+    assert (
+        "note: " in run_inspector(capsys, "export", inventory, "-o", folder, "--broker", "a/b")[2]
+    )
     assert asked(capsys, folder, "select broker, verdict from build order by 1") == [
         ("a-b", "starts_clean"),
         ("a/b", "undetermined"),
     ]
-    _, out, err = said(
+    _, out, err = run_inspector(
         capsys, "fleet", "query", folder, "--sql", "select distinct broker from records"
     )
     assert out.split()[2:] == ["a-b"]
@@ -143,7 +148,7 @@ def test_an_interrupted_export_leaves_the_old_tables_or_the_new(
     renames, verdict, tmp_path, capsys, monkeypatch
 ):
     words = ("-o", tmp_path / "exports", "--broker", "b")
-    said(capsys, "export", help_.built(HEALTHY), *words)
+    run_inspector(capsys, "export", help_.built(HEALTHY), *words)
     database, rename, left = help_.built("damaged-zero-sector"), os.rename, iter(range(renames))
 
     def failing(*paths):
@@ -153,7 +158,7 @@ def test_an_interrupted_export_leaves_the_old_tables_or_the_new(
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "rename", failing)
-        assert said(capsys, "export", database, *words)[0] == 130
+        assert run_inspector(capsys, "export", database, *words)[0] == 130
     sql = "select verdict, (select count(*) from damage), (select count(*) from records) from build"
     source = database if verdict == "refuses" else help_.built(HEALTHY)
     assert asked(capsys, tmp_path / "exports", sql) == help_.rows(source, sql)
@@ -163,16 +168,19 @@ def test_only_a_folder_of_exports_is_written(tmp_path, capsys):
     log = shutil.copytree(help_.log_dir(HEALTHY), tmp_path / "log")
     before = sorted(tmp_path.rglob("*"))
     for words in (["export"], ["fleet", "export"]):
-        assert "is inside" in said(capsys, *words, log, "-o", log / "out")[2]
-        assert "not a folder of exports" in said(capsys, *words, help_.built(HEALTHY), "-o", log)[2]
-    assert "has no exports" in said(capsys, "fleet", "query", log, "--sql", "select 1")[2]
+        assert "is inside" in run_inspector(capsys, *words, log, "-o", log / "out")[2]
+        assert (
+            "not a folder of exports"
+            in run_inspector(capsys, *words, help_.built(HEALTHY), "-o", log)[2]
+        )
+    assert "has no exports" in run_inspector(capsys, "fleet", "query", log, "--sql", "select 1")[2]
     assert sorted(tmp_path.rglob("*")) == before
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["CORP\\anna", "a[1]*?{b,c}'", "a\\[b]", "caf\udce9"])
 def test_a_folder_can_have_any_name_and_a_query_can_pivot(name, tmp_path, capsys):
-    said(capsys, "export", help_.built(HEALTHY), "-o", tmp_path / "exports")
+    run_inspector(capsys, "export", help_.built(HEALTHY), "-o", tmp_path / "exports")
     folder = (tmp_path / "exports").rename(tmp_path / name)
     sql = "pivot (select verdict, 'é;' as a from build) on verdict using count(*); -- ;"
     assert asked(capsys, folder, sql) == [("é;", 1)]
@@ -181,7 +189,7 @@ def test_a_folder_can_have_any_name_and_a_query_can_pivot(name, tmp_path, capsys
 @pytest.mark.slow
 def test_a_query_only_reads_the_exports(tmp_path, capsys):
     folder = tmp_path / "exports"
-    said(capsys, "export", help_.built(HEALTHY), "-o", folder)
+    run_inspector(capsys, "export", help_.built(HEALTHY), "-o", folder)
     (tmp_path / "other.csv").write_text("a\n1\n")
     for sql, reason in (
         (f"copy build to '{folder}/a.csv'", "must be one query"),
@@ -192,7 +200,7 @@ def test_a_query_only_reads_the_exports(tmp_path, capsys):
         (f"from '{tmp_path}/other.csv'", "disabled by configuration"),
         ("select nothing from build", "nothing"),
     ):
-        code, _, err = said(capsys, "fleet", "query", folder, "--sql", sql)
+        code, _, err = run_inspector(capsys, "fleet", "query", folder, "--sql", sql)
         assert (code, err.count("\n"), reason in err) == (1, 1, True)
     names = ("autoinstall_known_extensions", "autoload_known_extensions", "enable_external_access")
     sql = f"select distinct value from duckdb_settings() where name in {names}"
@@ -210,5 +218,5 @@ def test_a_query_only_reads_the_exports(tmp_path, capsys):
 )
 def test_without_the_extra_the_commands_say_how_to_install_it(module, words, capsys, monkeypatch):
     monkeypatch.setitem(sys.modules, module, None)
-    code, _, err = said(capsys, *words)
+    code, _, err = run_inspector(capsys, *words)
     assert (code, "pip install '/path/to/checkout[fleet]'" in err) == (1, True)

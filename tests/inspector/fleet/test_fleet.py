@@ -12,7 +12,7 @@ from contextlib import closing
 
 import pytest
 from support import database_help as help_
-from support.sent_evidence import said
+from support.sent_evidence import run_inspector
 
 import inspect_db
 from cursus import layout
@@ -51,7 +51,7 @@ def many(tmp_path_factory, pytestconfig):
 
 
 def lines_of(capsys, *words):
-    code, out, _ = said(capsys, "fleet", *words, "--json", "--as-of", MOMENT)
+    code, out, _ = run_inspector(capsys, "fleet", *words, "--json", "--as-of", MOMENT)
     return code, json.loads(out)
 
 
@@ -63,7 +63,7 @@ def test_one_worker_and_two_say_what_verdict_says(many, capsys):
     order = ["unreadable", "refuses", "starts_with_damage", "unconfirmed", "starts_clean"]
     assert [it["status"] for it in lines] == sorted(many.values(), key=order.index)
     for line in lines:
-        _, out, _ = said(capsys, "verdict", line["source"], "--json", "--as-of", MOMENT)
+        _, out, _ = run_inspector(capsys, "verdict", line["source"], "--json", "--as-of", MOMENT)
         assert line["verdict"] == (json.loads(out)["verdict"] if out else None)
 
 
@@ -115,7 +115,7 @@ def test_a_scheduler_that_does_not_answer_is_one_error(capsys, monkeypatch):
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         address = f"tcp://127.0.0.1:{unused.getsockname()[1]}"
-        code, out, err = said(capsys, "fleet", "verdict", "a", "--scheduler", address)
+        code, out, err = run_inspector(capsys, "fleet", "verdict", "a", "--scheduler", address)
     assert (code, out, err.count("\n")) == (1, "", 1)
     assert f"no Dask scheduler answers at {address}" in err
 
@@ -126,7 +126,7 @@ def test_exports_of_sources_with_the_same_name_stay_apart(many, capsys, tmp_path
     code, lines = lines_of(capsys, "export", *few, "-o", tmp_path, "--jobs", 2)
     assert (code, {it["source"]: it["status"] for it in lines}) == (1, few)
     sql = "select broker, verdict from build"
-    rows = json.loads(said(capsys, "fleet", "query", tmp_path, "--sql", sql, "--json")[1])
+    rows = json.loads(run_inspector(capsys, "fleet", "query", tmp_path, "--sql", sql, "--json")[1])
     assert {it["broker"]: it["verdict"] for it in rows} == {
         it["source"]: it["verdict"] for it in lines if it["status"] != "unreadable"
     }
@@ -150,7 +150,7 @@ def test_a_process_that_dies_or_hangs_costs_one_line(monkeypatch):
         os.kill(hung, 0)
     threading.Timer(0.5, os.kill, (stopped_child(), signal.SIGKILL)).start()
     assert processes.attempt(task, 300).reason == "the process that read it was killed by signal 9"
-    with closing(processes.locally([task], 1, 300)) as lines:
+    with closing(processes.run_locally([task], 1, 300)) as lines:
         assert [line.status for line in lines] == ["starts_clean"]
 
 
@@ -177,12 +177,14 @@ def test_an_empty_old_or_used_source_is_not_healthy(tmp_path):
 @pytest.mark.parametrize("words", [["fleet", "verdict"], ["build", "--jobs", "2", "-o", "a.db"]])
 def test_no_child_imports_from_the_current_folder(words, tmp_path, capsys, monkeypatch):
     log_dir = help_.log_dir("small-healthy")
-    said(capsys, *(words[:2] if words[0] == "fleet" else ["verdict"]), log_dir)  # our own imports
+    run_inspector(
+        capsys, *(words[:2] if words[0] == "fleet" else ["verdict"]), log_dir
+    )  # our own imports
     for name in ("ast", "types", "selectors", "msgspec", "inspect_db", "sitecustomize"):
         (tmp_path / f"{name}.py").write_text("open('RAN', 'w').close()\n")
     monkeypatch.chdir(tmp_path)
     # A notebook or `python -m` searches the current folder.
     monkeypatch.setattr(sys, "path", ["", str(tmp_path), *sys.path])
-    code, _, err = said(capsys, *words, log_dir)
+    code, _, err = run_inspector(capsys, *words, log_dir)
     assert code == 0, err
     assert not (tmp_path / "RAN").exists()

@@ -9,7 +9,7 @@ import pytest
 from support import database_help as help_
 from support import older_storage
 from support.fixture_cases import as_ordinary_user, open_directory  # noqa: F401
-from support.sent_evidence import said
+from support.sent_evidence import run_inspector
 
 import inspect_db
 from inspect_db import fixtures
@@ -36,7 +36,7 @@ def content(folder):
 
 
 def query(capsys, folder, table):
-    return said(capsys, "fleet", "query", folder, "--sql", f"select count(*) from {table}")
+    return run_inspector(capsys, "fleet", "query", folder, "--sql", f"select count(*) from {table}")
 
 
 def flip(path):
@@ -69,7 +69,7 @@ def link(path):
 def test_damage_is_exported_with_a_note(harm, path, table, whole, log, tmp_path, capsys):
     folder = tmp_path / "out"
     harm(log / path)
-    code, _, err = said(capsys, "export", log, "-o", folder)
+    code, _, err = run_inspector(capsys, "export", log, "-o", folder)
     assert (code, "note: data is missing" in err) == (0, True)
     assert table in lacking(folder)
     assert whole not in lacking(folder)
@@ -95,7 +95,7 @@ def test_unreadable_files_do_not_replace_an_export(pattern, table, open_director
     database.parent.mkdir()
     for path in open_directory.rglob("*"):
         path.chmod(0o777)
-    assert said(capsys, "export", log, "-o", folder, "--broker", "n")[0] == 0
+    assert run_inspector(capsys, "export", log, "-o", folder, "--broker", "n")[0] == 0
     assert lacking(folder) == {}
     before, closed = content(folder), list(log.glob(pattern))
     for path in closed:
@@ -106,13 +106,13 @@ def test_unreadable_files_do_not_replace_an_export(pattern, table, open_director
         for path in closed:
             path.chmod(0o700)
     words = ("export", database, "-o", folder, "--broker", "n")
-    code, _, err = said(capsys, *words)
+    code, _, err = run_inspector(capsys, *words)
     if table is None:
         assert (code, lacking(folder)) == (0, {})
         return
     assert (code, "Permission denied" in err, "--force" in err) == (1, True, True)
     assert content(folder) == before
-    assert said(capsys, *words, "--force")[0] == 1
+    assert run_inspector(capsys, *words, "--force")[0] == 1
     assert "Permission denied" in lacking(folder)[table]
 
 
@@ -121,36 +121,36 @@ def test_unreadable_files_do_not_replace_an_export(pattern, table, open_director
 @pytest.mark.parametrize("path", ["orders", OFFSETS, CLOSED])
 def test_a_link_is_unreadable(path, log, tmp_path, capsys):
     folder, first = tmp_path / "out", tmp_path / "first"
-    said(capsys, "export", log, "-o", folder)
+    run_inspector(capsys, "export", log, "-o", folder)
     before = content(folder)
     link(log / path)
-    assert said(capsys, "export", log, "-o", folder)[0] == 1
+    assert run_inspector(capsys, "export", log, "-o", folder)[0] == 1
     assert content(folder) == before
-    assert said(capsys, "export", log, "-o", first)[0] == 1
+    assert run_inspector(capsys, "export", log, "-o", first)[0] == 1
     assert "symbolic link" in lacking(first)["records"]
 
 
 @pytest.mark.slow
 def test_an_empty_directory_replaces_data_only_on_purpose(log, tmp_path, capsys):
     folder = tmp_path / "out"
-    said(capsys, "export", log, "-o", folder)
+    run_inspector(capsys, "export", log, "-o", folder)
     before = content(folder)
     shutil.rmtree(log)
     log.mkdir()
     for words in (["export"], ["fleet", "export"]):
-        code, out, err = said(capsys, *words, log, "-o", folder)
+        code, out, err = run_inspector(capsys, *words, log, "-o", folder)
         assert (code, "is empty" in out + err, "--force" in out + err) == (1, True, True)
         assert content(folder) == before
-    assert said(capsys, "fleet", "export", log, "-o", folder, "--force")[0] == 6
+    assert run_inspector(capsys, "fleet", "export", log, "-o", folder, "--force")[0] == 6
     assert pq.read_table(folder / "records").num_rows == 0
-    code, _, err = said(capsys, "export", log, "-o", folder)
+    code, _, err = run_inspector(capsys, "export", log, "-o", folder)
     assert (code, ", empty" in err, "starts_clean" in err) == (0, True, False)
 
 
 def test_a_query_names_a_broker_whose_file_is_missing(tmp_path, capsys):
     folder = tmp_path / "out [1]"
     for broker in ("one", "two"):
-        said(capsys, "export", help_.built(HEALTHY), "-o", folder, "--broker", broker)
+        run_inspector(capsys, "export", help_.built(HEALTHY), "-o", folder, "--broker", broker)
     assert "note" not in query(capsys, folder, "records")[2]
     next((folder / "records").glob("two-*")).unlink()
     err = query(capsys, folder, "records")[2]
@@ -165,7 +165,9 @@ def test_a_query_names_a_broker_whose_file_is_missing(tmp_path, capsys):
 def test_a_line_names_the_options_that_a_database_ignores(log, tmp_path, capsys):
     inspect_db.build(log, tmp_path / "a.db")
     words = ("fleet", "export", tmp_path / "a.db", log, "-o", tmp_path / "out", "--json")
-    code, out, _ = said(capsys, *words, "--payload-bytes", 9, "--records", "all", "--jobs", 1)
+    code, out, _ = run_inspector(
+        capsys, *words, "--payload-bytes", 9, "--records", "all", "--jobs", 1
+    )
     note = "note: a database is used as it was built, without --records and --payload-bytes"
     assert (code, [line["reason"] for line in json.loads(out)]) == (0, [note, ""])
 
@@ -174,18 +176,18 @@ def test_diff_says_which_copies_are_empty(log, tmp_path, capsys):
     a, b = tmp_path / "a", tmp_path / "b"
     a.mkdir()
     b.mkdir()
-    code, out, _ = said(capsys, "diff", a, b)
+    code, out, _ = run_inspector(capsys, "diff", a, b)
     assert (code, out.startswith("EQUAL, BUT BOTH ARE EMPTY")) == (0, True)
-    assert f"{b} (empty" in said(capsys, "diff", log, b)[1]
-    assert json.loads(said(capsys, "diff", log, b, "--json")[1])["empty"] == ["B"]
+    assert f"{b} (empty" in run_inspector(capsys, "diff", log, b)[1]
+    assert json.loads(run_inspector(capsys, "diff", log, b, "--json")[1])["empty"] == ["B"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["v010-clean", "jul04-clean", "aug04-clean"])
 def test_an_older_format_is_no_gap_but_its_damage_is(name, tmp_path, capsys):
-    logs, folder = older_storage.unpacked(name, tmp_path), tmp_path / "exports"
-    assert said(capsys, "export", logs, "-o", folder)[0] == 0
+    logs, folder = older_storage.unpack_log_dir(name, tmp_path), tmp_path / "exports"
+    assert run_inspector(capsys, "export", logs, "-o", folder)[0] == 0
     assert lacking(folder) == {}
     flip(max(logs.glob("[!_]*/*.log"), key=lambda path: len(path.read_bytes().rstrip(b"\0"))))
-    said(capsys, "export", logs, "-o", folder)
+    run_inspector(capsys, "export", logs, "-o", folder)
     assert "records" in lacking(folder)

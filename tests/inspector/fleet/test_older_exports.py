@@ -2,14 +2,16 @@
 
 import pyarrow.parquet as pq
 from support import database_help as help_
-from support.sent_evidence import said
+from support.sent_evidence import run_inspector
 
-from inspect_db.fleet.query import answered
+from inspect_db.fleet.query import run_query
 
 
 def test_a_column_that_one_export_lacks_gets_a_note(tmp_path, capsys):
     for broker in ("north", "south"):
-        said(capsys, "export", help_.built("written-by-0.2.0"), "-o", tmp_path, "--broker", broker)
+        run_inspector(
+            capsys, "export", help_.built("written-by-0.2.0"), "-o", tmp_path, "--broker", broker
+        )
     (path,) = tmp_path.glob("events/south-*")
     pq.write_table(pq.read_table(path).drop_columns(["initialisation", "outcome"]), path)
     for sql, columns in {
@@ -17,7 +19,7 @@ def test_a_column_that_one_export_lacks_gets_a_note(tmp_path, capsys):
         "from events": "initialisation, outcome",
         "select count(*), max(who) from events": None,
     }.items():
-        with answered(str(tmp_path), sql) as answer:
+        with run_query(str(tmp_path), sql) as answer:
             expected = (
                 f"has null in {columns} for 1 broker that an earlier release exported (south)"
             )

@@ -16,7 +16,6 @@ from support.rides import (
     FIRST,
     PAYMENTS,
     SECOND,
-    assessed,
     bill,
     copy,
     figures,
@@ -24,6 +23,7 @@ from support.rides import (
     follow,
     kinds,
     swap,
+    verdict_document,
     work,
     zero,
 )
@@ -43,7 +43,7 @@ from inspect_db.salvage import salvage_with_report
 
 
 def test_nothing_has_happened_to_a_healthy_directory(logs, capsys):
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert (document["incidents"], document["impact"], document["way_out"]) == ([], [], [])
     assert run(["verdict", str(logs)]) == 0
     assert len(capsys.readouterr().out.splitlines()) == 4
@@ -53,7 +53,7 @@ def test_nothing_has_happened_to_a_healthy_directory(logs, capsys):
 def test_a_crash_needs_only_a_start(logs):
     data = (logs / ACTIVE).read_bytes()
     (logs / ACTIVE).write_bytes(data + data[:20])
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert (kinds(document), document["impact"]) == (["crash"], [])
     assert [step["command"] for step in document["way_out"]] == ["systemctl start cursus"]
 
@@ -61,7 +61,7 @@ def test_a_crash_needs_only_a_start(logs):
 def test_a_log_that_was_cut_below_its_checkpoint_is_no_crash(logs):
     data = (logs / ACTIVE).read_bytes()
     (logs / ACTIVE).write_bytes(data[: len(data) * 3 // 4])
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert kinds(document) == ["missing"]
     assert figures(document)["rides", "destroyed"] == ("at_least", 3)
     assert figures(document)["notify", "never_read"] == ("at_least", 3)
@@ -101,7 +101,7 @@ def test_undoing_a_rename_gives_the_same_files(name, logs, history):
     accident, records = RENAMES[name]
     accident(logs)
     before = files(logs)
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert files(logs) == before
     assert kinds(document) == ["renamed"]
     assert figures(document) == ({("rides", "recoverable"): ("exact", records)} if records else {})
@@ -158,13 +158,13 @@ def flipped_offset(logs):
 )
 def test_no_rename_is_named_without_proof(accident, logs):
     accident(logs)
-    assert "renamed" not in kinds(assessed(logs))
+    assert "renamed" not in kinds(verdict_document(logs))
 
 
 def test_a_renamed_log_is_recognised_after_its_first_records_are_lost(logs):
     zero(logs / SECOND, 0, 1)
     (logs / SECOND).rename(logs / f"{SECOND}.1")
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert kinds(document) == ["renamed", "damaged_bytes"]
     assert figures(document)["rides", "destroyed"] == ("exact", 2)
 
@@ -172,7 +172,7 @@ def test_a_renamed_log_is_recognised_after_its_first_records_are_lost(logs):
 def test_a_renamed_folder_is_recognised_without_a_manifest(logs):
     (logs / layout.MANIFEST).unlink()
     (logs / "rides").rename(logs / "rides.old")
-    assert kinds(assessed(logs)) == ["renamed", "missing"]
+    assert kinds(verdict_document(logs)) == ["renamed", "missing"]
 
 
 def test_an_empty_log_gets_its_name_back_only_if_it_was_empty(logs):
@@ -180,15 +180,15 @@ def test_an_empty_log_gets_its_name_back_only_if_it_was_empty(logs):
         runtime.storage.partition("rides", 0).roll()
     newest = logs / "rides" / layout.segment_log(0, 30)
     newest.rename(f"{newest}.1")
-    assert kinds(assessed(logs)) == ["renamed"]
+    assert kinds(verdict_document(logs)) == ["renamed"]
     (logs / "rides" / layout.hwm(0)).write_text("35")
-    assert kinds(assessed(logs)) == ["missing"]
+    assert kinds(verdict_document(logs)) == ["missing"]
 
 
 def test_a_rename_is_not_undone_if_the_broker_would_still_refuse(logs):
     zero(logs / SECOND, 2, 3)
     (logs / "rides").rename(logs / "rides.old")
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert kinds(document) == ["renamed", "damaged_bytes"]
     assert not any("rides.old" in (step["command"] or "") for step in document["way_out"])
     assert figures(document)["rides", "destroyed"] == ("exact", 2)
@@ -199,7 +199,7 @@ def test_a_rename_is_not_undone_if_the_broker_would_still_refuse(logs):
 
 def test_damage_is_counted_for_the_partition_and_for_each_group(logs):
     zero(logs / SECOND, 2, 6)  # offsets 12 to 16; notify is at 13, and billing at 15
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert kinds(document) == ["damaged_bytes"]
     assert figures(document) == {
         ("rides", "destroyed"): ("exact", 5),
@@ -224,7 +224,7 @@ def test_damage_is_counted_for_the_partition_and_for_each_group(logs):
 def test_a_backup_fills_what_it_has(logs, history):
     zero(logs / SECOND, 2, 6)
     zero(logs / ACTIVE, 1, 2)
-    document = assessed(logs, history / "old")
+    document = verdict_document(logs, history / "old")
     assert figures(document)["rides", "recoverable"] == ("exact", 5)
     assert figures(document)["rides", "destroyed"] == ("exact", 2)
     assert any(f"--fill-from {history}/old" in (it["command"] or "") for it in document["way_out"])
@@ -232,14 +232,14 @@ def test_a_backup_fills_what_it_has(logs, history):
 
 def test_markers_are_not_records(logs):
     zero(logs / PAYMENTS, 4, 9)
-    assert figures(assessed(logs)) == {("payments", "destroyed"): ("exact", 3)}
+    assert figures(verdict_document(logs)) == {("payments", "destroyed"): ("exact", 3)}
     (logs / layout.JOURNAL).unlink()
-    assert figures(assessed(logs))["payments", "destroyed"] == ("at_most", 6)
+    assert figures(verdict_document(logs))["payments", "destroyed"] == ("at_most", 6)
 
 
 def test_aggregates_are_named_with_the_events_that_cannot_follow(logs):
     zero(logs / CARTS, 4, 6)  # a3, b3 and a4; then b4, a5 and b5 are intact
-    assert figures(assessed(logs)) == {
+    assert figures(verdict_document(logs)) == {
         ("carts", "destroyed"): ("exact", 3),
         ("carts", "left_out"): ("exact", 3),
         ("a", "missing_versions"): ("exact", 2),
@@ -249,26 +249,26 @@ def test_aggregates_are_named_with_the_events_that_cannot_follow(logs):
 
 def test_aggregates_are_named_if_their_whole_log_is_gone(logs):
     (logs / CARTS).unlink()
-    found = figures(assessed(logs))
+    found = figures(verdict_document(logs))
     assert found["a", "missing_versions"] == found["b", "missing_versions"] == ("at_least", 5)
 
 
 def test_a_broker_that_starts_keeps_its_directory_unless_a_backup_helps(logs, history):
     (logs / SECOND).unlink()
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert (kinds(document), figures(document)["rides", "destroyed"]) == (
         ["missing"],
         ("exact", 10),
     )
     assert [step["command"] for step in document["way_out"]] == [None, "systemctl start cursus"]
-    filled = assessed(logs, history / "old")
+    filled = verdict_document(logs, history / "old")
     assert figures(filled) == {("rides", "recoverable"): ("exact", 10)}
     assert any("inspect-db recover" in (step["command"] or "") for step in filled["way_out"])
 
 
 def test_older_offsets_concern_every_group(logs, history):
     swap(logs, history, layout.INTERNAL_TOPIC)
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert kinds(document) == ["different_times"]
     assert figures(document)["notify", "read_again"] == ("at_most", 30 - 8)
     assert figures(document)["billing", "read_again"] == ("at_most", 30 - 15)
@@ -282,7 +282,7 @@ def test_a_group_that_would_skip_new_records_is_named_if_the_directory_is_kept(l
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.commit_offsets("notify", "rides", {0: 25})
     swap(logs, history, "rides")
-    texts = [step["text"] for step in assessed(logs)["way_out"]]
+    texts = [step["text"] for step in verdict_document(logs)["way_out"]]
     assert any('"notify" a new group. Otherwise they skip new records' in text for text in texts)
 
 
@@ -291,7 +291,7 @@ def test_a_last_segment_of_which_only_the_index_is_left_may_have_had_records(log
         shutil.copy(path, logs / "rides")
     (logs / ACTIVE).unlink()
     (logs / ACTIVE).with_suffix(".index").write_bytes(b"")
-    found = figures(assessed(logs))
+    found = figures(verdict_document(logs))
     assert found["rides", "possibly_missing"] == ("unknown", None)
     assert found["notify", "never_read"] == ("unknown", None)
 
@@ -309,7 +309,7 @@ def test_the_records_of_an_unfinished_commit_are_not_counted_as_missing(logs):
     shutil.rmtree(logs / "payments")
     copy(before, logs / "payments")
     (logs / layout.JOURNAL).write_bytes(journal)
-    assert figures(assessed(logs))["payments", "possibly_missing"] == ("unknown", None)
+    assert figures(verdict_document(logs))["payments", "possibly_missing"] == ("unknown", None)
 
 
 def test_the_journal_puts_no_lost_record_after_a_later_one(logs, tmp_path):
@@ -340,7 +340,7 @@ def test_the_journal_puts_no_lost_record_after_a_later_one(logs, tmp_path):
 
 def test_an_older_topic_lacks_what_the_journal_has(logs, history):
     swap(logs, history, "payments")
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert kinds(document) == ["different_times"]
     assert figures(document)["payments", "possibly_missing"] == ("at_least", 5)
 
@@ -364,10 +364,10 @@ def lose_first_commits(logs, group, *, more_rides):
 def test_a_group_that_was_lost_with_a_first_segment_comes_back_from_a_backup(logs, tmp_path):
     backup = lose_first_commits(logs, "notify", more_rides=0)
     assert next(verdict.page(judge(str(logs)))).startswith("STARTS, BUT DATA MAY BE MISSING")
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert kinds(document) == ["missing"]
     assert "--fill-from COPY" in document["way_out"][0]["text"]
-    document = assessed(logs, backup)
+    document = verdict_document(logs, backup)
     assert document["impact"] == []
     saving = [it for it in document["way_out"] if "inspect-db recover" in (it["command"] or "")]
     follow({"way_out": saving})
@@ -380,10 +380,10 @@ def test_the_groups_that_lose_their_offsets_are_named(logs):
     backup = lose_first_commits(logs, "notify", more_rides=0)
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.commit_offsets("billing", "rides", {0: 16})
-    assert ("billing", "read_again") not in figures(assessed(logs))
+    assert ("billing", "read_again") not in figures(verdict_document(logs))
     for path in backup.glob(f"{layout.INTERNAL_TOPIC}/partition_2_segment_{0:020}.log"):
         zero(path, 2, 2)
-    assert figures(assessed(logs, backup))["notify", "read_again"] == ("at_most", 30 - 8)
+    assert figures(verdict_document(logs, backup))["notify", "read_again"] == ("at_most", 30 - 8)
 
 
 def test_a_changed_offset_in_a_backup_is_never_a_position(logs, tmp_path):
@@ -398,7 +398,7 @@ def test_a_changed_offset_in_a_backup_is_never_a_position(logs, tmp_path):
 
 
 def test_a_directory_is_kept_if_a_backup_shows_that_the_lost_commits_were_old(logs):
-    document = assessed(logs, lose_first_commits(logs, "billing", more_rides=2))
+    document = verdict_document(logs, lose_first_commits(logs, "billing", more_rides=2))
     assert (kinds(document), document["impact"]) == (["missing"], [])
     assert [step["command"] for step in document["way_out"]] == ["systemctl start cursus"]
 
@@ -407,9 +407,9 @@ def test_if_several_topics_are_older_any_log_may_be(logs, history):
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.commit_offsets("notify", "rides", {0: 25})
     swap(logs, history, "payments")
-    assert (None, "possibly_missing") not in figures(assessed(logs))
+    assert (None, "possibly_missing") not in figures(verdict_document(logs))
     swap(logs, history, "rides")
-    assert figures(assessed(logs))[None, "possibly_missing"] == ("unknown", None)
+    assert figures(verdict_document(logs))[None, "possibly_missing"] == ("unknown", None)
 
 
 def test_an_archive_of_a_running_broker_proves_no_loss(logs, history, tmp_path):
@@ -417,11 +417,11 @@ def test_an_archive_of_a_running_broker_proves_no_loss(logs, history, tmp_path):
     shutil.copy(history / "old" / SECOND, logs / SECOND)
     for path in logs.glob("rides/*_00000000000000000020.*"):
         path.unlink()
-    assert figures(assessed(logs))["rides", "destroyed"][1] == 10
+    assert figures(verdict_document(logs))["rides", "destroyed"][1] == 10
     for path in (logs / "rides", *logs.glob("rides/*")):
         os.utime(path, (1_700_000_000 + path.is_file(),) * 2)
     subprocess.run(["tar", "-cSzf", "a.tgz", logs.name], check=True)
-    document = assessed(tmp_path / "a.tgz")
+    document = verdict_document(tmp_path / "a.tgz")
     assert kinds(document) == ["different_times"]
     assert ("rides", "destroyed") not in figures(document)
     assert figures(document)["rides", "possibly_missing"] == ("at_least", 10)
@@ -432,14 +432,14 @@ def test_an_unfinished_commit_is_named_with_its_code(logs):
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.finish_transaction = lambda name: None
         bill(runtime.storage, 15)
-    (incident,) = assessed(logs)["incidents"]
+    (incident,) = verdict_document(logs)["incidents"]
     assert incident["kind"] == "crash"
     assert "txn_recovery_pending" in str(incident)
 
 
 def test_a_lost_manifest_needs_a_restore_and_a_look_at_the_settings(logs):
     (logs / layout.MANIFEST).unlink()
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert kinds(document) == ["missing"]
     assert any("everyone access" in step["text"] for step in document["way_out"])
     assert any("inspect-db recover" in (step["command"] or "") for step in document["way_out"])
@@ -449,7 +449,7 @@ def test_an_orphan_is_saved_and_moved_away(logs, tmp_path):
     manifest = json.loads((logs / layout.MANIFEST).read_text())
     manifest["topics"] = [item for item in manifest["topics"] if item["name"] != "carts"]
     (logs / layout.MANIFEST).write_text(json.dumps(manifest))
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert kinds(document) == ["orphan"]
     assert figures(document) == {("carts", "possibly_missing"): ("at_most", 10)}
     follow(document)
@@ -459,7 +459,7 @@ def test_an_orphan_is_saved_and_moved_away(logs, tmp_path):
 
 def test_the_empty_log_of_an_undeclared_partition_is_removed(logs, history):
     (logs / "rides" / layout.segment_log(1, 0)).touch()
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert (kinds(document), document["impact"]) == (["crash"], [])
     follow(document)
     assert files(logs) == files(history / "new")
@@ -471,7 +471,7 @@ def test_the_empty_log_of_an_undeclared_partition_is_removed(logs, history):
 def test_the_database_and_the_overview_have_the_same_answers(logs, tmp_path):
     (logs / SECOND).unlink()
     inspect_db.build(logs, tmp_path / "a.db")
-    direct, stored = assessed(logs), assessed(tmp_path / "a.db")
+    direct, stored = verdict_document(logs), verdict_document(tmp_path / "a.db")
     for member in ("incidents", "impact", "way_out"):
         assert stored[member] == direct[member] != []
     page = Site({"a": tmp_path / "a.db"}).page("/-/cursus/a")
@@ -487,7 +487,7 @@ def test_the_database_and_the_overview_have_the_same_answers(logs, tmp_path):
 def test_an_archive_gets_figures_but_no_commands(logs, tmp_path):
     (logs / "rides").rename(logs / "rides.old")
     subprocess.run(["tar", "-cSzf", "a.tgz", logs.name], check=True)
-    document = assessed(tmp_path / "a.tgz")
+    document = verdict_document(tmp_path / "a.tgz")
     assert figures(document) == {("rides", "recoverable"): ("exact", 30)}
     assert [step["command"] for step in document["way_out"]] == [None]
 
@@ -499,4 +499,4 @@ def test_a_reduced_case_keeps_the_incident(name, logs, tmp_path):
     assert run(["fixture", "new", str(logs), "case", "--into", "cases", "--reduce"]) == 0
     (tmp_path / "again").mkdir()
     case = fixtures.load(tmp_path / "cases" / "case")
-    assert kinds(assessed(fixtures.materialise(case, tmp_path / "again"))) == ["renamed"]
+    assert kinds(verdict_document(fixtures.materialise(case, tmp_path / "again"))) == ["renamed"]

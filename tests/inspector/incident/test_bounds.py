@@ -4,7 +4,18 @@ import shutil
 
 import pytest
 from support.database_help import log_dir
-from support.rides import ACTIVE, CARTS, PAYMENTS, assessed, copy, figures, kinds, swap, work, zero
+from support.rides import (
+    ACTIVE,
+    CARTS,
+    PAYMENTS,
+    copy,
+    figures,
+    kinds,
+    swap,
+    verdict_document,
+    work,
+    zero,
+)
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -18,7 +29,7 @@ from inspect_db.incident.impact import drop_upper_bounds
 def test_events_after_a_gap_are_left_out_although_the_manifest_is_lost(logs):
     zero(logs / CARTS, 2, 2)  # version 2 of a, which has 5
     (logs / layout.MANIFEST).unlink()
-    found = figures(assessed(logs))
+    found = figures(verdict_document(logs))
     assert found["carts", "left_out"] == ("exact", 3)
     assert found["a", "missing_versions"][1] == 1
     assert ("b", "missing_versions") not in found
@@ -27,14 +38,14 @@ def test_events_after_a_gap_are_left_out_although_the_manifest_is_lost(logs):
 def test_offsets_that_are_gone_with_the_manifest_are_not_from_another_time(logs):
     (logs / layout.MANIFEST).unlink()
     shutil.rmtree(logs / layout.INTERNAL_TOPIC)
-    assert kinds(assessed(logs)) == ["missing"]
+    assert kinds(verdict_document(logs)) == ["missing"]
 
 
 def test_without_a_manifest_any_topic_may_be_lost(logs):
     (logs / layout.MANIFEST).unlink()
     for topic in ("rides", "carts"):
         shutil.rmtree(logs / topic)
-    found = figures(assessed(logs))
+    found = figures(verdict_document(logs))
     assert found["rides", "possibly_missing"] == ("unknown", None)  # its groups name it
     assert found[None, "possibly_missing"] == found[None, "never_read"] == ("unknown", None)
 
@@ -42,11 +53,11 @@ def test_without_a_manifest_any_topic_may_be_lost(logs):
 def test_a_byte_order_mark_in_the_manifest_does_not_hide_a_lost_topic(logs, history):
     (logs / layout.MANIFEST).write_bytes(b"\xef\xbb\xbf" + (logs / layout.MANIFEST).read_bytes())
     shutil.rmtree(logs / "carts")
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert kinds(document) == ["damaged_bytes", "missing"]
     assert figures(document)["carts", "possibly_missing"] == ("unknown", None)
     assert ("carts", 10) in [
-        (it["topic"], it["records"]) for it in assessed(logs, history / "old")["offers"]
+        (it["topic"], it["records"]) for it in verdict_document(logs, history / "old")["offers"]
     ]
 
 
@@ -57,7 +68,7 @@ def test_the_offset_of_a_group_does_not_count_markers_as_missing_records(logs, h
     swap(logs, history, "payments")
     shutil.copy(history / "old" / layout.JOURNAL, logs)
     assert (logs / PAYMENTS).read_bytes().count(b"pay-") == 10
-    assert figures(assessed(logs))["payments", "possibly_missing"] == ("unknown", None)
+    assert figures(verdict_document(logs))["payments", "possibly_missing"] == ("unknown", None)
 
 
 @pytest.mark.parametrize("deleted", [True, False])
@@ -80,7 +91,7 @@ def test_an_offset_proves_no_loss_if_its_group_was_deleted_after_the_damage(tmp_
     zero(offsets, hole, hole)
     (logs / "news" / layout.segment_log(0, 0)).write_bytes(b"")
     (logs / "news" / layout.hwm(0)).write_text("0")
-    lost = [key for key in figures(assessed(logs)) if key[0] == "news"]
+    lost = [key for key in figures(verdict_document(logs)) if key[0] == "news"]
     assert bool(lost) != deleted
 
 
@@ -89,7 +100,7 @@ def test_a_folder_from_before_a_truncation_may_lack_any_records(logs, history):
         runtime.storage.truncate_topic("rides", runtime.storage.topics["rides"].revision)
         runtime.storage.publish("rides", 0, [Record(payload=b"second life")])
     swap(logs, history, "rides")
-    document = assessed(logs, history / "new")
+    document = verdict_document(logs, history / "new")
     assert figures(document) == {("rides", "possibly_missing"): ("unknown", None)}
     assert [(it["topic"], it["records"]) for it in document["offers"]] == [("rides", 10)]
 
@@ -98,7 +109,7 @@ def test_a_byte_order_mark_in_the_manifest_does_not_hide_a_lost_log(logs):
     (logs / layout.MANIFEST).write_bytes(b"\xef\xbb\xbf" + (logs / layout.MANIFEST).read_bytes())
     for path in (logs / CARTS, (logs / CARTS).with_suffix(".index")):
         path.unlink()
-    assert figures(assessed(logs))["carts", "destroyed"] == ("at_least", 10)
+    assert figures(verdict_document(logs))["carts", "destroyed"] == ("at_least", 10)
 
 
 def test_damage_in_the_middle_gives_a_lost_end_no_upper_bound(logs):
@@ -106,14 +117,14 @@ def test_damage_in_the_middle_gives_a_lost_end_no_upper_bound(logs):
     (logs / ACTIVE).write_bytes(data[: len(data) // 10 * 6])  # rides 26 to 29 are gone
     (logs / "rides" / layout.hwm(0)).write_text("28")
     zero(logs / ACTIVE, 1, 1)
-    assert figures(assessed(logs))["rides", "destroyed"] == ("at_least", 1 + 2)
+    assert figures(verdict_document(logs))["rides", "destroyed"] == ("at_least", 1 + 2)
 
 
 def test_a_repaired_last_record_is_no_lost_end(logs):
     data = bytearray((logs / ACTIVE).read_bytes())
     data[len(data) // 10 * 9 + 3] ^= 2  # the length of the last ride
     (logs / ACTIVE).write_bytes(data)
-    assert ("rides", "possibly_missing") not in figures(assessed(logs))
+    assert ("rides", "possibly_missing") not in figures(verdict_document(logs))
 
 
 def lose_offsets(logs):
@@ -136,7 +147,7 @@ def test_lost_offsets_do_not_hide_a_copy_of_a_running_broker(logs, history, acci
     if running:
         (logs / "payments" / layout.hwm(0)).write_text("2")
     accident(logs)
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert ("rides", "possibly_missing") in figures(document)
     assert ((None, "possibly_missing") in figures(document)) == running
     if running:
@@ -146,7 +157,7 @@ def test_lost_offsets_do_not_hide_a_copy_of_a_running_broker(logs, history, acci
 
 def is_open_ended(logs):
     (logs / "carts" / layout.hwm(0)).write_text("2")  # the mark of a broker at work
-    document = assessed(logs)
+    document = verdict_document(logs)
     return "different_times" in kinds(document), (None, "possibly_missing") in figures(document)
 
 
@@ -177,13 +188,13 @@ def test_an_earlier_commit_in_the_journal_shows_a_copy_of_a_running_broker(logs,
 
 def test_older_offsets_and_an_older_topic_may_be_a_copy_of_a_running_broker(logs, history):
     swap(logs, history, "payments")
-    assert (None, "possibly_missing") not in figures(assessed(logs))
+    assert (None, "possibly_missing") not in figures(verdict_document(logs))
     swap(logs, history, layout.INTERNAL_TOPIC)
-    assert (None, "possibly_missing") in figures(assessed(logs))
+    assert (None, "possibly_missing") in figures(verdict_document(logs))
 
 
 def test_older_offsets_explain_the_short_log_of_a_topic_that_was_truncated_since():
-    document = assessed(log_dir("damaged-older-offsets"))
+    document = verdict_document(log_dir("damaged-older-offsets"))
     assert ("visits", "possibly_missing") in figures(document)
     assert (None, "possibly_missing") not in figures(document)
 
@@ -195,14 +206,14 @@ def lose_rides(logs, pattern="partition_0*"):
 
 def test_a_committed_offset_is_no_upper_bound_of_a_lost_partition(logs):
     lose_rides(logs)  # it had 30 records, and billing has committed 15
-    assert figures(assessed(logs))["rides", "destroyed"] == ("unknown", None)
+    assert figures(verdict_document(logs))["rides", "destroyed"] == ("unknown", None)
 
 
 def test_an_upper_bound_includes_the_records_after_a_late_checkpoint(logs):
     (logs / "payments" / layout.hwm(0)).write_text("24")
     (logs / layout.JOURNAL).write_bytes(b"")
     zero(logs / PAYMENTS, 20, 29)  # 5 payments, each with a marker
-    precision, most = figures(assessed(logs))["payments", "destroyed"]
+    precision, most = figures(verdict_document(logs))["payments", "destroyed"]
     assert precision == "at_most"
     assert most >= 5
 
@@ -212,7 +223,7 @@ def test_records_that_had_expired_in_a_backup_are_not_destroyed(logs, tmp_path, 
     lose_rides(logs, f"*_{0:020}.*")  # as retention does
     backup = copy(logs, tmp_path / "backup")
     lose_rides(logs, pattern)
-    found = figures(assessed(logs, backup))
+    found = figures(verdict_document(logs, backup))
     assert found["rides", "recoverable"] == ("exact", 20)
     assert ("rides", "destroyed") not in found
 

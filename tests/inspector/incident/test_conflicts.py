@@ -4,7 +4,17 @@ import os
 import shutil
 
 import pytest
-from support.rides import ACTIVE, CARTS, FIRST, assessed, figures, files, follow, kinds, zero
+from support.rides import (
+    ACTIVE,
+    CARTS,
+    FIRST,
+    figures,
+    files,
+    follow,
+    kinds,
+    verdict_document,
+    zero,
+)
 
 from cursus import layout
 
@@ -26,7 +36,7 @@ def test_one_step_moves_the_copies_of_all_tools(logs, history, tmp_path):
     names = [ACTIVE, FIRST, CARTS, layout.MANIFEST, layout.JOURNAL, "rides/partition_0.hwm"]
     for name, mark in zip(names, MARKS, strict=True):
         shutil.copy(logs / name, conflict(logs / name, mark))
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert (kinds(document), document["impact"]) == (["conflict_copies"], [])
     commands = [step["command"] for step in document["way_out"]]
     assert commands[::2] == ["systemctl stop cursus", "systemctl start cursus"]
@@ -41,7 +51,7 @@ def test_a_copy_that_continues_its_original_takes_its_place(logs, history):
         shutil.copy(history / "old" / name, logs / name)
     shutil.copy(logs / FIRST, conflict(logs / FIRST))
     (logs / FIRST).write_bytes(b"")
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert (kinds(document), document["impact"]) == (["conflict_copies"], [])
     follow(document)
     assert files(logs) == files(history / "new")
@@ -50,7 +60,7 @@ def test_a_copy_that_continues_its_original_takes_its_place(logs, history):
 def test_a_copy_with_other_records_is_named_and_never_merged(logs, history):
     other = conflict(logs / ACTIVE)
     other.write_bytes((logs / ACTIVE).read_bytes().replace(b"ride-29", b"RIDE-29"))
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert figures(document) == {("rides", "possibly_missing"): ("unknown", None)}
     assert other.name in document["way_out"][1]["text"]
     follow(document)
@@ -60,17 +70,17 @@ def test_a_copy_with_other_records_is_named_and_never_merged(logs, history):
 def test_other_damage_is_still_recovered(logs):
     shutil.copy(logs / ACTIVE, conflict(logs / ACTIVE))
     zero(logs / FIRST, 2, 3)
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert kinds(document) == ["conflict_copies", "damaged_bytes"]
     assert figures(document)["rides", "destroyed"] == ("exact", 2)
     first, _, third, *_ = document["way_out"]  # `recover` also gives the replacement the number 3
     assert third["command"].startswith("cursus replace")
     assert "for example with `systemctl stop cursus`. Exclude the directory" in first["text"]
     follow({"way_out": [first]})
-    assert kinds(assessed(logs)) == ["damaged_bytes"]
+    assert kinds(verdict_document(logs)) == ["damaged_bytes"]
 
 
 @pytest.mark.parametrize("name", ["notes (conflicted copy).txt", "rides/partition_7 2.hwm"])
 def test_other_files_are_no_conflict_copies(logs, name):
     (logs / name).write_text("1")
-    assert "conflict_copies" not in kinds(assessed(logs))
+    assert "conflict_copies" not in kinds(verdict_document(logs))

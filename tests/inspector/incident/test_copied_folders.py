@@ -7,7 +7,18 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.rides import ACTIVE, FIRST, SECOND, assessed, copy, figures, files, follow, kinds, zero
+from support.rides import (
+    ACTIVE,
+    FIRST,
+    SECOND,
+    copy,
+    figures,
+    files,
+    follow,
+    kinds,
+    verdict_document,
+    zero,
+)
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -39,7 +50,7 @@ def texts(document):
 @pytest.mark.parametrize("age", ["old", "new"])
 def test_a_copy_is_one_left_over_folder(logs, history, topic, age):
     copy(history / age / topic, logs / "spare.bak")
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert (kinds(document), document["impact"]) == (["orphan"], [])
     assert f'spare.bak is only a copy of "{topic}"' in texts(document)
     assert (document["verdict"], document["data_may_be_missing"]) == ("refuses", False)
@@ -52,7 +63,7 @@ def test_a_copy_is_one_left_over_folder(logs, history, topic, age):
 def test_a_copy_hides_no_damage_of_another_topic(logs):
     copy(logs / "carts", logs / "carts.bak")
     zero(logs / FIRST, 2, 3)
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert kinds(document) == ["damaged_bytes", "orphan"]
     assert FIRST in document["incidents"][0]["text"]
     assert "more finding" not in texts(document)
@@ -65,11 +76,11 @@ def test_the_way_out_takes_lost_records_from_the_copy_and_opens_no_topic(logs, h
     copy(history / "old" / "rides", logs / "rides.bak")
     zero(logs / FIRST, 2, 3)
     (logs / SECOND).unlink()
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert figures(document) == {("rides", "recoverable"): ("exact", 12)}
     assert "12 of its 20 records exist only here" in texts(document)
     follow_without_broker(document)
-    assert assessed(logs)["verdict"] == "starts_clean"
+    assert verdict_document(logs)["verdict"] == "starts_clean"
     assert topics(logs) == topics(history / "new")
     salvage_with_report(str(logs), "served", "rides")
     assert saved(logs.parent / "served") == RIDES
@@ -80,7 +91,7 @@ def test_a_copy_of_the_consumer_metadata_restores_lost_offsets(logs):
     for log in (logs / layout.INTERNAL_TOPIC).glob("*.log"):
         if b"notify" in log.read_bytes():
             zero(log, 1, 1)
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert document["impact"] == []
     assert "Build a recovered directory" in texts(document)
     assert "settings of" not in texts(document)
@@ -95,7 +106,7 @@ def test_a_diverged_copy_fills_nothing_after_the_parting(logs, tmp_path):
     other = copy(logs / "rides", logs / "rides.bak") / ACTIVE.partition("/")[2]
     other.write_bytes(other.read_bytes().replace(b"ride-2", b"RIDE-2"))
     zero(logs / ACTIVE, 4, 5)
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert figures(document)["rides", "destroyed"] == ("exact", 2)
     assert figures(document)["rides.bak", "possibly_missing"] == ("at_most", 10)
     assert "only a copy" not in texts(document)
@@ -120,7 +131,7 @@ def test_records_that_were_removed_on_purpose_are_saved_and_stay_out(logs, tmp_p
             storage.publish("rides", 0, [Record(payload=b"new")])
     before = files(logs)
     aside.rename(logs / "rides.bak")
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert kinds(document) == ["orphan"]
     assert figures(document) == {("rides.bak", "possibly_missing"): ("at_most", 30)}
     assert "Do not delete it" in texts(document)
@@ -132,7 +143,7 @@ def test_records_that_were_removed_on_purpose_are_saved_and_stay_out(logs, tmp_p
 def test_damage_in_the_copy_is_no_damage_of_the_broker_and_no_proof(logs):
     copy(logs / "rides", logs / "rides.bak")
     zero(logs / FIRST.replace("rides", "rides.bak"), 2, 3)
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert kinds(document) == ["orphan"]
     assert figures(document) == {("rides.bak", "possibly_missing"): ("unknown", None)}
     assert "cannot be read" in texts(document)
@@ -147,20 +158,20 @@ def test_an_orphan_with_one_damaged_name_is_no_copy(logs):
         runtime.storage.delete_topic("ridez")
     log = aside.rename(logs / "ridez") / layout.segment_log(0, 0)
     log.write_bytes(log.read_bytes().replace(b"ridez", b"rides", 1))
-    assert 'of "rides"' not in texts(assessed(logs))
+    assert 'of "rides"' not in texts(verdict_document(logs))
 
 
 def test_without_a_manifest_a_copy_does_not_become_a_topic(logs):
     shutil.copytree(logs / "payments", logs / "payments.bak")
     (logs / layout.MANIFEST).unlink()
-    assert kinds(assessed(logs)) == ["missing", "orphan"]
+    assert kinds(verdict_document(logs)) == ["missing", "orphan"]
     report = salvage_with_report(str(logs), "saved")
     assert [item.topic for item in report.topics] == ["carts", "payments", "rides"]
 
 
 def test_the_step_that_moves_a_folder_prints_no_line_for_each_record(logs, history):
     copy(history / "new" / "rides", logs / "spare.bak")
-    commands = (step["command"] or "" for step in assessed(logs)["way_out"])
+    commands = (step["command"] or "" for step in verdict_document(logs)["way_out"])
     (move,) = (command for command in commands if "orphan archive" in command)
     shell = ["sh", "-c", f"{Path(sys.executable).parent}/{move}"]
     done = subprocess.run(shell, capture_output=True, text=True, check=True)

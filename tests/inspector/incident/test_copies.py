@@ -9,7 +9,18 @@ import time
 
 import pytest
 from click.testing import CliRunner
-from support.rides import ACTIVE, CARTS, FIRST, SECOND, assessed, copy, figures, follow, work, zero
+from support.rides import (
+    ACTIVE,
+    CARTS,
+    FIRST,
+    SECOND,
+    copy,
+    figures,
+    follow,
+    verdict_document,
+    work,
+    zero,
+)
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -60,7 +71,7 @@ def remove(logs, *segments):
 
 
 def test_a_good_backup_of_a_healthy_directory_has_nothing_to_offer(logs, backup):
-    assert assessed(logs, backup)["offers"] == []
+    assert verdict_document(logs, backup)["offers"] == []
     assert save(logs, backup)[0].complete
 
 
@@ -72,8 +83,8 @@ def test_a_removed_topic_comes_back_unless_it_may_have_expired(logs, backup, day
     age(backup, days)
     report, saved = save(logs, backup, settings=settings)
     assert (saved, report.complete) == (RIDES[:back], False)
-    with sources.opened(str(logs)) as source:
-        judged = verdict.assessed(source, settings=settings, fill_from=[str(backup)])
+    with sources.open_source(str(logs)) as source:
+        judged = verdict.check_and_assess(source, settings=settings, fill_from=[str(backup)])
     document = verdict.verdict_json(judged)
     assert figures(document).get(("rides", "recoverable")) == (("exact", 20) if back else None)
     assert offered(document) == ([] if back else [("more_records", "rides", 20)])
@@ -94,8 +105,8 @@ def test_retention_decides_about_a_first_segment(logs, backup, days, settings, f
     age(backup, days)
     report, saved = save(logs, backup, settings=settings)
     assert (saved, report.complete) == (RIDES[first:], True)
-    with sources.opened(str(logs)) as source:
-        judged = verdict.assessed(source, settings=settings, fill_from=[str(backup)])
+    with sources.open_source(str(logs)) as source:
+        judged = verdict.check_and_assess(source, settings=settings, fill_from=[str(backup)])
     assert (judged.verdict, sum(it.records for it in judged.offers)) == ("starts_clean", offers)
 
 
@@ -106,7 +117,7 @@ def test_a_removed_topic_that_was_created_again_does_not_get_its_old_records(log
         runtime.storage.register_group("notify", "rides", 1)
     shutil.rmtree(logs / "rides")
     assert save(logs, backup)[1] == []
-    assert ("other_history", "rides", 20) in offered(assessed(logs, backup))
+    assert ("other_history", "rides", 20) in offered(verdict_document(logs, backup))
 
 
 def test_a_removed_topic_comes_back_although_it_was_once_truncated(logs, tmp_path):
@@ -121,7 +132,7 @@ def test_a_removed_topic_comes_back_although_it_was_once_truncated(logs, tmp_pat
 def test_an_event_from_a_copy_that_cannot_be_sent_is_not_called_recovered(logs, backup):
     zero(backup / CARTS, 2, 2)  # version 2 of a
     zero(logs / CARTS, 2, 5)  # and also versions 2 and 3 of b, and version 3 of a
-    assert figures(assessed(logs, backup))["carts", "recoverable"] == ("exact", 2)
+    assert figures(verdict_document(logs, backup))["carts", "recoverable"] == ("exact", 2)
 
 
 def protect(logs):
@@ -154,7 +165,7 @@ def test_lost_settings_come_from_the_newest_copy_with_its_date(logs, backup, tmp
     report, _ = save(logs, backup, newer)
     assert access(report) == ("hr",)
     assert any(f"{newer} (2026-12-11), so they may be outdated" in it for it in report.notes)
-    said = " ".join(step["text"] for step in assessed(logs, backup, newer)["way_out"])
+    said = " ".join(step["text"] for step in verdict_document(logs, backup, newer)["way_out"])
     assert "may be outdated" in said
     assert "everyone" not in said
     planned = bootstrap.plan(str(logs), fill_from=[str(newer)]).expectations.topics
@@ -164,7 +175,7 @@ def test_lost_settings_come_from_the_newest_copy_with_its_date(logs, backup, tmp
 @pytest.mark.slow
 def test_lost_groups_come_back_and_a_step_restores_their_old_offsets(logs, backup, tmp_path):
     shutil.rmtree(logs / layout.INTERNAL_TOPIC)
-    document = assessed(logs, backup)
+    document = verdict_document(logs, backup)
     assert figures(document)["notify", "read_again"] == ("at_most", 30 - 8)
     follow({"way_out": [it for it in document["way_out"] if " recover " in (it["command"] or "")]})
     (report,) = tmp_path.glob("*-report.json")
@@ -186,7 +197,7 @@ def test_the_newest_copy_is_not_the_one_that_was_copied_last(logs, backup, tmp_p
     age(newer, 3)
     age(backup, 1)
     shutil.rmtree(logs / layout.INTERNAL_TOPIC)
-    document = assessed(logs, *sorted([backup, newer], reverse=reverse))
+    document = verdict_document(logs, *sorted([backup, newer], reverse=reverse))
     assert figures(document)["notify", "read_again"] == ("at_most", 30 - 13)
 
 
@@ -197,7 +208,7 @@ def test_a_copy_that_has_everything_and_more_is_offered_whole(logs, backup, pack
     newer = shutil.make_archive("newer", "gztar", logs.parent, logs.name) if packed else logs
     assert run(["verdict", str(backup), "--fill-from", str(newer)]) == 0
     assert "Optional steps" in capsys.readouterr().out
-    document = assessed(backup, newer)
+    document = verdict_document(backup, newer)
     assert (document["way_out"], [it["kind"] for it in document["offers"]]) == ([], ["newer_copy"])
     follow({"way_out": document["offers"]})
     assert save(backup)[1] == RIDES
@@ -212,7 +223,7 @@ def test_an_empty_directory_gets_the_backup_in_numbered_steps(logs, form):
     inside = (logs, ".") if "contents" in form else (logs.parent, logs.name)
     if form != "folder":
         logs = shutil.make_archive("last night", "zip" if form == "zip" else "gztar", *inside)
-    document = assessed(empty, logs)
+    document = verdict_document(empty, logs)
     assert (document["offers"], document["data_may_be_missing"]) == ([], True)
     follow(document)
     assert save(empty)[1] == RIDES
@@ -224,8 +235,8 @@ def test_the_verdict_gets_the_first_segment_if_a_recovery_would(logs, backup, ti
     if times == "reset":
         age(backup, 1)
     remove(logs, FIRST)
-    with sources.opened(str(logs)) as source:
-        judged = verdict.assessed(source, settings=week, fill_from=[str(backup)])
+    with sources.open_source(str(logs)) as source:
+        judged = verdict.check_and_assess(source, settings=week, fill_from=[str(backup)])
     assert save(logs, backup, settings=week)[1] == RIDES
     if times == "kept":
         assert (judged.offers, judged.data_may_be_missing) == ((), True)
@@ -239,18 +250,18 @@ def test_the_verdict_gets_the_first_segment_if_a_recovery_would(logs, backup, ti
 def test_deleted_segments_are_a_loss_although_no_shared_record_is_left(logs, backup):
     week = {"log_retention_hours": 168}
     remove(logs, FIRST, SECOND)
-    with sources.opened(str(logs)) as source:
-        judged = verdict.assessed(source, settings=week, fill_from=[str(backup)])
+    with sources.open_source(str(logs)) as source:
+        judged = verdict.check_and_assess(source, settings=week, fill_from=[str(backup)])
     assert (judged.data_may_be_missing, bool(judged.assessment.way_out)) == (True, True)
     assert [item.records for item in judged.offers] == [20]
     assert not save(logs, backup, settings=week)[0].complete
 
 
 def test_unread_records_that_no_named_copy_has_are_counted(logs, capsys):
-    assert assessed(logs)["offers"] == []
+    assert verdict_document(logs)["offers"] == []
     remove(logs, FIRST, SECOND)  # notify is at 13, billing at 15, and the log begins at 20
     for copies in ([], [copy(logs, logs.parent / "too late")]):
-        document = assessed(logs, *copies)
+        document = verdict_document(logs, *copies)
         assert (document["verdict"], document["way_out"]) == ("starts_clean", [])
         assert offered(document) == [("overtaken_groups", None, None)]
     assert run(["verdict", str(logs), "--strict"]) == 0
@@ -274,7 +285,7 @@ def backed_up(logs):
 def test_a_changed_backup_is_not_offered_whole(logs):
     newer, empty = backed_up(logs)
     (newer / FIRST).write_bytes((newer / FIRST).read_bytes().replace(b"ride-3", b"ride-x"))
-    document = assessed(empty, newer)
+    document = verdict_document(empty, newer)
     found = offered(document)
     doubted = [it for it in document["offers"] if "differs from its checksum list" in it["text"]]
     assert [item["topic"] for item in doubted] == ["rides"]
@@ -289,11 +300,11 @@ def test_a_backup_on_which_a_broker_has_run_must_first_lose_its_checksum_list(lo
     newer, empty = backed_up(logs)
     with BlockingRuntime.start(str(newer)) as runtime:
         runtime.storage.publish("rides", 0, [Record(payload=b"other")])
-    (offer,) = assessed(empty, newer)["offers"]
+    (offer,) = verdict_document(empty, newer)["offers"]
     assert offer["command"] is None
     assert f"delete {layout.CHECKSUM_LIST} there" in offer["text"]
     (newer / layout.CHECKSUM_LIST).unlink()
-    follow(assessed(empty, newer))
+    follow(verdict_document(empty, newer))
     assert save(empty)[1] == [*RIDES, "other"]
 
 
@@ -302,7 +313,7 @@ def test_histories_that_have_diverged_are_never_merged(logs, backup, tmp_path):
         runtime.storage.publish("rides", 0, [Record(payload=b"other")])
     report, saved = save(backup, logs)
     assert (saved, report.complete) == ([*RIDES[:20], "other"], False)
-    document = assessed(backup, logs)
+    document = verdict_document(backup, logs)
     assert ("other_history", "rides", 30) in offered(document)
     follow({"way_out": document["offers"]})
     assert values(next(tmp_path.glob("*-rides-from-copy-1"))) == RIDES
@@ -317,7 +328,7 @@ def test_the_lost_end_of_a_log_is_not_filled_from_a_history_that_has_diverged(lo
     (backup / SECOND).write_bytes(before)
     report, saved = save(backup, logs)
     assert (saved, report.complete) == (RIDES[:20], False)
-    assert ("more_records", "rides", 10) in offered(assessed(backup, logs))
+    assert ("more_records", "rides", 10) in offered(verdict_document(backup, logs))
 
 
 @pytest.mark.parametrize("kind", ["absent", "truncated", "other_history"])
@@ -333,7 +344,7 @@ def test_a_deliberate_removal_is_offered_and_leaves_the_salvage_complete(logs, b
             storage.publish("rides", 0, [Record(payload=b"other")])
     report, saved = save(logs, backup)
     assert (set(saved) & set(RIDES), report.complete) == (set(), True)
-    document = assessed(logs, backup)
+    document = verdict_document(logs, backup)
     assert (document["way_out"], offered(document)) == ([], [(kind, "rides", 20)])
 
 
@@ -352,7 +363,7 @@ def test_only_a_group_shows_that_a_truncated_topic_was_deleted(logs, tmp_path, g
         runtime.storage.create_topic("rides", {"partitions": 1})
         if used:
             runtime.storage.publish("rides", 0, [Record(payload=b"third life")])
-    document = assessed(logs, backup)
+    document = verdict_document(logs, backup)
     (offer,) = document["offers"]
     assert (offer["records"], "--execute" in offer["command"]) == (1, False)
     unknown = "it is unknown whether" in offer["text"]
@@ -370,7 +381,7 @@ def test_a_directory_from_before_a_truncation_is_behind_its_copy(logs, tmp_path)
         for _ in range(2):  # the group gets a higher epoch than in the copy
             runtime.storage.delete_group("notify")
             runtime.storage.register_group("notify", "rides", 1)
-    assert assessed(logs, newer)["data_may_be_missing"]
+    assert verdict_document(logs, newer)["data_may_be_missing"]
 
 
 def test_a_group_of_which_the_directory_knows_nothing_is_offered(logs, tmp_path):
@@ -379,7 +390,7 @@ def test_a_group_of_which_the_directory_knows_nothing_is_offered(logs, tmp_path)
         runtime.storage.register_group("audit", "rides", 1)
     with BlockingRuntime.start(str(logs)) as runtime:
         work(runtime.storage, 30, 32)
-    commands = [it["command"] for it in assessed(logs, newer)["offers"]]
+    commands = [it["command"] for it in verdict_document(logs, newer)["offers"]]
     assert commands == ["cursus group register -- audit rides"]
 
 
@@ -391,7 +402,7 @@ def test_the_records_that_copytruncate_has_moved_are_saved(logs):
     (logs / f"{ACTIVE}.1").write_bytes(bytes(one) + data[one:two])
     (logs / ACTIVE).write_bytes(bytes(two) + data[two:])
     assert save(logs)[1] == RIDES
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert figures(document) == {("rides", "recoverable"): ("exact", 7)}
     assert any(" recover " in (step["command"] or "") for step in document["way_out"])
 

@@ -1,7 +1,7 @@
 """A topic that lacks its last partitions may be from before it grew."""
 
 import pytest
-from support.rides import assessed
+from support.rides import verdict_document
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
@@ -18,7 +18,7 @@ def test_the_other_partitions_may_be_older_too(tmp_path, monkeypatch, removed, i
     for partition in removed:
         for path in (logs / "trips").glob(f"partition_{partition}[_.]*"):
             path.unlink()
-    rows = [row for row in assessed(logs)["impact"] if row["measure"] == "possibly_missing"]
+    rows = [row for row in verdict_document(logs)["impact"] if row["measure"] == "possibly_missing"]
     assert {(row["partition"], row["precision"]) for row in rows} == {
         (partition, "unknown") for partition in in_doubt
     }

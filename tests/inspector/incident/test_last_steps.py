@@ -5,7 +5,7 @@ import shutil
 import subprocess
 
 import pytest
-from support.rides import CARTS, FIRST, SECOND, assessed, copy, follow, swap, zero
+from support.rides import CARTS, FIRST, SECOND, copy, follow, swap, verdict_document, zero
 
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
@@ -31,7 +31,7 @@ def test_verdict_and_recover_count_only_records_that_the_new_directory_has(logs,
     audit, view, notify, billing = 8 - 4, 10 - 1 - 2, 13 - 10 - 1, 15 - 10 - 1
     total = audit + view + notify + billing
     said = f"If you skip this step, consumers reprocess up to {total} more records."
-    assert owners(assessed(logs)["way_out"])["without"] == said
+    assert owners(verdict_document(logs)["way_out"])["without"] == said
     assert run(["recover", str(logs), "-o", str(tmp_path / "new"), "--allow-missing"]) == 0
     steps = json.loads((tmp_path / "new-report.json").read_text())["steps"]
     assert owners(steps)["without"] == said
@@ -58,7 +58,7 @@ def test_a_route_that_keeps_the_directory_starts_the_applications_last(logs, his
         (logs / SECOND).rename(logs / f"{SECOND}.bak")
     else:
         shutil.copy(logs / SECOND, logs / SECOND.replace(".log", " (1).log"))
-    *earlier, last = assessed(logs)["way_out"]
+    *earlier, last = verdict_document(logs)["way_out"]
     assert (last["text"], last["command"]) == ("Start the applications.", None)
     assert [step["command"] for step in earlier].count("systemctl start cursus") == 1
 
@@ -72,7 +72,9 @@ def test_a_route_that_keeps_the_directory_starts_the_applications_last(logs, his
     ],
 )
 def test_the_step_says_if_the_address_is_a_guess(settings, ending):
-    steps = cutover.list_steps("/logs", cutover.Beside("/new"), settings, cutover.Offsets(exact=1))
+    steps = cutover.list_steps(
+        "/logs", cutover.RecoveryPaths("/new"), settings, cutover.Offsets(exact=1)
+    )
     (step,) = (step for step in steps if step.owner)
     assert step.text.endswith(ending)
 
@@ -93,12 +95,12 @@ def test_the_printed_commands_can_be_pasted_and_pass_the_configuration_on(
     words = subprocess.check_output(["sh", "-c", f"printf '%s\\n' {replace}"], text=True)
     assert words.splitlines()[-3:] == ["--config", str(folder / "broker.yaml"), "--execute"]
     follow({"way_out": [{"command": recover}, {"command": replace}]})
-    assert assessed(logs)["verdict"] == "starts_clean"
+    assert verdict_document(logs)["verdict"] == "starts_clean"
 
 
 def test_the_markers_of_an_orphan_are_not_counted_as_its_records(logs, history):
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.delete_topic("payments")
     copy(history / "new" / "payments", logs / "payments")
-    texts = [step["text"] for step in assessed(logs)["way_out"]]
+    texts = [step["text"] for step in verdict_document(logs)["way_out"]]
     assert any(text.startswith('Save the 15 records of "payments"') for text in texts), texts

@@ -9,7 +9,7 @@ import subprocess
 import sys
 
 import pytest
-from support.rides import ACTIVE, FIRST, assessed, files, follow
+from support.rides import ACTIVE, FIRST, files, follow, verdict_document
 
 from cursus import layout
 from cursus.formats.recovery import replace_record
@@ -29,7 +29,7 @@ def take_away(logs, *names):
 @pytest.mark.parametrize("names", [[layout.JOURNAL], [ACTIVE, "carts", "rides", ".cursus.lock"]])
 def test_the_offered_command_gives_the_broker_its_files(logs, history, names, capsys):
     take_away(logs, *names)
-    document = assessed(logs)
+    document = verdict_document(logs)
     assert (document["verdict"], document["way_out"]) == ("starts_clean", [])
     (offer,) = document["offers"]
     assert offer["kind"] == "permissions"
@@ -39,7 +39,7 @@ def test_the_offered_command_gives_the_broker_its_files(logs, history, names, ca
     for found in ((logs / name).stat() for name in names):
         assert (found.st_uid, found.st_mode & 0o600) == (logs.stat().st_uid, 0o600)
     assert files(logs) == files(history / "new")
-    assert assessed(logs)["offers"] == []
+    assert verdict_document(logs)["offers"] == []
 
 
 @pytest.mark.parametrize("running", [False, True])
@@ -52,13 +52,13 @@ def test_a_new_volume_that_belongs_to_root_gets_its_chown(logs, running):
     with (logs / layout.LOG_DIR_LOCK).open() as lock:
         if running:
             fcntl.flock(lock, fcntl.LOCK_EX)
-        (offer,) = assessed(logs)["offers"]
+        (offer,) = verdict_document(logs)["offers"]
     assert "cannot create topics" in offer["text"]
     assert shlex.split(offer["command"]) == ["chown", "54321", str(logs)]
     # With fsGroup, the directory still belongs to root.
     os.chown(logs, 0, 54321)
     logs.chmod(0o2775)
-    assert assessed(logs)["offers"] == []
+    assert verdict_document(logs)["offers"] == []
 
 
 def test_files_from_another_machine_are_given_to_the_owner_of_the_directory(logs):
@@ -67,13 +67,13 @@ def test_files_from_another_machine_are_given_to_the_owner_of_the_directory(logs
     os.chown(logs, 54321, 54321)
     for path in logs.rglob("*"):
         os.chown(path, 999_999, 999_999)
-    (offer,) = assessed(logs)["offers"]
+    (offer,) = verdict_document(logs)["offers"]
     assert offer["command"].startswith("chown -R -h 54321 ")
 
 
 def test_a_broker_need_not_write_a_closed_segment(logs):
     take_away(logs, FIRST, layout.MANIFEST)
-    assert assessed(logs)["offers"] == []
+    assert verdict_document(logs)["offers"] == []
 
 
 def test_space_is_freed_before_the_start(logs, tmp_path, capsys):
@@ -109,9 +109,9 @@ def test_a_replacement_that_was_interrupted_before_its_first_move_is_offered(log
     record = replace_record.ReplaceRecord("log_dir", str(logs), str(archive), str(history / "old"))
     (logs / layout.GUARD).mkdir()
     (logs / layout.GUARD / layout.GUARD_RECORD).write_bytes(replace_record.encode(record))
-    (offer,) = assessed(logs)["offers"]
+    (offer,) = verdict_document(logs)["offers"]
     assert offer["kind"] == "unfinished_replace"
     follow({"way_out": [offer]})
     assert (logs / FIRST).exists()
     assert ((logs / ACTIVE).exists(), (archive / ACTIVE).exists()) == (False, True)
-    assert assessed(logs)["offers"] == []
+    assert verdict_document(logs)["offers"] == []

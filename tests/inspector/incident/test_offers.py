@@ -4,7 +4,7 @@ import os
 import time
 
 import pytest
-from support.rides import FIRST, SECOND, assessed, copy, follow, work
+from support.rides import FIRST, SECOND, copy, follow, verdict_document, work
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
@@ -40,7 +40,7 @@ def lose_head(logs):
 def test_no_offer_takes_a_record_out_of_service(logs, history, tmp_path, change):
     directory = copy(history / "old", tmp_path / "directory")
     change(logs)
-    offers = assessed(directory, logs)["offers"]
+    offers = verdict_document(directory, logs)["offers"]
     assert offers
     follow({"way_out": offers})
     assert served(directory) >= {b"ride-%d" % number for number in range(20)}
@@ -50,8 +50,8 @@ def test_an_old_copy_is_put_into_service_if_the_configuration_keeps_it(logs, his
     directory = copy(history / "old", tmp_path / "directory")
     make_old(logs)
     (config := tmp_path / "broker.yaml").write_text("log_retention_hours: -1\n")
-    with sources.opened(str(directory)) as source:
-        (offer,) = verdict.assessed(
+    with sources.open_source(str(directory)) as source:
+        (offer,) = verdict.check_and_assess(
             source,
             settings={"log_retention_hours": -1},
             fill_from=[str(logs)],
@@ -63,7 +63,7 @@ def test_an_old_copy_is_put_into_service_if_the_configuration_keeps_it(logs, his
 def test_no_replacement_is_offered_while_the_broker_can_add_records(logs, history, tmp_path):
     directory = copy(history / "old", tmp_path / "directory")
     with BlockingRuntime.start(str(directory)):
-        (offer,) = assessed(directory, logs)["offers"]
+        (offer,) = verdict_document(directory, logs)["offers"]
     assert (offer["kind"], offer["command"]) == ("newer_copy", None)
 
 
@@ -73,7 +73,7 @@ def test_the_offers_of_the_newest_copy_come_first(logs, history, tmp_path):
         work(runtime.storage, 30, 32)
         runtime.storage.delete_topic("carts")
     for copies in ([history / "old", newer], [newer, history / "old"]):
-        offers = assessed(logs, *copies)["offers"]
+        offers = verdict_document(logs, *copies)["offers"]
         assert [it["copy"] for it in offers] == [str(newer), str(history / "old")]
 
 
@@ -84,7 +84,7 @@ def test_a_backup_from_before_a_recovery_gets_one_offer_for_everything(logs, his
     with BlockingRuntime.start(str(new)) as runtime:
         runtime.storage.publish("rides", 0, [Record(payload=b"later")])
         runtime.storage.delete_topic("carts")
-    (offer,) = assessed(new, history / "old")["offers"]
+    (offer,) = verdict_document(new, history / "old")["offers"]
     assert (offer["kind"], offer["records"]) == ("other_history", 20 + 10 + 10)
     assert "unknown whether the directory has all its records" in offer["text"]
     assert "renumbers records" in offer["text"]
@@ -100,6 +100,6 @@ def test_a_backup_that_ends_before_the_log_begins_has_a_price(logs, history):
     for name in (FIRST, SECOND):
         (logs / name).unlink()
         (logs / name).with_suffix(".index").unlink()
-    (offer,) = assessed(logs, history / "old")["offers"]
+    (offer,) = verdict_document(logs, history / "old")["offers"]
     assert (offer["topic"], offer["records"]) == ("rides", 20)
     assert "they follow the newer records, and consumers reprocess them" in offer["text"]

@@ -10,7 +10,7 @@ from contextlib import closing
 
 import pytest
 from server.running import RunningBroker
-from support.rides import assessed, copy
+from support.rides import copy, verdict_document
 from support.upkeep_help import MINUTE, World, store
 
 from cursus.broker.blocking import BlockingRuntime
@@ -158,10 +158,10 @@ def test_records_that_have_expired_since_a_backup_need_no_decision(shop, shares_
         assert storage.retain("orders", 0).removed == (0,)
         assert storage.compact("prices", 0).records_removed == 3
         send(storage, "orders")
-    document = assessed(shop, backup)
+    document = verdict_document(shop, backup)
     assert (document["offers"], document["data_may_be_missing"]) == ([], False)
     # The times of this copy do not show that its records were old enough.
-    assert [(it["topic"], it["records"]) for it in assessed(shop, young)["offers"]] == [
+    assert [(it["topic"], it["records"]) for it in verdict_document(shop, young)["offers"]] == [
         ("orders", 3)
     ]
 
@@ -177,6 +177,6 @@ def test_a_backup_is_still_the_past_when_its_groups_were_compacted_away(shop):
             if key[0] == "__consumer_offsets" and log.roll():
                 assert storage.compact(*key).records_removed
         storage.delete_topic("small")
-    document = assessed(shop, backup)
+    document = verdict_document(shop, backup)
     assert [it["kind"] for it in document["offers"]] == ["absent"]
     assert not document["data_may_be_missing"]

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 from support.browse_help import Site
-from support.rides import FIRST, SECOND, assessed, bill, copy, figures, kinds, swap, zero
+from support.rides import FIRST, SECOND, bill, copy, figures, kinds, swap, verdict_document, zero
 
 import inspect_db
 from cursus import layout
@@ -45,7 +45,7 @@ def older_offsets(request, logs, history):
     """The journal shows that billing has committed 15, and the offsets say 10."""
     with BlockingRuntime.start(str(logs)) as runtime:
         AFTERWARDS[request.param](runtime.storage)
-    assert kinds(assessed(logs)) == []
+    assert kinds(verdict_document(logs)) == []
     swap(logs, history, layout.INTERNAL_TOPIC)
     return logs
 
@@ -61,7 +61,7 @@ def status(path):
 
 @pytest.mark.slow
 def test_the_verdict_sees_older_offsets_and_fails_on_request(older_offsets, capsys):
-    document = assessed(older_offsets)
+    document = verdict_document(older_offsets)
     assert (document["verdict"], document["data_may_be_missing"]) == ("starts_clean", True)
     assert figures(document)["billing", "read_again"] == ("at_most", 30 - 15)
     assert run(["verdict", str(older_offsets)]) == 0
@@ -70,7 +70,7 @@ def test_the_verdict_sees_older_offsets_and_fails_on_request(older_offsets, caps
 
 
 def test_a_healthy_directory_passes_every_command(logs):
-    assert not assessed(logs)["data_may_be_missing"]
+    assert not verdict_document(logs)["data_may_be_missing"]
     assert run(["verdict", "--strict", str(logs)]) == 0
     assert (is_ready(logs), status(logs)) == (True, "starts_clean")
 
@@ -105,7 +105,7 @@ def test_a_group_that_only_the_journal_knows_makes_all_positions_doubtful(logs):
         runtime.storage.register_group("notify", "rides", 1)
     shutil.rmtree(logs / layout.INTERNAL_TOPIC)
     copy(f"early/{layout.INTERNAL_TOPIC}", logs / layout.INTERNAL_TOPIC)
-    assert assessed(logs)["data_may_be_missing"]
+    assert verdict_document(logs)["data_may_be_missing"]
     assert not salvage_with_report(str(logs), "saved").with_positions
 
 
@@ -115,10 +115,10 @@ def test_what_retention_removed_before_a_change_to_compaction_is_no_loss(logs):
         (logs / path).with_suffix(".index").unlink()
     with BlockingRuntime.start(str(logs)) as runtime:
         runtime.storage.create_topic("rides", {"cleanup_policy": "compact"})
-    assert kinds(assessed(logs)) == []
+    assert kinds(verdict_document(logs)) == []
     assert salvage_with_report(str(logs), "saved").complete
     zero(logs / f"rides/{layout.segment_log(0, 20)}", 3, 3)
-    assert figures(assessed(logs))["rides", "destroyed"][1] == 1
+    assert figures(verdict_document(logs))["rides", "destroyed"][1] == 1
 
 
 def test_a_decided_commit_does_not_move_a_group_that_was_created_again(logs):
@@ -138,13 +138,13 @@ def test_a_decided_commit_does_not_move_a_group_that_was_created_again(logs):
 
 def test_a_nested_log_directory_makes_the_salvage_incomplete(logs, history):
     copy(history / "old", logs / "logs")
-    assert assessed(logs)["data_may_be_missing"]
+    assert verdict_document(logs)["data_may_be_missing"]
     assert not salvage_with_report(str(logs), "saved").complete
 
 
 def test_a_log_that_is_shorter_than_its_checkpoint_is_not_ready(logs):
     (logs / "rides" / layout.hwm(0)).write_text("35")
-    assert assessed(logs)["verdict"] == "starts_with_repairs"
+    assert verdict_document(logs)["verdict"] == "starts_with_repairs"
     assert (is_ready(logs), run(["verdict", "--strict", str(logs)])) == (False, 4)
 
 
@@ -152,7 +152,7 @@ def test_a_bug_in_the_explanation_leaves_the_verdict_and_the_database(logs, monk
     monkeypatch.setattr("inspect_db.incident.assess.loss_of", lambda *_, **__: 1 // 0)
     zero(logs / SECOND, 2, 6)
     with pytest.raises(RuntimeWarning):  # as in every other test
-        assessed(logs)
+        verdict_document(logs)
     with warnings.catch_warnings(action="ignore"):
         assert run(["verdict", "--json", str(logs)]) == 5
         assert json.loads(capsys.readouterr().out)["verdict"] == "refuses"
@@ -166,7 +166,7 @@ def test_a_bug_in_the_explanation_leaves_the_verdict_and_the_database(logs, monk
 @pytest.mark.slow
 def test_recover_counts_the_records_whose_marker_is_destroyed(logs, tmp_path, capsys):
     zero(logs / "payments" / layout.segment_log(0, 0), 1, 1)
-    assert figures(assessed(logs))["payments", "left_out"] == ("at_most", 1)
+    assert figures(verdict_document(logs))["payments", "left_out"] == ("at_most", 1)
     capsys.readouterr()
     run(["recover", str(logs), "-o", str(tmp_path / "new")])
     assert "such as 1 whose transaction is undecided" in capsys.readouterr().out

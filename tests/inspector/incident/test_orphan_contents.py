@@ -10,7 +10,7 @@ from contextlib import closing
 
 import pytest
 from support.browse_help import Site
-from support.rides import FIRST, assessed, copy, zero
+from support.rides import FIRST, copy, verdict_document, zero
 
 import inspect_db
 from cursus import layout
@@ -135,7 +135,7 @@ def test_no_answer_contradicts_the_ledger(tmp_path, seed):
         elif topic not in hurt:
             assert row["answer"] == ("only a copy" if here else "empty"), name
     if not hurt:
-        assert {item["kind"] for item in assessed(log_dir)["incidents"]} == {"orphan"}
+        assert {item["kind"] for item in verdict_document(log_dir)["incidents"]} == {"orphan"}
 
 
 def test_one_changed_byte_is_no_copy_even_without_payloads(logs):
@@ -242,7 +242,7 @@ def test_the_pages_do_not_read_the_inventory_of_a_large_copy(logs, monkeypatch):
     path = built(logs)
     with closing(sqlite3.connect(path)) as connection, connection:
         connection.execute("update build set inventory = zeroblob(200000)")
-    monkeypatch.setattr(databases, "MAX_VALUE", 100_000)
+    monkeypatch.setattr(databases, "MAX_VALUE_BYTES", 100_000)
     site = Site({"case": path})
     for page in ("", "/inventory", "/directory/spare"):
         assert "It is only a copy." in site.page(f"/-/cursus/case{page}")

@@ -9,7 +9,7 @@ import sys
 import tempfile
 
 import pytest
-from support.rides import FIRST, assessed, copy, zero
+from support.rides import FIRST, copy, verdict_document, zero
 
 from cursus import layout
 from cursus.evidence.fs import lock_probe
@@ -33,10 +33,10 @@ def unprivileged(logs, *words, cwd=None):
 
 def test_a_container_that_cannot_see_locks_gets_the_same_route(logs, monkeypatch):
     zero(logs / FIRST, 3, 4)
-    outside = assessed(logs)
+    outside = verdict_document(logs)
     monkeypatch.setattr(lock_probe, "_INITIAL_PID_NAMESPACE", 0)
-    monkeypatch.setattr("cursus.evidence.confirm.APART", 0)
-    inside = assessed(logs)
+    monkeypatch.setattr("cursus.evidence.confirm.RETRY_SECONDS", 0)
+    inside = verdict_document(logs)
     assert inside["in_use"] is None
     assert inside["way_out"] == outside["way_out"]
     assert [it.split()[1] for it in commands(inside)[:3]] == ["stop", "recover", "replace"]
@@ -54,7 +54,7 @@ def test_the_folder_above_serves_if_the_working_directory_does_not(
     folders = {"memory": "/dev/shm", "log directory": logs, "copy": backup, "deleted": gone}
     monkeypatch.chdir(folders[where])
     os.rmdir(gone)
-    assert f" -o {tmp_path}/it_s_here-recovered " in commands(assessed(logs, backup))[1]
+    assert f" -o {tmp_path}/it_s_here-recovered " in commands(verdict_document(logs, backup))[1]
 
 
 def test_a_disk_without_room_for_the_recovery_is_not_named(logs, tmp_path, capsys):
@@ -130,10 +130,10 @@ def test_the_owners_step_stays_if_this_account_cannot_read_its_file(closed, logs
 @pytest.mark.parametrize("name", [".nfs00000000008ac03200000397", ".fuse_hidden0000000200000001"])
 def test_the_hidden_name_of_a_deleted_file_changes_nothing(name, logs):
     zero(logs / FIRST, 3, 4)
-    before = assessed(logs)
+    before = verdict_document(logs)
     for folder in (logs, logs / "rides"):
         shutil.copy(logs / FIRST, folder / name)
-    after = assessed(logs)
+    after = verdict_document(logs)
     assert [after[key] for key in ("incidents", "impact", "way_out")] == [
         before[key] for key in ("incidents", "impact", "way_out")
     ]

@@ -62,7 +62,7 @@ def test_a_total_without_a_bound_does_not_begin_with_one():
 
 def test_the_total_agrees_with_a_lower_bound_from_other_files():
     figure = row("possibly_missing", "at_least", 88)
-    assert text.what(figure) == "records missing according to other files"
+    assert text.format_measure(figure) == "records missing according to other files"
     assert (
         text.format_totals([figure])
         == "In total: at least 88 records missing according to other files."

@@ -1,13 +1,13 @@
 """A commit in the journal without a captured epoch counts only for a group's first registration."""
 
 import pytest
-from support.rides import assessed
+from support.rides import verdict_document
 
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.machine import this_machine
 from cursus.formats.metadata.journal import StagedOffset
 from cursus.replay.checks.journal_commits import commit_applies
-from inspect_db.check.judgement import examined
+from inspect_db.check.judgement import open_and_check
 
 
 def commit_without_epoch(storage, offset):
@@ -25,13 +25,13 @@ def test_it_moves_only_the_first_registration(logs, registered_again):
             runtime.storage.delete_group("notify")
             runtime.storage.register_group("notify", "rides", 1)
             runtime.storage.commit_offsets("notify", "rides", {0: 3})
-    document = assessed(logs)
+    document = verdict_document(logs)
     codes = {item["code"] for item in document["findings"]}
     assert ("committed_offset_behind_journal" in codes) is not registered_again
     assert any("offset reset" in (it["command"] or "") for it in document["way_out"]) is (
         not registered_again
     )
-    with examined(str(logs)) as (_, plan):
+    with open_and_check(str(logs)) as (_, plan):
         assert (
             plan.journal.commits["notify"].apply_to("notify", plan.consumers)
             is not registered_again

@@ -16,7 +16,7 @@ import inspect_db
 from cursus import layout
 from cursus.client import sync
 from inspect_db.db import digest
-from inspect_db.db.database import reading
+from inspect_db.db.database import read_connection
 from inspect_db.failure import Failure
 
 TOPICS = ("orders", "refunds")
@@ -282,7 +282,10 @@ def test_an_update_follows_the_journal(tmp_path):
         journal.write(framed(state(4, "initialised", epoch=1, id="batch-open")))
     assert not inspect_db.build(logs, tmp_path / "updated.db", payload_bytes=9, update=True).full
     inspect_db.build(logs, tmp_path / "new.db", payload_bytes=9)
-    with reading(str(tmp_path / "updated.db")) as updated, reading(str(tmp_path / "new.db")) as new:
+    with (
+        read_connection(str(tmp_path / "updated.db")) as updated,
+        read_connection(str(tmp_path / "new.db")) as new,
+    ):
         assert digest.digest(updated) == digest.digest(new)
         sql = "select distinct transactional_id, outcome from staged_records"
         assert {("t", "open"), ("batch-open", "aborted")} <= {*updated.execute(sql)}

@@ -83,7 +83,7 @@ def staged(name: str, epoch: int, *numbers: int) -> list[Record]:
 
 
 def marker(name: str, epoch: int, kind: str = "commit") -> Record:
-    key, value = control_record.control(kind, epoch)
+    key, value = control_record.encode_control_fields(kind, epoch)
     return Record(
         epoch=epoch,
         transactional_id=name.encode("utf-8", "surrogateescape"),

@@ -36,7 +36,7 @@ def page(source):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", older_storage.NAMES)
 def test_the_verdict_and_the_lag_are_those_of_the_ground_truth(name, tmp_path):
-    logs, truth = older_storage.unpacked(name, tmp_path), older_storage.truth(name)
+    logs, truth = older_storage.unpack_log_dir(name, tmp_path), older_storage.truth(name)
     build = name.split("-up-to-")[1] if "-up-to-" in name else name.split("-")[0]
     inspect_db.build(logs, tmp_path / "a.db")
     text = page(logs)
@@ -65,7 +65,7 @@ def test_the_verdict_and_the_lag_are_those_of_the_ground_truth(name, tmp_path):
 
 
 def test_the_pages_name_the_release_and_the_historical_lag(tmp_path):
-    inspect_db.build(older_storage.unpacked("jul04-clean", tmp_path), tmp_path / "old.db")
+    inspect_db.build(older_storage.unpack_log_dir("jul04-clean", tmp_path), tmp_path / "old.db")
     site = Site({"old": tmp_path / "old.db"})
     assert OLDER in site.page("/-/cursus/old")
     assert re.search(r"Historical lag.*billing.*>118<", site.page("/-/cursus/old/groups"), re.S)
@@ -74,7 +74,7 @@ def test_the_pages_name_the_release_and_the_historical_lag(tmp_path):
 
 @pytest.mark.parametrize("name", ["v010-clean", "jul04-clean", "aug18-clean"])
 def test_damage_in_older_storage_is_named_beside_its_age(name, tmp_path):
-    logs = older_storage.unpacked(name, tmp_path)
+    logs = older_storage.unpack_log_dir(name, tmp_path)
     with next(logs.glob("orders/partition_1_*.log")).open("r+b") as log:
         log.seek(512)
         log.write(bytes(512))
@@ -89,7 +89,7 @@ def test_damage_in_older_storage_is_named_beside_its_age(name, tmp_path):
     [("v010-clean", "orders"), ("mar-clean", "orders/partition_2_*"), ("aug04-clean", "metrics")],
 )
 def test_a_lost_log_is_damage_if_commits_or_the_manifest_name_it(name, lost, tmp_path):
-    logs = older_storage.unpacked(name, tmp_path)
+    logs = older_storage.unpack_log_dir(name, tmp_path)
     subprocess.run(["rm", "-r", *logs.glob(lost)], check=True)
     assert "also damaged or lost" in page(logs).splitlines()[0]
     words = [warm_commands() / "inspect-db", "salvage", logs, "-o", tmp_path / "saved"]
@@ -99,13 +99,13 @@ def test_a_lost_log_is_damage_if_commits_or_the_manifest_name_it(name, lost, tmp
 
 
 def test_a_lost_manifest_is_damage_if_the_release_wrote_one(tmp_path):
-    logs = older_storage.unpacked("aug18-clean", tmp_path)
+    logs = older_storage.unpack_log_dir("aug18-clean", tmp_path)
     (logs / "__topic_metadata.json").unlink()
     assert "also damaged" in page(logs).splitlines()[0]
 
 
 def test_a_redacted_case_of_the_first_release_is_still_intact(tmp_path):
-    logs = older_storage.unpacked("v010-up-to-jul04", tmp_path)
+    logs = older_storage.unpack_log_dir("v010-up-to-jul04", tmp_path)
     words = ["fixture", "new", logs, "old", "--into", tmp_path, "--redact"]
     subprocess.run([warm_commands() / "inspect-db", *words], check=True, capture_output=True)
     redacted = fixtures.materialise(fixtures.load(tmp_path / "old"), tmp_path / "again")
@@ -149,7 +149,7 @@ def test_damaged_current_storage_is_not_older(records, accident, tmp_path):
         runtime.storage.create_topic("bills", {"partitions": 1})
         for _ in range(records):
             runtime.storage.publish("bills", 0, [Record(payload=b"one")])
-    accident(logs, older_storage.unpacked("v010-up-to-jul04", tmp_path))
+    accident(logs, older_storage.unpack_log_dir("v010-up-to-jul04", tmp_path))
     document = verdict.verdict_json(judge(str(logs)))
     assert (document["verdict"], document["release"]) == ("refuses", "current")
     assert OLDER not in page(logs)

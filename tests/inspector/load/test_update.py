@@ -557,7 +557,7 @@ def test_an_update_assesses_again_after_a_change(damaged, assessments, change, m
             path.touch()
             damaged.build()
             assessments.clear()
-            monkeypatch.setattr(confirm, "APART", 0.01)
+            monkeypatch.setattr(confirm, "RETRY_SECONDS", 0.01)
             fcntl.flock(stack.enter_context(path.open()), fcntl.LOCK_EX)
         else:  # the transactions are now in the future
             damaged.options["as_of"] = timestamps.parse("2001-01-01T00:00:00Z")

@@ -31,7 +31,7 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.client import CursusError, sync
 from cursus.formats.record import Record
 from cursus.host import mounts
-from inspect_db.bootstrap.cutover import Beside
+from inspect_db.bootstrap.cutover import RecoveryPaths
 from inspect_db.cli.program import run
 from inspect_db.failure import Failure
 from inspect_db.recovery import restore_step, work_dir
@@ -533,7 +533,7 @@ def test_two_kills_at_any_steps_never_mix_the_parts_of_two_runs(tmp_path, monkey
         for second in count():
             folder = tmp_path / f"{first}-{second}"
             folder.mkdir()
-            beside = Beside(str(folder / "new"))
+            beside = RecoveryPaths(str(folder / "new"))
             killed = [
                 killed_at(n, monkeypatch, beside, mark)
                 for n, mark in ((first, b"1"), (second, b"2"))
@@ -551,7 +551,7 @@ def test_two_kills_at_any_steps_never_mix_the_parts_of_two_runs(tmp_path, monkey
 
 def test_a_second_recovery_leaves_the_first_one_alone(out, monkeypatch):
     monkeypatch.setattr(work_dir, "_LOCK_SECONDS", 0)
-    beside = Beside(str(out / "new"))
+    beside = RecoveryPaths(str(out / "new"))
     with work_dir.open_staging(beside) as shop:
         os.mkdir(shop.log_dir)
         with pytest.raises(Failure, match="another recovery"):
@@ -575,7 +575,7 @@ def test_no_folder_stays_where_open_files_cannot_be_deleted(refusals, out, monke
     (out / "new-unfinished").mkdir()
     (out / "new-unfinished" / ".nfs00000000008ac03200000001").touch()
     monkeypatch.setattr(os, "unlink", on_nfs)
-    build(Beside(str(out / "new")), b"1")
+    build(RecoveryPaths(str(out / "new")), b"1")
     assert sorted(os.listdir(out)) == MADE
 
 

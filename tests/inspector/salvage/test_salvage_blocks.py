@@ -58,7 +58,7 @@ OLDER = ["v010-up-to-jul04", "jul04-mixed", "mar-roll", "jan08-clean"]
 @pytest.mark.parametrize("name", ["mixed", *CAPTURES, *OLDER])
 def test_columns_give_the_files_of_single_records(name, tmp_path, monkeypatch):
     if name in OLDER:
-        log_dir = older_storage.unpacked(name, tmp_path)
+        log_dir = older_storage.unpack_log_dir(name, tmp_path)
     else:
         log_dir = database_help.log_dir(name) if name in CAPTURES else mixed(tmp_path / "logs")
     lines, used = blocks.encode_lines, []

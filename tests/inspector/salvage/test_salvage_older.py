@@ -7,7 +7,7 @@ from collections import Counter
 
 import numpy as np
 import pytest
-from support.older_storage import NAMES, truth, unpacked
+from support.older_storage import NAMES, truth, unpack_log_dir
 from support.saved_records import saved_lines, value_of
 
 from cursus import layout
@@ -37,7 +37,7 @@ def written(name):
 @pytest.mark.parametrize("name", NAMES)
 def test_the_salvage_equals_the_ledger(name, tmp_path, capsys):
     output = tmp_path / "saved"
-    status = run(["salvage", str(unpacked(name, tmp_path)), "-o", str(output)])
+    status = run(["salvage", str(unpack_log_dir(name, tmp_path)), "-o", str(output)])
     said = capsys.readouterr().err
     ledger, saved = truth(name), saved_lines(output)
     report = salvage_report.decode((output / "salvage.json").read_bytes())
@@ -129,7 +129,7 @@ def damage(path, chance):
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", NAMES)
 def test_damage_is_reported_and_invents_nothing(name, tmp_path, size):
-    logs = unpacked(name, tmp_path)
+    logs = unpack_log_dir(name, tmp_path)
     if (logs / "clicks" / "partition_0_segment_4.log").exists():  # a third of 13 MB is enough
         for number in range(4, 13):
             (logs / "clicks" / f"partition_0_segment_{number}.log").unlink()
@@ -185,7 +185,7 @@ def test_damage_is_reported_and_invents_nothing(name, tmp_path, size):
     ],
 )
 def test_a_missing_segment_is_a_loss(name, gone, partition, tmp_path, capsys):
-    logs = unpacked(name, tmp_path)
+    logs = unpack_log_dir(name, tmp_path)
     (logs / gone).unlink()
     assert run(["salvage", str(logs), "-o", str(tmp_path / "saved")]) == 3
     assert "no data loss detected" not in capsys.readouterr().err
@@ -194,7 +194,7 @@ def test_a_missing_segment_is_a_loss(name, gone, partition, tmp_path, capsys):
 
 
 def test_records_after_a_lost_segment_of_layout_a_have_no_offset(tmp_path):
-    logs = unpacked("v010-clean", tmp_path)
+    logs = unpack_log_dir("v010-clean", tmp_path)
     (logs / "clicks/partition_0_segment_2.log").unlink()
     salvage_with_report(str(logs), str(tmp_path / "saved"), "clicks")
     lines = saved_lines(tmp_path / "saved")["clicks", 0]
@@ -205,7 +205,7 @@ def test_records_after_a_lost_segment_of_layout_a_have_no_offset(tmp_path):
 
 
 def test_a_lost_manifest_is_a_loss(tmp_path):
-    logs = unpacked("aug18-clean", tmp_path)
+    logs = unpack_log_dir("aug18-clean", tmp_path)
     (logs / layout.MANIFEST).unlink()
     report = salvage_with_report(str(logs), str(tmp_path / "saved"))
     assert report.losses

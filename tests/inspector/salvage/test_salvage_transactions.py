@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 from support import interleaved_logs as logs
 
-from inspect_db.check.judgement import examined
-from inspect_db.salvage import Directory, blocks, extents, salvage_with_report
+from inspect_db.check.judgement import open_and_check
+from inspect_db.salvage import DirectorySalvage, blocks, extents, salvage_with_report
 from inspect_db.salvage.transactions import Decisions, Journal
-from inspect_db.sources import opened
+from inspect_db.sources import open_source
 
 STATES = ["open", "committing", "committed", "committed", "aborted"]
 
@@ -83,8 +83,8 @@ def test_a_preview_counts_what_a_salvage_writes(seed, tmp_path, monkeypatch):
     kept = records[:200] + records[210:]
     logs.write(tmp_path / "logs", kept, journal=logs.journal(random, records, STATES))
     seen = []
-    with opened(str(tmp_path / "logs")) as source, examined(source.files()) as found:
-        directory = Directory(*found)
+    with open_source(str(tmp_path / "logs")) as source, open_and_check(source.files()) as found:
+        directory = DirectorySalvage(*found)
         counted = directory.preview(directory.log(key), lambda *line: seen.append(line))
         saved = directory.save(tmp_path, key, lambda _: None)
     assert saved.lost
@@ -96,8 +96,8 @@ def test_a_preview_counts_what_a_salvage_writes(seed, tmp_path, monkeypatch):
 def test_nothing_is_kept_of_a_committed_transaction(tmp_path):
     records = logs.history(Random(1), 600, reuse=False)
     logs.write(tmp_path, records)
-    with opened(str(tmp_path)) as source, examined(source.files()) as (evidence, plan):
-        log = Directory(evidence, plan).log((logs.TOPIC, 0))
+    with open_source(str(tmp_path)) as source, open_and_check(source.files()) as (evidence, plan):
+        log = DirectorySalvage(evidence, plan).log((logs.TOPIC, 0))
         journal = Journal(evidence, plan.journal)
         decisions = Decisions(journal, log.key, blocks.transaction_entries(log))
         assert len(log.good) == 1

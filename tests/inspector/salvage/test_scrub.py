@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from support.rides import assessed, bill, copy
+from support.rides import bill, copy, verdict_document
 
 from cursus import layout
 from cursus.backup.staging import back_up
@@ -116,7 +116,7 @@ def test_a_clean_verdict_counts_what_it_has_compared(logs, monday, capsys):
 @pytest.mark.parametrize("number", [0, 9, 60, BACKED_UP - 2])
 def test_a_flipped_bit_is_reported_and_replaced(logs, monday, number):
     position = flip(logs, number)
-    document = assessed(logs, monday)
+    document = verdict_document(logs, monday)
     place = {"offset": number, "path": SHORT if number < 10 else LONG, "position": position}
     choice = {"copy": str(monday), "replaced": True, "reason": None}
     assert document["differences"] == [{"topic": "orders", "partition": 0} | place | choice]
@@ -204,7 +204,7 @@ def restore_after_the_damage(logs, backup):
 )
 def test_a_doubt_keeps_the_record_of_the_directory(logs, monday, tmp_path, stage):
     copies, reason = stage(logs, copy(monday, tmp_path / "monday"))
-    document = assessed(logs, *copies)
+    document = verdict_document(logs, *copies)
     assert (list_choices(document), document["data_may_be_missing"]) == (
         [(60, False, reason)],
         True,
@@ -219,7 +219,7 @@ def test_a_doubt_keeps_the_record_of_the_directory(logs, monday, tmp_path, stage
 
 def test_a_changed_last_record_proves_neither_damage_nor_another_history(logs, monday):
     flip(logs, BACKED_UP - 1)
-    document = assessed(logs, monday)
+    document = verdict_document(logs, monday)
     assert [choice[:2] for choice in list_choices(document)] == [(BACKED_UP - 1, False)]
     assert (document["incidents"], document["offers"]) == ([], [])
 
@@ -257,7 +257,7 @@ def test_the_journal_confirms_nothing_but_the_key_and_the_payload(paid, tmp_path
     log = tuesday / PAYMENTS
     start = log.read_bytes().index(b"pay-2")
     change(log, b"pay-2", log.read_bytes().index(b"open", start) - start, b"O")
-    ((offset, replaced, reason),) = list_choices(assessed(paid, tuesday))
+    ((offset, replaced, reason),) = list_choices(verdict_document(paid, tuesday))
     assert (offset, replaced, "no valid checksums" in reason) == (4, False, True)
 
 
@@ -281,7 +281,7 @@ def test_keys_written_to_another_history_are_not_lost(logs, monday, tmp_path):
         runtime.storage.publish("prices", 0, [Record(key=b"busy", payload=b"the new value")] * 3)
         runtime.storage.partition("prices", 0).roll()
         runtime.storage.compact("prices", 0)
-    assert assessed(logs, tuesday)["lost_keys"] == []
+    assert verdict_document(logs, tuesday)["lost_keys"] == []
 
 
 @pytest.mark.parametrize("lost", ["*", "*segment*"])
@@ -303,7 +303,7 @@ def test_a_restored_backup_that_has_continued_is_no_damage(logs, monday, tmp_pat
     copy(monday, logs)
     # One of the new records happens to be the same as before.
     publish(logs, "orders", [Record(payload=order(it)) for it in (900, 111, 902, 903, 904, 905)])
-    document = assessed(logs, monday, tuesday)
+    document = verdict_document(logs, monday, tuesday)
     assert (document["differences"], document["lost_keys"]) == ([], [])
     assert "other_history" in [offer["kind"] for offer in document["offers"]]
 
@@ -316,7 +316,7 @@ def test_records_larger_than_a_read_window_are_compared(logs, tmp_path):
     tuesday = make_backup(logs, tmp_path / "tuesday")
     flip(logs, 60)
     flip(logs, 116)
-    document = assessed(logs, tuesday)
+    document = verdict_document(logs, tuesday)
     assert list_choices(document) == [(60, True, None), (116, True, None)]
     assert document["comparisons"] == [{"copy": str(tuesday), "compared": 127, "unchecked": 0}]
 
@@ -328,7 +328,7 @@ def remove_second_segment(logs):
 
 def test_the_keys_of_a_deleted_compacted_segment_come_back(logs, monday):
     remove_second_segment(logs)
-    document = assessed(logs, monday)
+    document = verdict_document(logs, monday)
     (lost,) = document["lost_keys"]
     assert (lost["keys"], lost["first"], lost["last"], lost["restored"]) == (2, 72, 143, True)
     report, saved = save(logs, monday)
@@ -351,7 +351,7 @@ def test_a_loss_that_other_files_show_is_filled_once(logs, monday, base):
 def test_a_lost_key_with_a_later_value_is_no_loss(logs, monday):
     publish(logs, "prices", [Record(key=b"rare-1-a", payload=b"new")])
     remove_second_segment(logs)
-    (lost,) = assessed(logs, monday)["lost_keys"]
+    (lost,) = verdict_document(logs, monday)["lost_keys"]
     assert (lost["keys"], lost["first"]) == (1, 143)
 
 

@@ -9,7 +9,7 @@ import time
 
 import pytest
 from support import database_help as help_
-from support.sent_evidence import private, said
+from support.sent_evidence import private, run_inspector
 
 from inspect_db import sources
 from inspect_db.check import judgement
@@ -44,7 +44,7 @@ def contents(folder):
 
 
 def refusal(*names):
-    with pytest.raises(Failure) as caught, sources.opened(names):
+    with pytest.raises(Failure) as caught, sources.open_source(names):
         pass
     return str(caught.value)
 
@@ -71,7 +71,7 @@ def refusal(*names):
 )
 def test_a_whole_archive_is_read(command, data):
     shell(command)
-    with sources.opened("sent") as source:
+    with sources.open_source("sent") as source:
         assert contents(data.parent / source.location.path) == contents(data)
         judged = judgement.judge(source)
     assert (judged.verdict, judged.in_use) == ("starts_clean", None)
@@ -80,7 +80,7 @@ def test_a_whole_archive_is_read(command, data):
 
 def test_a_link_that_leads_out_is_never_created(data):
     shell("mkdir var; ln -s $PWD/data var/cursus; tar -czf link var; tar -Sczf both var data")
-    with sources.opened("both") as source:
+    with sources.open_source("both") as source:
         assert os.listdir(f"{source.location.path}/../var") == []
     for name in ("link", "both/var/cursus", "both/var/cursus/orders"):
         assert "a link that leads out of it: var/cursus" in refusal(name)
@@ -102,7 +102,7 @@ def two_levels(form):
 @pytest.mark.parametrize("form", ["gnu", "pax"])
 def test_an_incremental_archive_is_a_part_and_its_advice_gives_the_whole(form, data, capsys):
     two_levels(form)
-    code, out, _ = said(capsys, "verdict", "monday", "--json")
+    code, out, _ = run_inspector(capsys, "verdict", "monday", "--json")
     judged = json.loads(out)
     assert (code, judged["way_out"], judged["actions"]) == (6, None, [])
     (only,) = judged["findings"]
@@ -115,21 +115,25 @@ def test_an_incremental_archive_is_a_part_and_its_advice_gives_the_whole(form, d
 def test_no_command_takes_an_incremental_archive_for_the_whole(data, capsys):
     two_levels("pax")
     for words in (("salvage", "-o", "all"), ("salvage", "--topic", "orders", "-o", "one")):
-        code, _, err = said(capsys, words[0], "monday", *words[1:])
+        code, _, err = run_inspector(capsys, words[0], "monday", *words[1:])
         report = json.loads((data.parent / words[-1] / "salvage.json").read_text())
         assert (code, report["complete"], report["offsets_replayed"]) == (3, False, False)
         assert "incremental archive" in err
         first = next(item for item in report["partitions"] if item["topic"] == "orders")
         assert first["records"] > 0
         assert first["gaps"] == [{"first": 0, "last": 500, "reason": "missing"}]
-    assert said(capsys, "salvage", "monday/data/orders", "-o", "folder")[0] == 3
-    assert said(capsys, "build", "monday", "-o", "monday.db")[0] == 0
+    assert run_inspector(capsys, "salvage", "monday/data/orders", "-o", "folder")[0] == 3
+    assert run_inspector(capsys, "build", "monday", "-o", "monday.db")[0] == 0
     for words in (("verdict", "monday", "--all"), ("verdict", "monday.db"), ("findings", "monday")):
-        out = said(capsys, *words)[1]
+        out = run_inspector(capsys, *words)[1]
         assert "incremental archive" in out
         assert not re.search("delete|empty the|bootstrap|restore", out)
-    assert "incremental archive" in said(capsys, "query", "monday.db", "open_transactions")[2]
-    assert "orders in B: the incremental archive" in said(capsys, "diff", "data", "monday")[1]
+    assert (
+        "incremental archive" in run_inspector(capsys, "query", "monday.db", "open_transactions")[2]
+    )
+    assert (
+        "orders in B: the incremental archive" in run_inspector(capsys, "diff", "data", "monday")[1]
+    )
 
 
 @pytest.mark.parametrize("form", ["gnu", "pax"])
@@ -143,7 +147,7 @@ def test_the_listing_of_a_folder_can_be_large(form, data):
 
 def test_the_times_show_a_broker_that_wrote_during_the_copy(data):
     def archived():
-        with sources.opened("sent") as source:
+        with sources.open_source("sent") as source:
             codes = [item.code for item in judgement.judge(source).findings]
             return source.location.archived.written, "archived_while_written" in codes
 

@@ -10,7 +10,7 @@ import zipfile
 
 import pytest
 from support import database_help as help_
-from support.sent_evidence import CAPTURES, INNER, private, said, tarred, zipped
+from support.sent_evidence import CAPTURES, INNER, private, run_inspector, write_tar, write_zip
 
 import inspect_db
 from cursus.evidence.fs import decompress
@@ -49,7 +49,7 @@ def headers(path, *members):
 
 
 def refusal(path):
-    with pytest.raises(Failure) as caught, sources.opened(str(path)):
+    with pytest.raises(Failure) as caught, sources.open_source(str(path)):
         pass
     assert str(caught.value).startswith(str(path))
     return str(caught.value)
@@ -61,10 +61,10 @@ def refusal(path):
 def test_a_capture_has_the_same_verdict_in_a_tarball_and_a_zip(name, tmp_path, capsys):
     folder = help_.log_dir(name)
     options = ("--json", "--as-of", timestamps.canonical(help_.FIXTURES[name].as_of))
-    code, out, _ = said(capsys, "verdict", folder, *options)
-    tarball = tarred(tmp_path / "logs.tar.gz", {INNER: folder}, "w:gz")
-    for archive in (tarball, zipped(tmp_path / "logs.zip", {INNER: folder})):
-        found = said(capsys, "verdict", archive, *options)
+    code, out, _ = run_inspector(capsys, "verdict", folder, *options)
+    tarball = write_tar(tmp_path / "logs.tar.gz", {INNER: folder}, "w:gz")
+    for archive in (tarball, write_zip(tmp_path / "logs.zip", {INNER: folder})):
+        found = run_inspector(capsys, "verdict", archive, *options)
         assert found[0] == code
         judged = json.loads(found[1])
         assert not any(step["command"] for step in judged["way_out"])
@@ -77,7 +77,7 @@ def test_the_content_decides_the_format_and_a_cut_is_noticed(logs, tmp_path, for
     folder = tmp_path / "logs"
     shutil.copytree(logs / "visits", folder / "visits")
     shutil.copy(logs / MANIFEST, folder)
-    data = tarred(tmp_path / "plain", {".": folder}).read_bytes()
+    data = write_tar(tmp_path / "plain", {".": folder}).read_bytes()
     if form != "tar":
         module = {"gz": "gzip", "bz2": "bz2", "xz": "lzma", "zst": "zstd"}[form]
         data = getattr(decompress, module).compress(data)
@@ -90,7 +90,7 @@ def test_the_content_decides_the_format_and_a_cut_is_noticed(logs, tmp_path, for
 
 
 def test_a_tar_that_stops_between_two_members_is_refused(logs, tmp_path):
-    sent = tarred(tmp_path / "logs.tar", {"logs": logs})
+    sent = write_tar(tmp_path / "logs.tar", {"logs": logs})
     with tarfile.open(sent) as archive:
         at = archive.getmembers()[-5].offset
     data = sent.read_bytes()
@@ -102,7 +102,7 @@ def test_a_tar_that_stops_between_two_members_is_refused(logs, tmp_path):
 
 
 def test_a_wrong_checksum_is_refused(logs, tmp_path):
-    sent = tarred(tmp_path / "logs.tgz", {"logs": logs}, "w:gz")
+    sent = write_tar(tmp_path / "logs.tgz", {"logs": logs}, "w:gz")
     data = bytearray(sent.read_bytes())
     data[-6] ^= 1
     sent.write_bytes(data)
@@ -130,7 +130,7 @@ def test_times_modes_and_holes_are_kept(tmp_path, options):
     (folder / "index").chmod(0o640)
     os.utime(folder / "index", ns=(0, 1_700_000_000_123_456_789))
     subprocess.run(["tar", *options.split(), "-cf", "logs.tar", "logs"], cwd=tmp_path, check=True)
-    with sources.opened(str(tmp_path / "logs.tar")) as source:
+    with sources.open_source(str(tmp_path / "logs.tar")) as source:
         copy = tmp_path / source.location.path / "index"
         assert copy.read_bytes() == (folder / "index").read_bytes()
         assert copy.stat().st_blocks * 512 < 1 << 20
@@ -149,58 +149,72 @@ def test_zips_of_windows_and_macos(logs, tmp_path):
             archive.writestr(info, item.read_bytes())
         archive.writestr("__MACOSX/logs/__consumer_offsets/._x", b"")
         archive.writestr("logs/visits/._partition_0.hwm", b"\0\5\x16\7")
-    with sources.opened(str(tmp_path / "logs.zip")) as source:
+    with sources.open_source(str(tmp_path / "logs.zip")) as source:
         assert os.stat(f"{source.location.path}/{MANIFEST}").st_mtime == 1_700_000_001
         assert judgement.judge(source).findings == judgement.judge(str(logs)).findings
 
 
 def test_several_log_directories_are_listed_and_one_can_be_named(logs, tmp_path, capsys):
-    sent = tarred(tmp_path / "all.tar", {"a/data": logs, "b/data": logs})
+    sent = write_tar(tmp_path / "all.tar", {"a/data": logs, "b/data": logs})
     assert f"Name one of these: {sent}/a/data, {sent}/b/data" in refusal(sent)
-    assert said(capsys, "verdict", sent / "b/data")[0] == said(capsys, "verdict", logs)[0]
-    assert f"{sent} contains no c; it has a, b" in said(capsys, "verdict", sent / "c/data")[2]
+    assert (
+        run_inspector(capsys, "verdict", sent / "b/data")[0]
+        == run_inspector(capsys, "verdict", logs)[0]
+    )
+    assert (
+        f"{sent} contains no c; it has a, b" in run_inspector(capsys, "verdict", sent / "c/data")[2]
+    )
 
 
 def test_a_tarball_in_a_zip_is_read_but_nothing_deeper(logs, tmp_path):
-    inner = tarred(tmp_path / "logs.tar", {"data": logs})
+    inner = write_tar(tmp_path / "logs.tar", {"data": logs})
     with zipfile.ZipFile(tmp_path / "ticket.zip", "w") as archive:
         archive.write(inner, "files/logs.tar")
         archive.writestr("broker.log.gz", gzip.compress(b"text"))
     name = judgement.judge(str(tmp_path / "ticket.zip")).log_dir
     assert name == f"{tmp_path}/ticket.zip/files/logs.tar/data"
-    deeper = tarred(tmp_path / "deeper.tar", {"ticket.zip": tmp_path / "ticket.zip"})
+    deeper = write_tar(tmp_path / "deeper.tar", {"ticket.zip": tmp_path / "ticket.zip"})
     assert "inside 2 other archives" in refusal(deeper)
 
 
 @pytest.mark.slow
 def test_every_command_names_the_archive(logs, tmp_path, capsys):
-    sent, database = zipped(tmp_path / "logs.zip", {INNER: logs}), tmp_path / "logs.db"
-    assert said(capsys, "findings", sent) == said(capsys, "findings", logs)
-    paths = [row["path"] for row in json.loads(said(capsys, "inventory", sent, "--json")[1])]
+    sent, database = write_zip(tmp_path / "logs.zip", {INNER: logs}), tmp_path / "logs.db"
+    assert run_inspector(capsys, "findings", sent) == run_inspector(capsys, "findings", logs)
+    paths = [
+        row["path"] for row in json.loads(run_inspector(capsys, "inventory", sent, "--json")[1])
+    ]
     assert paths == sorted(str(item.relative_to(logs)) for item in logs.rglob("*"))
-    assert said(capsys, "dump", sent / INNER / MANIFEST) == said(capsys, "dump", logs / MANIFEST)
-    assert f"{sent}/{INNER} is a directory" in said(capsys, "dump", sent / INNER)[2]
-    assert "Name one file in it" in said(capsys, "dump", sent)[2]
+    assert run_inspector(capsys, "dump", sent / INNER / MANIFEST) == run_inspector(
+        capsys, "dump", logs / MANIFEST
+    )
+    assert f"{sent}/{INNER} is a directory" in run_inspector(capsys, "dump", sent / INNER)[2]
+    assert "Name one file in it" in run_inspector(capsys, "dump", sent)[2]
     for name, given in (("a", sent), ("b", logs)):
-        said(capsys, "salvage", given, "-o", tmp_path / name)
+        run_inspector(capsys, "salvage", given, "-o", tmp_path / name)
     assert (tmp_path / "a/salvage.json").read_text() == (tmp_path / "b/salvage.json").read_text()
 
     inspect_db.build(sent, database, jobs=2)
-    assert said(capsys, "build", sent, "-o", database, "--update")[0] == 0
+    assert run_inspector(capsys, "build", sent, "-o", database, "--update")[0] == 0
     assert help_.rows(database, "select log_dir from build") == [(f"{sent}/{INNER}",)]
     assert b"inspect-db-private" not in database.read_bytes()
     inspect_db.build(logs, tmp_path / "plain.db")
-    assert said(capsys, "digest", database)[1] == said(capsys, "digest", tmp_path / "plain.db")[1]
+    assert (
+        run_inspector(capsys, "digest", database)[1]
+        == run_inspector(capsys, "digest", tmp_path / "plain.db")[1]
+    )
     sql = "select payload(file_id, position) from records order by path, position limit 5"
-    read = said(capsys, "query", database, "--sql", sql, "--evidence", sent)
-    assert read == said(capsys, "query", tmp_path / "plain.db", "--sql", sql, "--evidence", logs)
+    read = run_inspector(capsys, "query", database, "--sql", sql, "--evidence", sent)
+    assert read == run_inspector(
+        capsys, "query", tmp_path / "plain.db", "--sql", sql, "--evidence", logs
+    )
     assert read[0] == 0
 
 
 def test_no_delete_command_is_printed_for_an_archive(logs, tmp_path, capsys):
-    sent = tarred(tmp_path / "logs.tar", {"data": logs})
+    sent = write_tar(tmp_path / "logs.tar", {"data": logs})
     for given in (sent, sent / "data"):
-        code, out, err = said(capsys, "bootstrap-plan", given)
+        code, out, err = run_inspector(capsys, "bootstrap-plan", given)
         assert (code, out) == (1, "")
         assert f"{sent} is an archive" in err
 
@@ -260,8 +274,8 @@ def test_limits(logs, tmp_path, monkeypatch, limit, value, reason):
     monkeypatch.setattr(extract, limit, value)
     usage = shutil.disk_usage(tmp_path)._replace(free=0)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    assert reason in refusal(tarred(tmp_path / "logs.tar", {"data": logs}))
-    assert reason in refusal(zipped(tmp_path / "logs.zip", {"data": logs}))
+    assert reason in refusal(write_tar(tmp_path / "logs.tar", {"data": logs}))
+    assert reason in refusal(write_zip(tmp_path / "logs.zip", {"data": logs}))
 
 
 def test_links_and_pipes_inside_are_evidence(tmp_path):
@@ -293,7 +307,7 @@ def test_the_copy_of_a_killed_command_is_removed_but_not_one_in_use(private):
 
 
 def test_a_tar_that_was_cut_and_filled_with_zeros_is_refused(logs, tmp_path):
-    sent = tarred(tmp_path / "logs.tar", {"logs": logs})
+    sent = write_tar(tmp_path / "logs.tar", {"logs": logs})
     with tarfile.open(sent) as archive:
         last = archive.getmembers()[-1]
     for cut, records in ((last.offset, 300), (last.offset - 700, 3)):
@@ -306,17 +320,17 @@ def test_a_tar_that_was_cut_and_filled_with_zeros_is_refused(logs, tmp_path):
 def test_the_padding_of_a_large_blocking_factor_is_accepted(blocks, logs, tmp_path):
     sent = tmp_path / "logs.tar"
     subprocess.run(["tar", "-b", str(blocks), "-cf", sent, "-C", logs, MANIFEST], check=True)
-    with sources.opened(str(sent)) as source:
+    with sources.open_source(str(sent)) as source:
         assert source.kind == "directory"
 
 
 @pytest.mark.parametrize("name", ["small-healthy"])
 @pytest.mark.parametrize("mode", ["w", "w:gz"])
 def test_only_a_plain_tar_comes_with_a_reservation(name, mode, tmp_path, capsys, caplog):
-    sent, plain = tarred(tmp_path / "sent", {"logs": help_.log_dir(name)}, mode), mode == "w"
-    said(capsys, "verdict", sent)
+    sent, plain = write_tar(tmp_path / "sent", {"logs": help_.log_dir(name)}, mode), mode == "w"
+    run_inspector(capsys, "verdict", sent)
     assert (f"{sent}: a plain tar archive has no checksum" in caplog.text) == plain
-    code, _, err = said(capsys, "salvage", sent, "-o", tmp_path / "saved")
+    code, _, err = run_inspector(capsys, "salvage", sent, "-o", tmp_path / "saved")
     assert code == 0
     assert ("complete only if the archive is whole" in err) == plain
     assert ("complete: all records" in err) != plain

@@ -9,7 +9,7 @@ from functools import cache
 import pytest
 from support import database_help as help_
 from support.browse_help import Site
-from support.sent_evidence import CAPTURES, said, tarred, write_reports, zipped
+from support.sent_evidence import CAPTURES, run_inspector, write_reports, write_tar, write_zip
 
 import inspect_db
 from inspect_db.datasette import server
@@ -145,26 +145,29 @@ def test_one_report_knows_only_its_part(tmp_path):
     ],
 )
 def test_sql_that_needs_more_says_so(capsys, sql):
-    code, out, err = said(capsys, "query", built(*reports(SMALL)), "--sql", sql)
+    code, out, err = run_inspector(capsys, "query", built(*reports(SMALL)), "--sql", sql)
     assert (code, out) == (1, "")
     assert re.match(f"error: This database was built from JSON reports, {LACKS}", err)
 
 
 def test_reports_as_powershell_saves_and_zips_them(tmp_path, capsys):
     write_reports(help_.log_dir("damaged-cut-at-4096"), tmp_path / "ticket", "utf-16")
-    sent = zipped(tmp_path / "ticket.zip", {"case/17": tmp_path / "ticket"})
+    sent = write_zip(tmp_path / "ticket.zip", {"case/17": tmp_path / "ticket"})
     for given in (tmp_path / "ticket", tmp_path / "ticket/orphans.json", sent):
-        code, out, _ = said(capsys, "verdict", given)
+        code, out, _ = run_inspector(capsys, "verdict", given)
         assert code == 6
         assert out.startswith("UNDETERMINED: the evidence is only a part")
         assert "truncated record payload" in out
         assert not re.search("passed|clean|complete|safe", out, re.IGNORECASE)
-    assert said(capsys, "build", sent, "-o", tmp_path / "r.db")[0] == 0
+    assert run_inspector(capsys, "build", sent, "-o", tmp_path / "r.db")[0] == 0
     assert table(tmp_path / "r.db", "log_dir from build") == [(f"{sent}/case/17",)]
     for word in ("findings", "inventory"):
-        assert said(capsys, word, tmp_path / "r.db") == said(capsys, word, sent)
-    assert said(capsys, "digest", tmp_path / "r.db")[0] == 0
-    assert "reports contain no records" in said(capsys, "salvage", sent, "-o", tmp_path / "s")[2]
+        assert run_inspector(capsys, word, tmp_path / "r.db") == run_inspector(capsys, word, sent)
+    assert run_inspector(capsys, "digest", tmp_path / "r.db")[0] == 0
+    assert (
+        "reports contain no records"
+        in run_inspector(capsys, "salvage", sent, "-o", tmp_path / "s")[2]
+    )
 
 
 @pytest.mark.parametrize(
@@ -182,7 +185,9 @@ def test_reports_as_powershell_saves_and_zips_them(tmp_path, capsys):
 def test_a_bad_report_is_refused(tmp_path, capsys, change, reason):
     inventory, records, _ = reports(SMALL)
     (tmp_path / "inventory.json").write_text(change(inventory.read_text()))
-    code, _, err = said(capsys, "build", tmp_path / "inventory.json", records, "-o", tmp_path / "x")
+    code, _, err = run_inspector(
+        capsys, "build", tmp_path / "inventory.json", records, "-o", tmp_path / "x"
+    )
     assert code == 1
     assert reason in err
     assert not (tmp_path / "x").exists()
@@ -229,7 +234,10 @@ def test_the_offsets_topic_alone_gives_the_groups():
 @pytest.mark.parametrize("name", [SMALL, "damaged-older-offsets", "group-topic-gone"])
 def test_the_offsets_topic_alone_is_not_compared_with_a_missing_manifest(name, capsys):
     def codes(path):
-        return {item["code"] for item in json.loads(said(capsys, "findings", path, "--json")[1])}
+        return {
+            item["code"]
+            for item in json.loads(run_inspector(capsys, "findings", path, "--json")[1])
+        }
 
     logs = help_.log_dir(name)
     alone = codes(logs / "__consumer_offsets")
@@ -241,7 +249,7 @@ def test_the_offsets_topic_alone_is_not_compared_with_a_missing_manifest(name, c
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-16-be", "utf-32"])
 def test_a_report_that_is_cut_inside_a_character_ends_too_early(encoding, tmp_path, capsys):
     (sent := tmp_path / "cut.json").write_bytes('{"topics": [{"name": "é'.encode(encoding)[:-1])
-    code, _, err = said(capsys, "findings", sent)
+    code, _, err = run_inspector(capsys, "findings", sent)
     assert code == 1
     assert "ends too early" in err
     assert "save" not in err
@@ -249,17 +257,17 @@ def test_a_report_that_is_cut_inside_a_character_ends_too_early(encoding, tmp_pa
 
 def test_a_topic_is_salvaged_under_any_name_but_never_as_complete(tmp_path, capsys):
     logs = help_.log_dir(SMALL)
-    said(capsys, "salvage", logs, "--topic", "visits", "-o", tmp_path / "whole")
+    run_inspector(capsys, "salvage", logs, "--topic", "visits", "-o", tmp_path / "whole")
     expected = {item.name: item.read_bytes() for item in (tmp_path / "whole").glob("*.jsonl")}
     forms = [
         logs / "visits",
         shutil.copytree(logs / "visits", tmp_path / "visits (1)"),
-        tarred(tmp_path / "named.tar", {"var/lib/cursus/visits": logs / "visits"}),
-        tarred(tmp_path / "bare.tar", {".": logs / "visits"}),
+        write_tar(tmp_path / "named.tar", {"var/lib/cursus/visits": logs / "visits"}),
+        write_tar(tmp_path / "bare.tar", {".": logs / "visits"}),
     ]
     for number, given in enumerate(forms):
         out = tmp_path / str(number)
-        code, _, err = said(capsys, "salvage", given, "-o", out)
+        code, _, err = run_inspector(capsys, "salvage", given, "-o", out)
         assert code == 3
         assert "only the folder of topic visits was read" in err
         assert {item.name: item.read_bytes() for item in out.glob("*.jsonl")} == expected != {}
@@ -270,7 +278,8 @@ def test_nothing_is_written_beside_a_topic_of_a_log_directory(capsys):
     logs = help_.log_dir(SMALL)
     for word in ("build", "salvage"):
         assert (
-            "inside the log directory" in said(capsys, word, logs / "visits", "-o", logs / "x")[2]
+            "inside the log directory"
+            in run_inspector(capsys, word, logs / "visits", "-o", logs / "x")[2]
         )
 
 
@@ -284,10 +293,10 @@ def test_every_page_answers_or_says_what_it_lacks(tmp_path, part):
     given = dict(zip(("inventory", "records", "orphans"), reports(SMALL), strict=True)).get(part)
     evidence = {}
     if given is None:
-        given = evidence["part"] = tarred(
+        given = evidence["part"] = write_tar(
             tmp_path / "t.tar", {"visits": help_.log_dir(SMALL) / "visits"}
         )
-    with server.database_of([str(given)], None) as path:
+    with server.open_or_build([str(given)], None) as path:
         site = Site({"part": path}, evidence)
         waiting, seen = ["/-/cursus/part"], {}
         while waiting:

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import click
 import pytest
 from support import database_help as help_
-from support.sent_evidence import said
+from support.sent_evidence import run_inspector
 
 from cursus import user_files
 from cursus.cli import storage
@@ -40,12 +40,12 @@ def fail_to_sync_directories(monkeypatch, number):
 
 def test_tools_write_to_a_share_that_cannot_sync_directories(data, monkeypatch, capsys):
     fail_to_sync_directories(monkeypatch, errno.EINVAL)
-    said(capsys, "salvage", data, "--topic", "visits", "-o", "saved")
+    run_inspector(capsys, "salvage", data, "--topic", "visits", "-o", "saved")
     assert json.loads((data.parent / "saved/salvage.json").read_text())["only_topic"] == "visits"
-    assert said(capsys, "build", data, "-o", "logs.db")[0] == 0
+    assert run_inspector(capsys, "build", data, "-o", "logs.db")[0] == 0
     os.mkdir("out")
     (data.parent / "out/.DS_Store").touch()
-    assert said(capsys, "export", "logs.db", "-o", "out")[0] == 0
+    assert run_inspector(capsys, "export", "logs.db", "-o", "out")[0] == 0
     for name in (
         "exports/.DS_Store",
         "exports/.nfs0001",
@@ -54,7 +54,7 @@ def test_tools_write_to_a_share_that_cannot_sync_directories(data, monkeypatch, 
     ):
         (data.parent / "out" / name).write_bytes(b"\0\5\x16\7")
     sql = "select count(distinct broker) as n from topics"
-    code, out, _ = said(capsys, "fleet", "query", "out", "--sql", sql, "--json")
+    code, out, _ = run_inspector(capsys, "fleet", "query", "out", "--sql", sql, "--json")
     assert (code, json.loads(out)) == (0, [{"n": 1}])
     with pytest.raises(OSError, match="Invalid argument"):
         Durable().sync_directory(str(data))
@@ -103,7 +103,7 @@ def test_a_report_in_a_folder_is_read_or_named(data, capsys, caplog):
         "broker.log": "started\n",
     }.items():
         (data.parent / "sent" / name).write_text(text)
-    assert said(capsys, "build", "sent", "-o", "sent.db")[0] == 0
+    assert run_inspector(capsys, "build", "sent", "-o", "sent.db")[0] == 0
     assert ("visits",) in help_.rows("sent.db", "select topic from topics")
     named = [os.path.basename(item.message.split(": ")[2]) for item in caplog.records]
     assert named == ["after-a-prompt.txt", "cut.json"]

@@ -7,7 +7,7 @@ from functools import cache
 import pytest
 from support import database_help as help_
 from support.browse_help import Site
-from support.sent_evidence import said
+from support.sent_evidence import run_inspector
 
 import inspect_db
 from inspect_db.sql.catalogue import named_queries
@@ -115,7 +115,7 @@ def test_every_limit_is_a_parameter_that_gets_a_note(name):
     ],
 )
 def test_csv_has_the_note_and_a_name_that_warns(harmed, name, words, capsys):
-    code, out, err = said(capsys, "query", database(harmed), name, "--csv")
+    code, out, err = run_inspector(capsys, "query", database(harmed), name, "--csv")
     assert (code, words in " ".join(err.split()), "note" in out) == (0, True, False)
     headers = Site({"a": database(harmed)}).get(f"/a/query-{name}.csv?_size=max").headers
     assert words in headers["cursus-note"]

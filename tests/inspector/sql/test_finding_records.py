@@ -22,7 +22,7 @@ from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
 from cursus.formats.recovery import jsonl
 from inspect_db.cli.program import cli
-from inspect_db.datasette.filters import when
+from inspect_db.datasette.filters import format_time
 from inspect_db.failure import Failure
 from inspect_db.files import dump
 from inspect_db.sql.catalogue import named_queries
@@ -139,7 +139,7 @@ def test_every_form_of_a_key_or_payload_finds_its_record(seed, tmp_path, size):
     for offset, value in enumerate(values):
         forms = place.printed(f"select key {mine} record_offset = {offset}")
         consumed = json.loads(jsonl.encode(jsonl.RecordLine(jsonl.data(value))))
-        forms |= {json.dumps(consumed["value"]), json.dumps(dump.plain(value))}
+        forms |= {json.dumps(consumed["value"]), json.dumps(dump.to_json_value(value))}
         for form in (*sorted(forms), value, repr(value), consumed["value"]):
             for question, parameter in islice(questions, size(1, 3)):
                 for front_end in place.carrying(form, question):
@@ -326,7 +326,7 @@ def test_what_programs_compare_as_blobs_and_numbers_stays(place):
         "2026-09-15T12:00:00 02:00",
         "2026-09-15 04:30-0530",
         "2026-09-15 10:00 UTC",
-        html.unescape(re.sub("<.*?>", "", when("2026-09-15T10:00:00.000000000Z"))),
+        html.unescape(re.sub("<.*?>", "", format_time("2026-09-15T10:00:00.000000000Z"))),
     ],
 )
 def test_times_as_people_write_them(place, text):

@@ -3,7 +3,7 @@
 import apsw
 import pytest
 from support import database_help as help_
-from support.sent_evidence import said
+from support.sent_evidence import run_inspector
 
 from inspect_db.sql.catalogue import get
 from inspect_db.sql.notes import missing_commits
@@ -59,5 +59,7 @@ def test_a_history_with_gaps_gets_the_note(compacted):
 def test_the_command_prints_the_note_on_stderr(hour, noted, capsys):
     """The group was registered at 08:00, and its first commit on disk is revision 8, at 10:28."""
     given = ("-p", "group=mailer", "-p", f"moment=2026-09-07T{hour}:00:00Z")
-    code, out, err = said(capsys, "query", help_.built("small-healthy"), "offsets_at", *given)
+    code, out, err = run_inspector(
+        capsys, "query", help_.built("small-healthy"), "offsets_at", *given
+    )
     assert (code, "no longer on disk" in err, "no longer" in out) == (0, noted, False)

@@ -23,7 +23,7 @@ from inspect_db.cli.program import cli
 from inspect_db.datasette import server
 from inspect_db.failure import Failure
 from inspect_db.sql import catalogue, search
-from inspect_db.sql.session import questioned
+from inspect_db.sql.session import open_for_queries
 
 FRONT_ENDS = ("command", "shell", "python", "browser")
 SEGMENT = f"t/{layout.segment_log(0, 0)}"
@@ -151,9 +151,9 @@ def test_a_search_that_meets_a_limit_says_how_far_it_came(large, monkeypatch):
 def test_a_search_for_a_key_says_how_far_it_came(large, monkeypatch):
     monkeypatch.setattr("inspect_db.sql.payload_scan._CHUNK_BYTES", 1 << 20)
     asked = (None, catalogue.get("records_of_key"), {"key": "only-a-key"})
-    with questioned(str(large[0]), None) as rows:
+    with open_for_queries(str(large[0]), None) as rows:
         for limits, count in [({"most": 600}, 600), ({"seconds": 0}, 502), ({}, 1202)]:
-            found = search.answer(rows, *asked, **limits)
+            found = search.run_search(rows, *asked, **limits)
             assert [row[2] for row in found.rows] == list(range(count))
             assert (f"after {count} of 1,202 records" in " ".join(found.notes)) == bool(limits)
 

@@ -9,14 +9,14 @@ from dataclasses import fields
 from random import Random
 
 import pytest
-from support.released_databases import OLDER, content, kinds_of, recorded, stored
+from support.released_databases import OLDER, content, recorded, stored, unpack_release
 from support.topic_lives import SECOND, World, wander
 
 import inspect_db
 from cursus import layout
 from cursus.formats.metadata import later_manifest, manifest
-from inspect_db.compat.unconverted import runnable
-from inspect_db.db.database import as_stored, reading
+from inspect_db.compat.unconverted import adapt_to_stored_schema
+from inspect_db.db.database import connect_as_stored, read_connection
 from inspect_db.sql.catalogue import named_queries
 
 
@@ -280,8 +280,8 @@ def test_an_older_database_says_what_it_lacks(schema):
 
 def test_the_losses_of_schema_8_can_be_asked_without_conversion():
     name = "offset-goes-backwards"
-    with reading(str(stored(8, name))) as connection, as_stored(connection) as old:
-        sql, empty = runnable(old, named_queries()["offset_losses"].sql)
+    with read_connection(str(stored(8, name))) as connection, connect_as_stored(connection) as old:
+        sql, empty = adapt_to_stored_schema(old, named_queries()["offset_losses"].sql)
         rows = [list(row[:10]) for row in old.execute(sql, {"group": None})]
     assert empty == ["began_again", "explanation", "repeated_at_most"]
     assert rows == recorded(8, name)["queries"]["offset_losses"]["rows"]
@@ -291,7 +291,7 @@ def test_the_losses_of_schema_8_can_be_asked_without_conversion():
 def test_an_update_replaces_a_database_of_schema_8(tmp_path):
     path = tmp_path / "old.db"
     path.write_bytes(content(8, OLDER))
-    log_dir = kinds_of("0.7.0") / "logs"
+    log_dir = unpack_release("0.7.0") / "logs"
     with closing(sqlite3.connect(path)) as connection, connection:
         connection.execute("update build set log_dir = ?", (str(log_dir),))
     inspect_db.build(log_dir, path, update=True)

@@ -165,7 +165,7 @@ def test_snapshots_share_an_fsync_and_are_answered_after_it(tmp_path):
             for key in keys:
                 client.begin("SAVE_SNAPSHOT", topic="carts", key=key, version=1, message=key)
                 assert disk.fsync_waits.wait(30)
-            wait_for(lambda: len(events._gathered) == 8)
+            wait_for(lambda: len(events._queued_snapshots) == 8)
             with broker.client() as other:
                 assert events.usable_snapshot(b"k0").length == len("old")
                 assert other.ask("STREAM_VERSION", topic="carts", key="k0") == b"OK version=1"

@@ -8,7 +8,7 @@ from collections.abc import Coroutine
 from pathlib import Path
 
 import pytest
-from wire.sessions import session_files, steps
+from wire.sessions import session_files, session_steps
 
 from cursus.server.commands.dispatch import error_reply_for, handle
 from cursus.server.context.responses import AfterDisk, Streaming
@@ -36,7 +36,7 @@ def requests() -> list[tuple[Command, CommandPayload | bytes]]:
     """Every request of the recorded sessions that has a payload."""
     found = []
     for name in session_files():
-        for step in steps(name):
+        for step in session_steps(name):
             try:
                 header, payload = decode_frame(bytes.fromhex(step.get("send_hex", "")), None)
                 found.append((header.command, RequestDecoder().decode(header.command, payload)))
@@ -72,7 +72,7 @@ async def outcome(services: Services, request: Request) -> object:
         written = services.loop.create_future()
         found.accepted.when_durable(written.set_result)
         assert await written is None
-        return found.answer
+        return found.response
     return found
 
 

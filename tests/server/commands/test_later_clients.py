@@ -7,9 +7,9 @@ import pytest
 from cursus.client.sync import Client, Consumer
 from cursus.wire.batch import decode_head
 from cursus.wire.columnar.records import read_records
-from cursus.wire.columnar.uniform_batch import even_frames
+from cursus.wire.columnar.uniform_batch import encode_uniform_frames
 from cursus.wire.frame import Command
-from cursus.wire.simple_records import plain_records
+from cursus.wire.simple_records import decode_simple_records
 from server.running import RefusedError, RunningBroker
 
 
@@ -54,7 +54,9 @@ def test_records_of_version_3_are_stored(broker):
 def test_the_fast_decoders_read_version_3_themselves(version, is_read):
     data = batch([record(b"same", version)] * 40)
     head, count, at = decode_head(data)
-    found = [decode(data, head, count, at) for decode in (plain_records, even_frames)]
+    found = [
+        decode(data, head, count, at) for decode in (decode_simple_records, encode_uniform_frames)
+    ]
     found.append(read_records(data, at, count, head))
     assert [each is not None for each in found] == [is_read] * 3
 

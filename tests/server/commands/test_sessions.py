@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from wire.sessions import session_files, steps
+from wire.sessions import session_files, session_steps
 
 from server.replaying import Session
 from server.running import RunningBroker
@@ -18,7 +18,7 @@ def test_a_session_gets_the_recorded_replies(name: str, tmp_path: Path) -> None:
     with RunningBroker(tmp_path / "logs") as broker:
         session = Session(broker.port)
         try:
-            for step in steps(name):
+            for step in session_steps(name):
                 try:
                     session.run(step)
                 except AssertionError as error:

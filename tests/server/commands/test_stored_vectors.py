@@ -21,8 +21,8 @@ EVENTS = VECTORS["event_sourcing"]
 def stored(item):
     record = Record(payload=b"x")
     if item["marker"]:
-        key, value = control_record.control(item["marker"], item["coordinator_epoch"])
-        marker = control_record.commit(item["transactional_id"], item["epoch"], "t", 0)
+        key, value = control_record.encode_control_fields(item["marker"], item["coordinator_epoch"])
+        marker = control_record.commit_marker(item["transactional_id"], item["epoch"], "t", 0)
         record = structs.replace(marker, control_key=key, control_value=value)
     return structs.replace(
         record,

@@ -128,7 +128,7 @@ def test_a_commit_wakes_waiting_readers_and_leaves_nothing_in_memory(tmp_path):
         assert seen(client) == seen(client, isolation="read_uncommitted") == []
         reader.begin("CONSUME", **fetch(wait_ms=30_000))
         partition = broker.partition("orders", 0)
-        wait_for(lambda: partition.watching)
+        wait_for(lambda: partition.watchers)
         client.ask("END_TXN", **owner)
         assert payloads(reader.reply()) == ["m1"]
         everything = ["m1", "__cursus_txn_control_marker__"]

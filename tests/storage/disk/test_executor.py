@@ -6,21 +6,21 @@ import threading
 import pytest
 
 from cursus.storage.disk import executor as executor_module
-from cursus.storage.disk.executor import ThreadDoor, through
+from cursus.storage.disk.executor import ThreadExecutor, run_job
 
 
 def test_blocked_jobs_do_not_delay_others_up_to_the_limit():
     async def main():
         loop = asyncio.get_running_loop()
-        door, together = ThreadDoor(loop, 3), threading.Barrier(3, timeout=60)
+        door, together = ThreadExecutor(loop, 3), threading.Barrier(3, timeout=60)
 
         def job():
             together.wait()
             return threading.get_ident()
 
-        threads = await asyncio.gather(*(through(door, loop, job) for _ in range(30)))
+        threads = await asyncio.gather(*(run_job(door, loop, job) for _ in range(30)))
         with pytest.raises(ZeroDivisionError):
-            await through(door, loop, lambda: 1 / 0)
+            await run_job(door, loop, lambda: 1 / 0)
         door.close()
         assert len(set(threads)) == 3
 
@@ -29,7 +29,7 @@ def test_blocked_jobs_do_not_delay_others_up_to_the_limit():
 
 def test_closing_waits_for_every_job_and_ends_the_threads():
     loop, before, ran = asyncio.new_event_loop(), set(threading.enumerate()), []
-    door = ThreadDoor(loop, 2)
+    door = ThreadExecutor(loop, 2)
     loop.close()
     for _ in range(100):
         door(lambda: ran.append(None), print)
@@ -45,14 +45,14 @@ def test_old_threads_end_and_no_job_is_lost(monkeypatch):
 
     async def main():
         loop = asyncio.get_running_loop()
-        door, together, seen = ThreadDoor(loop, 3), threading.Barrier(3, timeout=60), set()
+        door, together, seen = ThreadExecutor(loop, 3), threading.Barrier(3, timeout=60), set()
 
         def job():
             together.wait()
             return threading.current_thread()
 
         for _ in range(200):
-            seen.update(await asyncio.gather(*(through(door, loop, job) for _ in range(3))))
+            seen.update(await asyncio.gather(*(run_job(door, loop, job) for _ in range(3))))
         door.close()
         assert len(seen) > 3
 
@@ -64,7 +64,7 @@ def test_a_job_waits_for_a_busy_thread_if_no_other_can_start(monkeypatch):
         raise RuntimeError("can't start new thread")
 
     loop, go_on, ran = asyncio.new_event_loop(), threading.Event(), []
-    door = ThreadDoor(loop, 2)
+    door = ThreadExecutor(loop, 2)
     door(go_on.wait, print)
     monkeypatch.setattr(threading.Thread, "start", refuse)
     door(lambda: ran.append(None), print)

@@ -20,7 +20,7 @@ from support.storage_help import judge_log, put_in_order
 from cursus.formats.record import Record, decode, encode_frame
 from cursus.formats.segment.frames import frames_in
 from cursus.storage.disk.durable import Durable, Operation
-from cursus.storage.disk.executor import ThreadDoor
+from cursus.storage.disk.executor import ThreadExecutor
 from cursus.storage.disk.locks import lock_partition
 from cursus.storage.disk.open_logs import OpenLogs
 from cursus.storage.errors import ReadError, StoreError, UnwritableError, WriteFailedError
@@ -44,7 +44,7 @@ async def opened(
 ) -> AsyncIterator[PartitionLog]:
     """A partition whose file jobs run in threads."""
     loop = asyncio.get_running_loop()
-    door = ThreadDoor(loop)
+    door = ThreadExecutor(loop)
     around = LogContext(
         loop,
         door,
@@ -154,7 +154,7 @@ def test_a_failed_fsync_fails_everybody_and_nothing_runs_behind_it(tmp_path: Pat
             await append(log, 0)
             broken.set()
             waiting = [append(log, at) for at in range(1, 17)]
-            waiting.append(log.alone(lambda: ran.append("behind the failure")))
+            waiting.append(log.run_exclusive(lambda: ran.append("behind the failure")))
             waiting.append(log.roll())
             found = await asyncio.gather(*waiting, return_exceptions=True)
             assert {type(item) for item in found} == {WriteFailedError}
@@ -328,7 +328,7 @@ def test_logs_that_nobody_uses_close_their_files(tmp_path: Path) -> None:
 
     async def work() -> None:
         loop = asyncio.get_running_loop()
-        door = ThreadDoor(loop)
+        door = ThreadExecutor(loop)
         few = OpenLogs(loop, limit=5)
         around = LogContext(
             loop,

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from support.compactable_logs import SMALL, TOPIC, compactable, opened, sized, value
+from support.compactable_logs import SMALL, TOPIC, compactable, log_settings, open_log, value
 from support.storage_help import judge_log, put_in_order, tree
 
 from cursus import layout
@@ -71,7 +71,7 @@ def test_every_way_of_appending_gives_contiguous_offsets_that_survive_a_restart(
 ) -> None:
     expected: list[bytes] = []
     for round_ in range(4):
-        with opened(tmp_path) as store:
+        with open_log(tmp_path) as store:
             assert store.leo == store.hwm == len(expected)
             assert store.append(value(len(expected))) == len(expected)
             expected.append(value(len(expected)).payload)
@@ -87,21 +87,21 @@ def test_every_way_of_appending_gives_contiguous_offsets_that_survive_a_restart(
                 assert store.append(value(len(expected))) == len(expected)
                 expected.append(value(len(expected)).payload)
                 assert store.hwm == len(expected)
-        with opened(tmp_path) as store:
+        with open_log(tmp_path) as store:
             assert payloads(store) == expected
             assert [record.offset for record in store.records()] == list(range(len(expected)))
             assert len(store.segments) > round_
 
 
 def test_topic_partition_and_offset_are_those_of_the_log(tmp_path: Path) -> None:
-    with opened(tmp_path) as store:
+    with open_log(tmp_path) as store:
         store.append(Record(topic=b"other", partition=9, offset=77, payload=b"x"))
         (record,) = store.read(0)
         assert (record.topic, record.partition, record.offset) == (b"orders", 0, 0)
 
 
 def test_a_record_that_cannot_be_written_uses_no_offset(tmp_path: Path) -> None:
-    with opened(tmp_path) as store:
+    with open_log(tmp_path) as store:
         store.append(value(0))
         before = tree(tmp_path)
         for wrong, code in (
@@ -120,18 +120,18 @@ def test_a_record_that_cannot_be_written_uses_no_offset(tmp_path: Path) -> None:
 
 
 def test_the_largest_record_goes_whole_into_a_segment(tmp_path: Path) -> None:
-    with opened(tmp_path) as store:
+    with open_log(tmp_path) as store:
         store.append(value(0))
         room = MAX_RECORD_BYTES - 80 - len(TOPIC)
         assert store.append(Record(payload=bytes(room))) == 1
         assert store.segments == (0, 1)
         assert [len(record.payload) for record in store.read(1)] == [room]
-    with opened(tmp_path) as store:
+    with open_log(tmp_path) as store:
         assert store.leo == 2
 
 
 def test_a_read_goes_across_segments_within_its_limits(tmp_path: Path) -> None:
-    with opened(tmp_path) as store:
+    with open_log(tmp_path) as store:
         for at in range(100):
             store.append(value(at))
         assert len(store.segments) > 10
@@ -152,8 +152,8 @@ def test_a_read_goes_across_segments_within_its_limits(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("damage", ["shifted", "descending", "beyond", "short", "missing", "zero"])
 def test_an_index_can_only_cost_time(tmp_path: Path, damage: str) -> None:
-    settings = sized(log_segment_bytes=20_000, log_index_interval_bytes=300)
-    with opened(tmp_path, settings) as store:
+    settings = log_settings(log_segment_bytes=20_000, log_index_interval_bytes=300)
+    with open_log(tmp_path, settings) as store:
         for at in range(300):
             store.append(value(at))
         assert len(store.segments) > 1
@@ -176,7 +176,7 @@ def test_an_index_can_only_cost_time(tmp_path: Path, damage: str) -> None:
         path.write_bytes(data)
         if damage == "missing":
             path.unlink()
-    with opened(tmp_path, settings) as store:
+    with open_log(tmp_path, settings) as store:
         for start in range(0, 300, 7):
             assert [record.offset for record in store.read(start, max_records=5)] == list(
                 range(start, min(start + 5, 300))
@@ -185,7 +185,7 @@ def test_an_index_can_only_cost_time(tmp_path: Path, damage: str) -> None:
 
 
 def test_a_damaged_closed_segment_fails_the_read_that_meets_it(tmp_path: Path) -> None:
-    with opened(tmp_path) as store:
+    with open_log(tmp_path) as store:
         for at in range(30):
             store.append(value(at))
         path = log_file(tmp_path, store.segments[1])
@@ -201,8 +201,8 @@ def test_a_damaged_closed_segment_fails_the_read_that_meets_it(tmp_path: Path) -
 
 def test_the_timer_rolls_an_old_segment_and_takes_the_queue_with_it(tmp_path: Path) -> None:
     clock = Clock()
-    settings = sized(log_segment_roll_ms=1000)
-    with opened(tmp_path, settings, clock=clock) as store:
+    settings = log_settings(log_segment_roll_ms=1000)
+    with open_log(tmp_path, settings, clock=clock) as store:
         clock.now += 2 * 10**9
         assert not store.tick(), "an empty segment does not roll"
         store.append(value(0))
@@ -212,21 +212,21 @@ def test_the_timer_rolls_an_old_segment_and_takes_the_queue_with_it(tmp_path: Pa
         assert store.hwm == 3
         assert not store.tick()
         store.append(value(3))
-    with opened(tmp_path, settings) as store:
+    with open_log(tmp_path, settings) as store:
         assert [record.offset for record in store.records()] == [0, 1, 2, 3]
         assert judge_log(tmp_path, TOPIC, 0)[1].findings == ()  # type: ignore[union-attr]
 
 
 def test_an_oversize_batch_fills_the_index_and_no_more(tmp_path: Path) -> None:
-    settings = sized(log_index_size_bytes=32, log_index_interval_bytes=64)
-    with opened(tmp_path, settings) as store:
+    settings = log_settings(log_index_size_bytes=32, log_index_interval_bytes=64)
+    with open_log(tmp_path, settings) as store:
         store.append_batch([value(at) for at in range(20)])
         assert store.segments == (0,)
         assert index_file(tmp_path).stat().st_size == 32
         store.append(value(20))
         assert store.segments == (0, 20)
         assert len(payloads(store)) == 21
-    with opened(tmp_path, settings) as store:
+    with open_log(tmp_path, settings) as store:
         assert len(payloads(store)) == 21
 
 
@@ -234,19 +234,19 @@ def test_an_oversize_batch_fills_the_index_and_no_more(tmp_path: Path) -> None:
 
 
 def test_a_partition_that_is_held_is_refused_at_once(tmp_path: Path) -> None:
-    with opened(tmp_path) as store:
+    with open_log(tmp_path) as store:
         store.append(value(0))
         before = tree(tmp_path)
         with pytest.raises(RefusedError) as refused:
-            opened(tmp_path)
+            open_log(tmp_path)
         assert refused.value.code == "storage_locked"
         assert tree(tmp_path) == before
         store.append(value(1))
-    opened(tmp_path).close()
+    open_log(tmp_path).close()
 
 
 def test_what_changed_since_it_was_judged_is_not_opened(tmp_path: Path) -> None:
-    with opened(tmp_path) as store:
+    with open_log(tmp_path) as store:
         for at in range(10):
             store.append(value(at))
     state = put_in_order(tmp_path, judge_log(tmp_path, TOPIC, 0)[1], 0)
@@ -264,13 +264,13 @@ def test_what_changed_since_it_was_judged_is_not_opened(tmp_path: Path) -> None:
 
 
 def test_a_torn_tail_is_cut_and_appends_go_on_behind_it(quick: Path) -> None:
-    with opened(quick, sized()) as store:
+    with open_log(quick, log_settings()) as store:
         store.append_batch([value(at) for at in range(3)])
     whole = log_file(quick).read_bytes()
     frame = len(whole) // 3
     for cut in range(2 * frame, 3 * frame):
         log_file(quick).write_bytes(whole[:cut])
-        with opened(quick, sized()) as store:
+        with open_log(quick, log_settings()) as store:
             assert store.leo == 2
             assert store.append(value(2)) == 2
         assert log_file(quick).read_bytes() == whole
@@ -278,10 +278,10 @@ def test_a_torn_tail_is_cut_and_appends_go_on_behind_it(quick: Path) -> None:
 
 def test_an_opening_makes_durable_what_it_read(tmp_path: Path) -> None:
     """A killed process may have left its last writes in memory only."""
-    with opened(tmp_path) as store:
+    with open_log(tmp_path) as store:
         store.append(value(0))
     trace: list[Operation] = []
-    opened(tmp_path, observer=trace.append).close()
+    open_log(tmp_path, observer=trace.append).close()
     kinds = [(item.kind, Path(item.path).name) for item in trace]
     assert kinds == [  # and nothing is changed where nothing has to be
         ("fsync", layout.segment_log(0, 0)),
@@ -291,7 +291,7 @@ def test_an_opening_makes_durable_what_it_read(tmp_path: Path) -> None:
 
 
 def test_a_closed_segment_that_becomes_the_last_one_is_made_writable(tmp_path: Path) -> None:
-    with opened(tmp_path) as store:
+    with open_log(tmp_path) as store:
         for at in range(20):
             store.append(value(at))
         store.apply_retention()
@@ -299,7 +299,7 @@ def test_a_closed_segment_that_becomes_the_last_one_is_made_writable(tmp_path: P
     assert log_file(tmp_path, bases[-2]).stat().st_mode & 0o777 == 0o400
     log_file(tmp_path, bases[-1]).unlink()
     index_file(tmp_path, bases[-1]).unlink()
-    with opened(tmp_path) as store:
+    with open_log(tmp_path) as store:
         assert store.append(value(0)) == bases[-1]
     assert log_file(tmp_path, bases[-2]).stat().st_mode & 0o777 == 0o600
 
@@ -307,7 +307,7 @@ def test_a_closed_segment_that_becomes_the_last_one_is_made_writable(tmp_path: P
 def test_the_internal_topic_syncs_its_index_with_the_append(tmp_path: Path) -> None:
     trace: list[Operation] = []
     topic = layout.INTERNAL_TOPIC
-    with opened(tmp_path, SMALL, topic=topic, observer=trace.append) as store:
+    with open_log(tmp_path, SMALL, topic=topic, observer=trace.append) as store:
         for at in range(4):
             trace.clear()
             store.append(value(at))
@@ -324,8 +324,8 @@ def test_the_internal_topic_syncs_its_index_with_the_append(tmp_path: Path) -> N
 
 def test_retention_stops_at_the_first_segment_that_stays(tmp_path: Path) -> None:
     clock = Clock()
-    settings = sized(log_segment_bytes=400, log_retention_hours=1)
-    with opened(tmp_path, settings, clock=clock) as store:
+    settings = log_settings(log_segment_bytes=400, log_retention_hours=1)
+    with open_log(tmp_path, settings, clock=clock) as store:
         for at in range(20):
             store.append(value(at))
         bases = store.segments
@@ -343,8 +343,8 @@ def test_retention_stops_at_the_first_segment_that_stays(tmp_path: Path) -> None
 
 
 def test_retention_never_touches_the_internal_topic(tmp_path: Path) -> None:
-    settings = sized(log_segment_bytes=400, log_retention_bytes=1)
-    with opened(tmp_path, settings, topic=layout.INTERNAL_TOPIC) as store:
+    settings = log_settings(log_segment_bytes=400, log_retention_bytes=1)
+    with open_log(tmp_path, settings, topic=layout.INTERNAL_TOPIC) as store:
         for at in range(20):
             store.append(value(at))
         assert store.apply_retention().skipped_reason == "policy_disabled"
@@ -371,7 +371,7 @@ def test_compaction_keeps_the_latest_value_of_every_key(tmp_path: Path) -> None:
         assert store.compact().records_removed > 0
         latest[b"key 0"] = value(239).payload
         assert latest_of(store) == latest
-    with opened(tmp_path, store.inner.settings) as again:
+    with open_log(tmp_path, store.inner.settings) as again:
         assert latest_of(again) == latest
         assert again.leo == 160
 
@@ -379,14 +379,14 @@ def test_compaction_keeps_the_latest_value_of_every_key(tmp_path: Path) -> None:
 def test_truncation_drops_the_tail_and_appends_go_on(quick: Path) -> None:
     for offset in range(0, 31):
         place = quick / str(offset)
-        with opened(place) as store:
+        with open_log(place) as store:
             for at in range(30):
                 store.append(value(at))
             assert store.truncate(offset) == (offset < 30)
             assert store.leo == store.hwm == offset
             assert payloads(store) == [value(at).payload for at in range(offset)]
             assert store.append(value(99)) == offset
-        with opened(place) as store:
+        with open_log(place) as store:
             assert store.leo == offset + 1
             assert not [
                 item
@@ -415,7 +415,7 @@ def test_any_order_of_operations_gives_what_a_list_would(quick: Path, seed: int)
     """Random operations against a list of (offset, key, payload), with restarts in between."""
     chance = random.Random(seed)
     clock = Clock()
-    settings = sized(
+    settings = log_settings(
         log_segment_bytes=chance.choice([300, 900, 4000]),
         log_index_size_bytes=chance.choice([48, 4096]),
         log_index_interval_bytes=chance.choice([1, 150, 600]),
@@ -425,7 +425,7 @@ def test_any_order_of_operations_gives_what_a_list_would(quick: Path, seed: int)
         log_retention_hours=-1,
         log_retention_bytes=3000,
     )
-    store = opened(quick, settings, clock=clock)
+    store = open_log(quick, settings, clock=clock)
     model: list[tuple[int, bytes, bytes]] = []
     end = 0
 
@@ -475,7 +475,7 @@ def test_any_order_of_operations_gives_what_a_list_would(quick: Path, seed: int)
                 model = [item for item in model if item[0] < end]
         elif action == 10:
             store.close()
-            store = opened(quick, settings, clock=clock)
+            store = open_log(quick, settings, clock=clock)
             assert store.leo == store.hwm == end
         else:
             start = chance.randrange(store.log_start, store.leo + 1)
@@ -531,7 +531,7 @@ def test_appends_that_fail_anywhere_lose_nothing_that_was_acknowledged(
     def work(place: Path, observer: Callable[[Operation], None]) -> None:
         acknowledged.clear()
         try:
-            store = opened(place, observer=observer)
+            store = open_log(place, observer=observer)
         except WriteFailedError:
             return
         try:
@@ -554,7 +554,7 @@ def test_appends_that_fail_anywhere_lose_nothing_that_was_acknowledged(
         work(place, Fault(number, code))
         # Not counting what an append that failed may have left.
         kept = list(acknowledged)
-        with opened(place) as store:
+        with open_log(place) as store:
             found = [record.offset for record in store.records()]
             assert found[: len(kept)] == kept
             assert found == list(range(len(found)))
@@ -574,7 +574,7 @@ def maintenance(name: str) -> Callable[[BlockingLog], object]:
 def test_maintenance_that_is_cut_off_anywhere_leaves_a_log_that_opens(
     quick: Path, name: str
 ) -> None:
-    settings = sized(
+    settings = log_settings(
         log_segment_bytes=900,
         log_index_interval_bytes=200,
         log_cleanup_policy="compact" if name == "compaction" else "delete",
@@ -584,13 +584,13 @@ def test_maintenance_that_is_cut_off_anywhere_leaves_a_log_that_opens(
     )
 
     def prepared(place: Path) -> None:
-        with opened(place, settings) as store:
+        with open_log(place, settings) as store:
             for at in range(40):
                 store.append(value(at, b"key %d" % (at % 3)))
 
     def work(place: Path, observer: Callable[[Operation], None]) -> set[int]:
         switch = Switch()
-        store = opened(place, settings, observer=switch)
+        store = open_log(place, settings, observer=switch)
         switch.observer = observer  # from here on only
         with contextlib.suppress(OSError, StoreError):
             maintenance(name)(store)
@@ -609,7 +609,7 @@ def test_maintenance_that_is_cut_off_anywhere_leaves_a_log_that_opens(
         place = quick / str(number)
         prepared(place)
         work(place, Fault(number))
-        with opened(place, settings) as store:
+        with open_log(place, settings) as store:
             offsets = {record.offset for record in store.records()}
             assert after <= offsets <= before
             if name == "truncation":
@@ -680,8 +680,8 @@ class Space(Durable):
 
 def test_the_free_space_guard_refuses_and_grants_again(tmp_path: Path) -> None:
     clock, space = Clock(), Space()
-    settings = sized(min_free_bytes=9_000, min_free_percent=5)
-    with opened(tmp_path, settings, fs=space, clock=clock) as store:
+    settings = log_settings(min_free_bytes=9_000, min_free_percent=5)
+    with open_log(tmp_path, settings, fs=space, clock=clock) as store:
         granted, refused = appended_until(store, value(0), WriteRefusedError)
         assert refused.code == "insufficient_disk_space"
         # 10,000 free, 9,000 have to stay: frames of 102 bytes and 16 for an index entry.
@@ -712,8 +712,8 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_a_full_disk(small_disk: Path) -> None:
-    settings = sized(log_segment_bytes=40_000)
-    store = opened(small_disk, settings)
+    settings = log_settings(log_segment_bytes=40_000)
+    store = open_log(small_disk, settings)
     acknowledged, failed = appended_until(store, Record(payload=bytes(5000)), WriteFailedError)
     assert isinstance(failed.__cause__, OSError)
     assert failed.__cause__.errno == errno.ENOSPC
@@ -722,8 +722,8 @@ def test_a_full_disk(small_disk: Path) -> None:
     with pytest.raises(WriteFailedError):  # nothing is done with files of unknown contents
         store.apply_retention()
     store.close()
-    freed = sized(log_segment_bytes=40_000, log_retention_bytes=80_000)
-    with opened(small_disk, freed) as store:
+    freed = log_settings(log_segment_bytes=40_000, log_retention_bytes=80_000)
+    with open_log(small_disk, freed) as store:
         assert store.leo == acknowledged
         assert store.apply_retention().removed
         assert store.append(Record(payload=bytes(5000))) == acknowledged

@@ -2,7 +2,7 @@
 
 from itertools import pairwise, product
 
-from support.compactable_logs import TOPIC, opened
+from support.compactable_logs import TOPIC, open_log
 
 from cursus.formats.record import Record, decode
 from cursus.storage.disk.durable import real_file_system
@@ -15,7 +15,7 @@ COUNT = 20
 
 def test_it_returns_the_records_between_start_and_end_even_if_the_end_comes_first(tmp_path):
     """The end of a read-committed consumer is the last stable offset, which can lie behind it."""
-    with opened(tmp_path) as log:
+    with open_log(tmp_path) as log:
         for number in range(COUNT):
             log.append(Record(payload=b"%d" % number))
             if number == 9:

@@ -14,7 +14,7 @@ from support.store_help import Tape, files
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from cursus.broker.partition.aggregates import EventTable
-from cursus.catalogue import explained
+from cursus.catalogue import look_up_error
 from cursus.evidence.directory import LogDirectory
 from cursus.formats.metadata import aggregate_files as af
 from cursus.formats.record import Record
@@ -206,7 +206,7 @@ def test_what_is_refused_is_not_written(request_: Any, code: str, tmp_path: Path
         with pytest.raises(StoreError) as error:
             request_(storage)
         assert error.value.code == code
-        assert explained(code)
+        assert look_up_error(code)
         after = [(p.name, p.read_bytes()) for p in sorted(directory_of(tmp_path).iterdir())]
         assert before == after
         assert storage.partition("t", 0).leo == len(LOG)

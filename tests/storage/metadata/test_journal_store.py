@@ -12,7 +12,7 @@ from support.journal_vectors import GOLDEN, JOURNALS, OVERRIDES, VECTORS
 from support.store_help import NOW, Tape, append, files, plan_of, refusal_of, tree_of
 
 from cursus import layout
-from cursus.catalogue import explained
+from cursus.catalogue import look_up_error
 from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.metadata import journal as tj
@@ -343,7 +343,7 @@ def test_a_finished_transaction_lives_twice_its_expiration(tmp_path: Path) -> No
 def test_a_large_journal_is_not_rewritten_for_a_small_gain(tmp_path: Path) -> None:
     store = opened(tmp_path)
     append(store, state("large", what="open", messages=[staged(payload="x" * (2 << 20))]))
-    store.append_all([(state("small"), journal_store.encoded(state("small")))] * 300)
+    store.append_all([(state("small"), journal_store.encode_checked(state("small")))] * 300)
     append(store, state("later", at=NOW + timestamps.SECOND))
     assert store.frames == 302
     assert store.expire(NOW + WEEK + 1) == ("small",)
@@ -384,7 +384,7 @@ def test_a_deleted_topic_is_forgotten_by_finished_transactions_only(tmp_path: Pa
     with pytest.raises(StoreError) as error:
         store.forget_topic("kept")
     assert error.value.code == "topic_referenced"
-    assert explained(error.value.code)
+    assert look_up_error(error.value.code)
     assert store.blockers("t") == []
     assert store.forget_topic("t") == ("done", "gone")
     assert store.forget_topic("t") == ()
@@ -392,7 +392,9 @@ def test_a_deleted_topic_is_forgotten_by_finished_transactions_only(tmp_path: Pa
     assert [item.topic for item in found["done"].messages] == ["kept"]
     assert (found["gone"].offsets, found["gone"].revision) == ([], 2)
     assert [item.message.payload for item in found["done"].messages] == ["p"]
-    assert {name: tj.outlined(item) for name, item in found.items()} == dict(store.transactions)
+    assert {name: tj.summarize_finished(item) for name, item in found.items()} == dict(
+        store.transactions
+    )
     assert b'"Topic":"t"' not in journal(tmp_path)
 
 

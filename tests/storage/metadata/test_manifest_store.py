@@ -14,7 +14,7 @@ from support.manifest_vectors import GOLDEN, VECTORS, definition_of, plain
 from support.store_help import Tape, Topics, files, plan_of, refusal_of, tree_of
 
 from cursus import layout
-from cursus.catalogue import explained
+from cursus.catalogue import look_up_error
 from cursus.findings import FormatError
 from cursus.formats.metadata import checkpoints
 from cursus.formats.metadata import manifest as tm
@@ -187,7 +187,7 @@ def test_the_internal_topic_is_what_it_is(tmp_path: Path) -> None:
         with pytest.raises(StoreError) as error:
             refused()
         assert error.value.code == code
-        assert explained(code)
+        assert look_up_error(code)
 
 
 def test_a_manifest_with_another_internal_policy_is_not_rewritten_but_forced(
@@ -230,7 +230,7 @@ def test_refused_requests_change_nothing(
     with pytest.raises((StoreError, FormatError)) as error:
         request_(store)
     assert error.value.code == code
-    assert explained(code)
+    assert look_up_error(code)
     assert tree_of(tmp_path) == before
 
 

@@ -19,7 +19,7 @@ from cursus.wire.batch import Batch, BatchHead, decode_batch, encode_batch
 from cursus.wire.columnar import stored_frames
 from cursus.wire.columnar.records import read_records
 from cursus.wire.columnar.stored_frames import batch_of_columns, columns_of_frames, frames_of_batch
-from cursus.wire.columnar.uniform_batch import Sent
+from cursus.wire.columnar.uniform_batch import BatchProducerInfo
 from cursus.wire.errors import WireError
 from cursus.wire.record import WireRecord, from_stored, to_stored
 from wire.strategies import batches
@@ -32,23 +32,23 @@ def outcome(function: Any, data: bytes) -> Any:
     except (WireError, FormatError) as error:
         return type(error), error.code, error.position
     assert found.frames.start[-1] == len(found.frames.data)
-    assert found.sent == sent(decode_batch(data).records)
+    assert found.producer_info == sent(decode_batch(data).records)
     return found.head, found.frames.data.tobytes(), found.frames.start.tolist()
 
 
-def sent(records: Sequence[WireRecord]) -> Sent:
+def sent(records: Sequence[WireRecord]) -> BatchProducerInfo:
     """What the records of a batch say of their producers, one record after the other."""
     if not records:
-        return Sent(frozenset(), b"", 0, 0, 0, False, False, False)
+        return BatchProducerInfo(frozenset(), b"", 0, 0, 0, False, False, False)
     first, last = records[0], records[-1]
-    return Sent(
+    return BatchProducerInfo(
         producers=frozenset(record.producer_id for record in records),
         producer=last.producer_id,
         epoch=last.epoch,
         first=first.sequence,
         last=last.sequence,
         one_producer=len({(record.producer_id, record.epoch) for record in records}) == 1,
-        runs_on=all(b.sequence == a.sequence + 1 for a, b in pairwise(records)),
+        is_consecutive=all(b.sequence == a.sequence + 1 for a, b in pairwise(records)),
         transactional=any(
             r.transactional_id or r.transaction_state or r.transaction_marker or r.control_type
             for r in records

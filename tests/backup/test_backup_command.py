@@ -135,6 +135,7 @@ def cut_the_list(copy: Path) -> None:
     os.truncate(copy / layout.CHECKSUM_LIST, 90)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spoil", "said"),
     [
@@ -305,6 +306,7 @@ def test_a_full_disk_leaves_nothing(broker, tmp_path, monkeypatch) -> None:
     assert os.listdir(tmp_path) == []
 
 
+@pytest.mark.slow
 def test_a_killed_command_leaves_no_backup(broker, tmp_path, capsys) -> None:
     program = (
         "import os, sys; from cursus.backup.staging import back_up;"
@@ -379,6 +381,7 @@ def test_a_backup_by_root_belongs_to_the_brokers_account(copy, tmp_path) -> None
     assert {(path.stat().st_uid, path.stat().st_gid) for path in made} == {(NOBODY, NOBODY)}
 
 
+@pytest.mark.slow
 @as_root
 def test_another_account_gets_no_cut_even_if_it_can_read_the_lock(broker) -> None:
     (broker.log_dir / layout.LOG_DIR_LOCK).chmod(0o644)

@@ -79,6 +79,7 @@ def forecast(said):
     return {topic: int(count) for topic, count in re.findall(r"(?m)^  (\w+): (\d+)$", rows)}
 
 
+@pytest.mark.slow
 def test_a_backup_of_eight_days_loses_its_last_segments_too():
     assert "Retention deletes nothing within 5 minutes" in replace()
     for path in segments("backup"):
@@ -153,6 +154,7 @@ def test_the_records_of_overlapping_segments_count_once(topic, number):
     assert "Readable records: 51 now, 51 afterwards." in replace()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("manifest", [True, False])
 @pytest.mark.parametrize(
     ("topic", "change"),

@@ -110,6 +110,7 @@ def interrupt(at, source="backup"):
         found.execute()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", [None, "full disk", "Ctrl-C", "no threads"])
 def test_many_files_are_copied_side_by_side(trouble, monkeypatch):
     monkeypatch.setattr(threads, "MANY_FILES", 2)
@@ -293,6 +294,7 @@ def test_only_an_identical_archive_lets_the_second_step_delete():
         assert (os.listdir("log"), files("archive")) == ([LOCK], old)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shell", "text"),
     [
@@ -411,6 +413,7 @@ def test_a_second_run_needs_the_archive_and_deletes_nothing_new():
     assert files("archive") == old
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "record",
     [b"", b"[1]", b"[" * 100_000, b'{"role":"log_dir","log_dir":"/a","archive":"--x"}'],

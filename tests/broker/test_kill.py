@@ -220,6 +220,7 @@ def round_of_load(log_dir: Path, number: int, ledger: Ledger, rng: random.Random
     return failures
 
 
+@pytest.mark.slow
 def test_a_killed_store_has_everything_that_it_acknowledged(
     tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:

@@ -399,6 +399,7 @@ with BlockingRuntime.start(sys.argv[1], upkeep=True) as runtime:
 """
 
 
+@pytest.mark.slow
 def test_a_daemon_goes_on_however_its_parents_end(runtime, tmp_path):
     runtime.close()
     ended = subprocess.run(

@@ -333,6 +333,7 @@ def test_a_second_process_is_refused_at_once(log_dir: Path, says: str) -> None:
         assert runtime.ready == (says == "running")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log_dir", ["small-healthy"], indirect=True)
 def test_the_lock_of_a_killed_process_is_free(log_dir: Path) -> None:
     first, word = _hold(log_dir)
@@ -346,6 +347,7 @@ def test_the_lock_of_a_killed_process_is_free(log_dir: Path) -> None:
 # -- what goes wrong while a start acts ---------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log_dir", ["shop-killed"], indirect=True)
 def test_a_start_whose_repair_fails_ends_in_diagnostics_and_the_next_one_goes_on(
     log_dir: Path,

@@ -61,6 +61,7 @@ def test_groups_of_a_file(broker: BrokerProcess, cursus: Cursus, tmp_path: Path)
     assert cursus("group", "list").out.split() == [b"default-group", b"mail"]
 
 
+@pytest.mark.slow
 def test_json_lines_are_exact(broker: BrokerProcess, cursus: Cursus) -> None:
     """Any bytes come out of one topic and go into the next unchanged."""
     from cursus.client import Extras, sync
@@ -116,6 +117,7 @@ def test_a_refused_line_is_named(broker: BrokerProcess, cursus: Cursus) -> None:
     assert "connection refused" in found.err
 
 
+@pytest.mark.slow
 def test_groups_and_offsets(broker: BrokerProcess, cursus: Cursus) -> None:
     cursus("topic", "create", "t", "--partitions", "2")
     cursus("produce", "t", "--partition", "0", stdin=b"1\n2\n3\n")

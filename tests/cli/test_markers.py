@@ -19,6 +19,7 @@ def client(broker):
         yield found
 
 
+@pytest.mark.slow
 def test_the_last_records_of_each_partition(client, cursus):
     for count in (0, 1, 2, 3, 9, 10, 11, 25, 10**30):
         wanted = [f"a{n}" for n in range(10) if n >= 10 - count]

@@ -98,6 +98,7 @@ def test_a_signal_sends_what_was_read_and_reports_the_rest(client, controls, num
     assert stored(client) == [b"one", b"two"]
 
 
+@pytest.mark.slow
 def test_a_second_signal_does_not_wait_for_the_broker(client, controls):
     with program("produce", "t", "--timeout", "1min") as process, controls.paused():
         process.stdin.write(b"one\n")
@@ -108,6 +109,7 @@ def test_a_second_signal_does_not_wait_for_the_broker(client, controls):
         assert b"0 accepted, 1 unknown" in process.stderr.read()
 
 
+@pytest.mark.slow
 def test_a_refusal_ends_the_command_while_its_input_is_open(client):
     with program("produce", "t") as process:
         process.stdin.write(b"one\n")
@@ -125,6 +127,7 @@ def test_a_line_without_end_is_refused(client, cursus):
     assert "is line 2" in found.err
 
 
+@pytest.mark.slow
 def test_records_that_nobody_could_read_are_not_committed(client, cursus):
     cursus("produce", "t", stdin=b"1\n2\n3\n")
     reading, writing = os.pipe()
@@ -183,6 +186,7 @@ def test_alter_asks_on_a_terminal_before_groups_miss_partitions(client):
     assert client.topic("t").partitions == 2
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_a_question(client):
     master, slave = pty.openpty()
     with program("topic", "delete", "t", stdin=slave) as process:

@@ -64,6 +64,7 @@ def publish(client, count, key=None):
             producer.flush()
 
 
+@pytest.mark.slow
 def test_the_file_of_another_recovery_moves_no_group(cursus, restored):
     with restored("first"):
         pass
@@ -141,6 +142,7 @@ def test_topics_restored_one_by_one_keep_their_last_records(cursus, restored, tm
     assert sorted((it["topic"], it["offset"]) for it in found) == [("audit", 9), ("orders", 9)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("policy", "need"),
     [

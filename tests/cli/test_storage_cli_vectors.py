@@ -765,6 +765,7 @@ def command_line(*words: str) -> list[str]:
     return [sys.executable, "-m", "cursus.cli.storage", *words]
 
 
+@pytest.mark.slow
 def test_a_closed_pipe_is_one_line(base: Path) -> None:
     reading, writing = os.pipe()
     os.close(reading)
@@ -783,6 +784,7 @@ def test_a_closed_pipe_is_one_line(base: Path) -> None:
     assert is_one_error_line(done.stderr)
 
 
+@pytest.mark.slow
 def test_an_interrupt_is_one_line(base: Path) -> None:
     """Interrupted while it examines a directory; nothing was moved, and it says so."""
     script = (

@@ -39,6 +39,7 @@ def test_half_a_login(
         assert "s3cret" not in found.err
 
 
+@pytest.mark.slow
 def test_each_refusal_of_a_protected_broker_names_the_next_option(cursus, tmp_path):
     pem, key = certificate(tmp_path, "localhost")
     token = tmp_path / "token"

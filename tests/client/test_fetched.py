@@ -29,6 +29,7 @@ def seen(data, end):
     return told, page.after_records(end), page.records(end)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_columns_give_the_page_of_single_records(seed, monkeypatch):
     random = Random(seed)

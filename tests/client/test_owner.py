@@ -115,6 +115,7 @@ for number in range(3):
 """
 
 
+@pytest.mark.slow
 def test_workers_of_a_preloaded_application_have_their_own_names(served):
     with sync.Client(served.address) as client:
         client.create_topic("t", 1)

@@ -96,6 +96,7 @@ print("ready", flush=True)
 """
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_a_waiting_call(tmp_path: Path) -> None:
     with RunningBroker(tmp_path / "logs") as broker:
         script = SCRIPT + "consumer.get()\n"
@@ -109,6 +110,7 @@ def test_ctrl_c_ends_a_waiting_call(tmp_path: Path) -> None:
             assert b"KeyboardInterrupt" in errors
 
 
+@pytest.mark.slow
 def test_a_script_that_forgets_to_close_ends(tmp_path: Path) -> None:
     with RunningBroker(tmp_path / "logs") as broker:
         command = [sys.executable, "-W", "always", "-c", SCRIPT, f"127.0.0.1:{broker.port}"]

@@ -268,6 +268,7 @@ def test_only_read_uncommitted_sees_a_commit_in_progress(tmp_path: Path) -> None
         run(main(broker.port))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "error"),
     [

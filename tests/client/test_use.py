@@ -285,6 +285,7 @@ def test_a_record_has_its_receipt_although_the_callback_fails(served: BrokerProc
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "size"), [(2000, 100), (2, 8 << 20)])
 def test_records_with_acks_0_arrive_although_the_client_leaves_at_once(
     served: BrokerProcess, count: int, size: int

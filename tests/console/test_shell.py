@@ -16,6 +16,7 @@ _random = random.Random(1)
 WORDS = ["", *("".join(_random.choices(PIECES, k=_random.randint(1, 5))) for _ in range(150))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shell", [name for name in ("sh", "bash") if shutil.which(name)])
 @pytest.mark.parametrize("shown", [str, safe_text])
 def test_a_shell_reads_the_words_back(shell, shown):

@@ -147,6 +147,7 @@ class Bytes(ByteSourceBase):
         return self.data[position : position + length]
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(data=st.one_of(st.binary(max_size=400), mutated()), shape=st.integers(0, 31))
 def test_scan_of_any_bytes(data: bytes, shape: int) -> None:

@@ -107,6 +107,7 @@ def locks_are_listed(log_dir: Path) -> bool:
         return evidence.in_use is not None
 
 
+@pytest.mark.slow
 def test_a_verdict_on_a_directory_in_use_says_so_and_is_right(tmp_path: Path) -> None:
     with running(tmp_path) as store:
         known = locks_are_listed(tmp_path)

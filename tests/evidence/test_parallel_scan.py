@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 from random import Random
 
+import pytest
 from support.mutated import damage
 
 from bench import index_data
@@ -61,6 +62,7 @@ assert open(f"/proc/self/task/{parent}/children").read() == ""
 """
 
 
+@pytest.mark.slow
 def test_children_change_no_result_and_leave_nothing_behind(tmp_path: Path) -> None:
     intact = tmp_path / "intact"
     index_data.make(intact, index_data.Shape(2400, segment_records=200))

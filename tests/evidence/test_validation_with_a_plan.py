@@ -19,6 +19,7 @@ def answer(log_dir, *, planned):
     return report.problem, backup_document(report)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=8)
 @pytest.mark.parametrize("fixture", FIXTURES, ids=lambda fixture: fixture.name)
 def test_the_answer_is_that_of_a_second_scan(fixture, tmp_path):

@@ -228,6 +228,7 @@ RECORDS = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(RECORDS, st.data())
 def test_any_record_round_trips_and_none_of_its_prefixes_does(
@@ -244,6 +245,7 @@ def test_any_record_round_trips_and_none_of_its_prefixes_does(
     assert error.position == len(encoded)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(RECORDS, st.integers(0, 10_000), st.integers(1, 255))
 def test_a_changed_byte_never_escapes_as_another_exception(
@@ -260,6 +262,7 @@ def test_a_changed_byte_never_escapes_as_another_exception(
         assert all(map(look_up_error, codes))
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(RECORDS, st.binary(max_size=100), st.binary(min_size=1, max_size=100))
 def test_a_record_is_decoded_in_its_window(record: Record, before: bytes, behind: bytes) -> None:

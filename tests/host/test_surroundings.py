@@ -92,6 +92,7 @@ print(volatile("/srv/archive"))
     assert not mounts.is_mount_point("the root")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [errno.EPERM, errno.ENOTSUP, None], ids=str)
 def test_refused_or_ignored_times_and_modes_cost_only_warnings(monkeypatch, number):
     def refuse(*_words, **_options):
@@ -212,6 +213,7 @@ def run(*words):
     return done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_the_printed_chown_opens_a_new_volume_to_the_broker(volume):
     shell(f"chown -R {BROKER} backup; rm -r log; mkdir -m 755 log")
     command = f"chown {BROKER} {os.getcwd()}/log"

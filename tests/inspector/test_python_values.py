@@ -44,6 +44,7 @@ def by_models(path, question):
     return rows, tuple(str(note.message) for note in notes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "offset", "noted"),
     [
@@ -79,6 +80,7 @@ def test_a_key_is_found_alike_in_all_three_ways(shop, value, offset, noted):
 NOON = datetime(2026, 9, 7, 10, 30, tzinfo=UTC)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compare", [operator.le, operator.gt])
 @pytest.mark.parametrize(
     ("value", "stored"),

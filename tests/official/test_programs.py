@@ -59,6 +59,7 @@ def test_produce_then_consume_until_sigterm(address: str) -> None:
     assert again.communicate(timeout=60) == ("", ""), "everything was committed"
 
 
+@pytest.mark.slow
 def test_convert_with_asyncio(address: str) -> None:
     admin = AdminClient(AdminConfig([address]))
     for topic in ("celsius", "kelvin"):
@@ -82,6 +83,7 @@ def test_convert_with_asyncio(address: str) -> None:
         process.communicate()
 
 
+@pytest.mark.slow
 def test_events(address: str) -> None:
     event = '1 Opened {"cents":500}\n'
     assert start("events.py", address).communicate(timeout=60) == (event, "")

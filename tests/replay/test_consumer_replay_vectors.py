@@ -19,6 +19,7 @@ from cursus.replay.finding_limits import MAX_FINDINGS
 NOT_ORPHANS = {"lifecycle_current", "snapshot_current", "snapshot_superseded"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("vector", VECTORS["replay"], ids=lambda v: str(v["name"]))
 def test_scenario(vector: dict[str, Any]) -> None:
     expect = vector["expect"]

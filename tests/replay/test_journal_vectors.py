@@ -273,6 +273,7 @@ def test_marker_bytes(vector: dict[str, Any]) -> None:
     assert (key.hex(), value.hex()) == (vector["key_hex"], vector["value_hex"])
 
 
+@pytest.mark.slow
 def test_searching_behind_damage_takes_linear_time() -> None:
     """Millions of false beginnings cost a walk, not a read of the file for each of them."""
 

@@ -167,6 +167,7 @@ def test_copies_are_those_of_the_vectors(case: dict[str, Any]) -> None:
 # -- reading -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_frames(case: dict[str, Any], judged: Judged) -> None:
     """Good frames up to the first bad one; those behind it are found, but as unreachable."""
     for item in case["files_before"]:

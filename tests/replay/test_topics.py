@@ -74,6 +74,7 @@ def log_dir(tmp_path: Path) -> Path:
 # -- golden vectors ----------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("vector", VECTORS["log_directories"], ids=lambda v: str(v["name"]))
 def test_what_the_broker_loads(vector: dict[str, Any], log_dir: Path) -> None:
     log_dir.mkdir()

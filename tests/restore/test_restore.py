@@ -293,6 +293,7 @@ def test_what_was_just_sent_is_compared_by_digests(cursus, broker, saved, monkey
     assert cursus("restore", str(saved), "--execute").status == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -330,6 +331,7 @@ def test_a_restore_continues_after_the_broker_has_forgotten_its_producer(
         assert [record.sequence for record in consumer] == [1, 2, 1, 2, 3]
 
 
+@pytest.mark.slow
 def test_with_logins_only_the_principal_is_admitted(
     cursus, saved, tmp_path, transport, monkeypatch
 ):
@@ -359,6 +361,7 @@ def test_a_newer_snapshot_is_not_replaced(cursus, client, saved):
     assert store.snapshot("x").value == b"newer"
 
 
+@pytest.mark.slow
 def test_events_stay_events_without_a_manifest(cursus, client, original, tmp_path):
     logs = shutil.copytree(original / "logs", tmp_path / "old")
     os.truncate(logs / "__topic_metadata.json", 100)

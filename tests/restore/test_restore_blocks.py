@@ -42,6 +42,7 @@ def small_blocks(monkeypatch):
     monkeypatch.setattr(source, "_BLOCK_BYTES", 600)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edited_from", [0, 77, 200])
 @pytest.mark.parametrize("seed", range(8))
 def test_blocks_have_the_records_of_the_lines(seed, edited_from, tmp_path, monkeypatch):

@@ -71,6 +71,7 @@ def test_transactions_have_their_states_and_only_committed_records_are_read(shop
         assert sorted(read) == (sorted(staged) if state == "committed" else []), name
 
 
+@pytest.mark.slow
 def test_aggregates_have_their_versions_events_and_snapshots(shop):
     client, expected = shop
     aggregates = [

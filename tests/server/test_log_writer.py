@@ -38,6 +38,7 @@ def pipe_that_does_not_block():
     return ours, theirs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [os.pipe, pipe_that_does_not_block, socket_pair, pty.openpty])
 def test_every_line_is_written_in_order_or_counted(make):
     ours, theirs = make()

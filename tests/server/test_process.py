@@ -200,6 +200,7 @@ def test_a_tls_client_leaves_without_a_warning(
     assert not [record.message for record in caplog.records if record.name == "asyncio"]
 
 
+@pytest.mark.slow
 def test_a_bad_certificate_ends_the_process_before_anything_opens(tmp_path: Path) -> None:
     certificate, key = make_certificate(tmp_path, "x")
     key.write_text("no key")

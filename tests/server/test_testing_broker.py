@@ -64,6 +64,7 @@ def test_records_and_addresses_outlast_a_kill_and_a_stop(tmp_path: Path) -> None
         broker.restart()
 
 
+@pytest.mark.slow
 def test_the_ports_of_a_crashed_broker_stay_taken_and_its_stop_fails(tmp_path: Path) -> None:
     with Broker(tmp_path, enable_exporter=False) as broker:
         assert [is_open(port) for port in ports_of(broker)] == [True, True, False]
@@ -134,6 +135,7 @@ def test_a_bad_setting_starts_nothing(tmp_path: Path, settings: dict, message: s
     assert not any(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_a_missing_certificate_is_named(tmp_path: Path) -> None:
     missing = tmp_path / "missing.pem"
     with pytest.raises(BrokerFailure, match=r"does not start on .*missing\.pem"):

@@ -73,6 +73,7 @@ def test_logins_and_tls_are_switched_on_by_every_spelling(typed, word):
         assert (loaded.config.enable_sasl, loaded.config.use_tls) == (True, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "cause"),
     [

@@ -41,6 +41,7 @@ def files_of(place: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in sorted((place / TOPIC).iterdir())}
 
 
+@pytest.mark.slow
 def test_a_child_makes_the_same_copies(tmp_path: Path) -> None:
     made = []
     for name, compact in (("here", compact_copies), ("child", compact_in_a_child)):
@@ -54,6 +55,7 @@ def test_a_child_makes_the_same_copies(tmp_path: Path) -> None:
     assert files_of(tmp_path / "here") == files_of(tmp_path / "child")
 
 
+@pytest.mark.slow
 def test_damage_is_told_with_its_place(tmp_path: Path) -> None:
     store, _ = compactable(tmp_path)
     path = tmp_path / TOPIC / f"partition_0_segment_{store.segments[1]:020}.log"

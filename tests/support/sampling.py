@@ -3,7 +3,7 @@
 ``make test`` leaves out the slow tests, and ``make test-slow`` runs only those. Both run a sample
 of each campaign and matrix, and ``--full-size`` runs all of it. ::
 
-    @pytest.mark.slow               takes a second or more, or needs a system package
+    @pytest.mark.slow               takes half a second or more, or needs a system package
     @pytest.mark.smoke              not slow, although it is in one of the SLOW_FOLDERS
     @pytest.mark.sample(every=3)    one case in three, and no large fixture
     @pytest.mark.full_size          not in the sample

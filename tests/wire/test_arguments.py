@@ -83,6 +83,7 @@ def test_a_flood_of_names_does_not_slow_down_later_commands() -> None:
     assert first is second
 
 
+@pytest.mark.slow
 @given(st.dictionaries(NAMES | st.just("message"), VALUES, max_size=6))
 @settings(max_examples=100, deadline=None)
 def test_what_a_client_sends_is_what_the_broker_reads(fields: dict[str, str]) -> None:
@@ -96,6 +97,7 @@ def test_what_a_client_sends_is_what_the_broker_reads(fields: dict[str, str]) ->
         assert arguments(Command.PUBLISH, payload) == fields
 
 
+@pytest.mark.slow
 def test_fields_are_read_as_one_line() -> None:
     """The expected arguments follow the two rules of docs/spec/wire-v2.md, section 4.2."""
     chance = random.Random(1)

@@ -62,6 +62,7 @@ def test_a_length_that_lies_allocates_nothing(kind: Compression) -> None:
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 def test_a_gzip_bomb_stops_at_the_declared_length() -> None:
     bomb = zlib.compress(bytes(50_000_000), wbits=31)
     tracemalloc.start()
@@ -86,6 +87,7 @@ def test_a_crowd_of_empty_parts_is_refused() -> None:
         assert caught.value.code == "decompress_failed"
 
 
+@pytest.mark.slow
 @given(st.sampled_from(list(Compression)), st.binary(max_size=200), st.integers(0, 1000))
 @settings(max_examples=300, deadline=None)
 def test_any_bytes_give_the_length_or_an_error(kind: Compression, data: bytes, size: int) -> None:

@@ -162,6 +162,7 @@ def comparable(events: list[Any]) -> list[Any]:
     ]
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(list(Compression)),
     st.lists(st.binary(max_size=9000), max_size=4),

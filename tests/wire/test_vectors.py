@@ -74,6 +74,7 @@ def test_error_codes_are_those_of_the_vectors_and_four_of_later_decisions() -> N
     assert found == wanted | added
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("vector", vector_params("frame"))
 def test_frame(vector: dict[str, Any]) -> None:
     data = bytes.fromhex(vector["hex"])

@@ -61,6 +61,7 @@ def payloads(place):
     }
 
 
+@pytest.mark.slow
 def test_neither_a_start_nor_a_running_broker_holds_their_records(tmp_path):
     states = [aborted(f"t{n:02}", kept=f"{n:02}" * 250_000) for n in range(40)]
     prepared(tmp_path, *map(tj.encode_frame, [aborted("old", LONG_AGO, kept="x"), *states[:20]]))

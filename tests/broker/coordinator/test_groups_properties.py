@@ -171,6 +171,7 @@ def now(work: Coroutine[Any, Any, object]) -> None:
         work.send(None)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=8)
 @pytest.mark.parametrize("block", range(8))
 def test_every_start_accepts_what_was_written(block: int) -> None:

@@ -55,6 +55,7 @@ def transactional_of(directory: Path, as_of: int) -> tuple[Plan, list[Record]]:
         return plan_with_records(evidence, as_of, sink), found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["small-healthy", "shop-healthy"])
 def test_what_a_commit_writes_is_what_the_reference_wrote(name: str, tmp_path: Path) -> None:
     """Every record and marker of a committed transaction, field by field."""

@@ -128,6 +128,7 @@ def first_use(log_dir, keys, later):
     return table, {path.name: path.read_bytes() for path in log_dir.glob("carts/partition_0/*")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_the_events_of_the_start_give_the_same_files_as_the_log(tmp_path, monkeypatch, seed):
     rng, words = random.Random(seed), []

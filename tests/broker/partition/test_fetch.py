@@ -24,6 +24,7 @@ def served(storage, most):
         offset = page.next
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fewest", [1, 2**31])
 @pytest.mark.parametrize("seed", range(4))
 def test_the_last_marker_decides_each_record(seed, fewest, tmp_path, monkeypatch):

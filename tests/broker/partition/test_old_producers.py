@@ -76,6 +76,7 @@ def test_a_retry_is_recognised_after_two_crashes_and_a_removal(tmp_path, policy,
         assert send(runtime.storage, "late") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compact", [compact_copies, compact_in_a_child])
 def test_compaction_reads_again_only_if_forgetting_gives_it_work(tmp_path, compact):
     passes, world = [], World()

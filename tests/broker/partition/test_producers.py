@@ -116,6 +116,7 @@ def test_a_producer_that_any_error_kept_from_being_forgotten_stays_in_the_file(
         assert producers_of(tmp_path, "orders") == {"desk": 1}
 
 
+@pytest.mark.slow
 def test_a_commit_that_is_carried_out_late_finds_what_it_wrote_already(tmp_path: Path) -> None:
     """The disk of the journal failed behind the records; hours later it is asked again."""
     world = World()

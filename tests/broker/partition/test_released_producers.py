@@ -49,6 +49,7 @@ def fill(storage):
     send(storage, b"active")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_a_child", [False, True])
 def test_the_last_record_stays_until_its_producer_is_forgotten(tmp_path, in_a_child):
     with started(tmp_path, this_machine() if in_a_child else None) as storage:

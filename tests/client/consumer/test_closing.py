@@ -57,6 +57,7 @@ def outcome_of(name, address, group, caplog):
         return client.committed(group, "t", 0), warnings
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=4)
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_the_rule_holds_on_uvloop(address, caplog, monkeypatch, name):

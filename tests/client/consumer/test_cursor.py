@@ -118,6 +118,7 @@ def test_the_records_of_a_page_keep_their_own_producers(ten):
     assert [record.key for record in records] == [b""] * 30 + [b"k"]
 
 
+@pytest.mark.slow
 def test_a_close_at_exit_does_not_commit_the_record_that_ended_the_program(broker, ten):
     script = f"""
 import atexit

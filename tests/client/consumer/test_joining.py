@@ -44,6 +44,7 @@ def far_client(runner):
     return Client("broker", dial=dial, random=runner.universe.rng)
 
 
+@pytest.mark.slow
 def test_a_member_joins_1000_partitions_over_a_slow_link(runner):
     async def main():
         async with runner.client() as near, far_client(runner) as far:

@@ -66,6 +66,7 @@ def test_names_and_ports() -> None:
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strict", [False, True], ids=["Python 3.11", "Python 3.13"])
 def test_a_plain_private_authority_is_accepted_by_every_python(tmp_path, monkeypatch, strict):
     key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"

@@ -115,6 +115,7 @@ def test_keys_are_counted_however_few_differ(monkeypatch: pytest.MonkeyPatch) ->
     assert aggregates._read_key_hashes(file, []) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("whole", [False, True])
 def test_zeros_are_digested_as_if_they_had_been_read(whole: bool) -> None:
     chance = random.Random(3)
@@ -140,6 +141,7 @@ LARGE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=7)
 @pytest.mark.parametrize("name", LARGE)
 def test_a_terabyte_in_a_directory(name: str, tmp_path: Path) -> None:

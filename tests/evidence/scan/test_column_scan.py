@@ -220,6 +220,7 @@ def test_damaged_directories_are_judged_the_same(name: str, tmp_path: Path) -> N
 # -- mutations -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=4)
 @pytest.mark.parametrize("part", range(8))
 def test_mutations_of_a_log(part: int) -> None:
@@ -338,6 +339,7 @@ def test_no_entry_of_an_index_is_believed(tuning: Tuning) -> None:
             assert found.index.mismatch_count == 0
 
 
+@pytest.mark.slow
 def test_frames_carried_in_payloads_are_not_mistaken_for_frames() -> None:
     """Whole logs in a payload, frames that point into each other, needles everywhere."""
     chance = random.Random(5)
@@ -354,6 +356,7 @@ def test_frames_carried_in_payloads_are_not_mistaken_for_frames() -> None:
             assert compare(data, ref(len(data)), index, tuning).end == "clean"
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(
     sizes=st.lists(st.integers(80, 400), max_size=80),
@@ -421,6 +424,7 @@ def test_batches_that_are_kept_stay_as_they_are() -> None:
     assert again == data
 
 
+@pytest.mark.slow
 def test_the_largest_record_and_small_ones_around_it() -> None:
     small = records(20, random.Random(4))
     large = Record(b"orders", 0, 20, payload=bytes(MAX_RECORD_BYTES - 86))

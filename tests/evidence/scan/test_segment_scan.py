@@ -105,6 +105,7 @@ def test_an_empty_segment_is_clean() -> None:
     assert (found.first_offset, found.last_offset, found.findings) == (None, None, ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("piece", [1 << 30, 7])
 def test_records_come_in_order_with_their_addresses(piece: int) -> None:
     data = log(40_000)
@@ -475,6 +476,7 @@ def test_nothing_is_allocated_by_an_unchecked_length() -> None:
         assert peak < 2 << 20
 
 
+@pytest.mark.slow
 def test_memory_is_bounded_by_the_window_not_by_the_file() -> None:
     class Endless(ByteSourceBase):
         """A log of 40 MiB that never exists as a whole."""

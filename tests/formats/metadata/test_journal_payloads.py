@@ -86,6 +86,7 @@ def outcome(decode, data: bytes, versions: frozenset[int]) -> str:
         return f"error {error.code} {error.message} {error.position} {error.detail}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_both_readers_give_the_same_value_or_error(seed: int) -> None:
     rng, originals, seen = Random(seed), payloads(), Counter()
@@ -101,6 +102,7 @@ def test_both_readers_give_the_same_value_or_error(seed: int) -> None:
     assert min(seen.values()) > 30
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "member", [b"epoch", b"revision", b"SchemaVersion", b"ControlBatchVersion"]
 )

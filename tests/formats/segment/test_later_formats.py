@@ -43,6 +43,7 @@ def test_a_vector_decodes_to_its_fields(vector):
     assert refusal(record.decode, data).code == "unsupported_record_format"
 
 
+@pytest.mark.slow
 @each_vector
 def test_no_changed_bit_and_no_cut_goes_unnoticed(vector):
     data = bytes.fromhex(vector["record_hex"])

@@ -85,6 +85,7 @@ def plain(value: Any) -> Any:
     return value
 
 
+@pytest.mark.slow
 @given(records=RECORDS)
 def test_columns_give_the_records_back(records: list[Record]) -> None:
     columns = batch_of(records).columns()
@@ -94,6 +95,7 @@ def test_columns_give_the_records_back(records: list[Record]) -> None:
     assert columns.length.tolist() == [90 + at for at in range(len(records))]
 
 
+@pytest.mark.slow
 @given(values=st.lists(st.one_of(FEW, st.binary(max_size=3), st.binary(max_size=90)), max_size=60))
 def test_a_column_knows_its_values(values: list[bytes]) -> None:
     column = column_of(values)
@@ -108,6 +110,7 @@ def test_a_column_knows_its_values(values: list[bytes]) -> None:
         assert column.equals(wanted).tolist() == [value == wanted for value in values]
 
 
+@pytest.mark.slow
 @given(values=st.lists(st.one_of(FEW, st.binary(max_size=70)), max_size=60))
 def test_values_whose_hashes_collide_are_told_apart(values: list[bytes]) -> None:
     with pytest.MonkeyPatch.context() as patch:
@@ -130,6 +133,7 @@ def test_a_value_outside_of_the_window_is_not_read() -> None:
         column.values()
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(records=RECORDS)
 def test_rows_from_columns_are_rows_from_records(records: list[Record]) -> None:
@@ -191,6 +195,7 @@ def test_the_replay_does_not_see_how_records_were_cut_into_batches(
     assert replayed(reduced_parts) == replayed([*one_by_one])
 
 
+@pytest.mark.slow
 @given(
     sequences=st.lists(
         st.one_of(st.integers(1, 30), st.integers(2**64 - 3, 2**64 - 1)), min_size=9, max_size=60

@@ -170,6 +170,7 @@ def test_a_folder_with_a_segment_of_another_topic_gets_advice_that_works(logs, c
     assert run(["bootstrap-plan", str(logs)]) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [os.mkdir, os.mkfifo, lambda path: os.symlink("a", path)])
 @pytest.mark.parametrize("name", ["uploads", "visits/partition_7.hwm"])
 def test_empty_folders_pipes_and_links_are_foreign(logs, make, name):
@@ -190,6 +191,7 @@ def test_only_litter_may_be_unreadable(logs, monkeypatch):
     assert plan(str(logs)).dangers == ("visits cannot be read: Permission denied",)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "text"), [("a.json", '{"log.dir": "%s"}'), ("a.yaml", "broker:\n  log_dir: %s")]
 )
@@ -214,6 +216,7 @@ def test_the_last_steps_use_the_given_file_and_ports(logs):
     assert "--health http://localhost:9081/ready" in steps[6][1][0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "address"),
     [

@@ -34,6 +34,7 @@ def database() -> Path:
     return built(SMALL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "given", "told"),
     [
@@ -97,6 +98,7 @@ def inspect(*words: object, **options: object) -> subprocess.CompletedProcess[st
     )
 
 
+@pytest.mark.slow
 def test_a_full_output(database: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     with open("/dev/full", "w") as full:
@@ -104,6 +106,7 @@ def test_a_full_output(database: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert (done.returncode, done.stderr) == (1, "error: No space left on device\n")
 
 
+@pytest.mark.slow
 def test_no_space_for_temporary_files(database: Path, small_disk: Path) -> None:
     numbers = "with recursive n(x) as (select 1 union all select x + 1 from n where x < 200000)"
     sql = f"{numbers} select hex(zeroblob(50)) || x as y from n order by y"

@@ -52,6 +52,7 @@ def test_the_help_of_each_command_has_an_example_that_its_options_allow(
         command.make_context(arguments[0], rest)  # raises for a wrong option
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [["--help"], ["nosuch"], ["verdict"], ["build", "--help"]])
 def test_help_and_a_usage_error_read_nothing_that_takes_long(words: list[str]) -> None:
     program = (

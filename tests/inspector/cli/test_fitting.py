@@ -55,6 +55,7 @@ def test_a_wide_table_fits_80_columns(words: list[str]) -> None:
     assert shown("query", "--wide", database, *words).splitlines()[: len(whole)] == whole
 
 
+@pytest.mark.slow
 def test_a_narrow_terminal_keeps_the_cause_of_a_loss() -> None:
     database = database_help.built("small-healthy")
     for words in (["offset_losses"], ["--sql", "select * from offset_losses"]):
@@ -64,6 +65,7 @@ def test_a_narrow_terminal_keeps_the_cause_of_a_loss() -> None:
         ]
 
 
+@pytest.mark.slow
 def test_findings_on_a_terminal_begin_with_what_matters() -> None:
     log_dir = str(database_help.log_dir("shop-killed"))
     heads = re.findall(r"(?m)^(warning|info) .* (\w+)$", piped("findings", log_dir))
@@ -84,6 +86,7 @@ def test_a_path_is_whole_in_a_pipe_and_shortened_on_a_terminal() -> None:
     assert re.search(r"  __consumer_offsets/\S*…\S*\.log\.compacted-1823\n", screen)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["verdict", "findings"])
 def test_text_is_wrapped_between_words_on_a_terminal_only(command: str) -> None:
     words = [
@@ -104,6 +107,7 @@ def test_text_is_wrapped_between_words_on_a_terminal_only(command: str) -> None:
         assert " ".join(screen.split()).startswith(" ".join(out.getvalue().split()))
 
 
+@pytest.mark.slow
 def test_the_words_that_matter_have_a_colour_on_a_terminal() -> None:
     log_dir = str(database_help.log_dir("damaged-length-bit-flip"))
     coloured = shown("verdict", log_dir, NO_COLOR="")
@@ -114,6 +118,7 @@ def test_the_words_that_matter_have_a_colour_on_a_terminal() -> None:
     assert "\x1b" not in shown("verdict", log_dir, NO_COLOR="", TERM="dumb")
 
 
+@pytest.mark.slow
 def test_a_closed_stderr_disturbs_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stderr", None)  # as Python has it after 2>&-
     assert piped("query", str(database_help.built("damaged-length-bit-flip")), "unread")

@@ -88,6 +88,7 @@ def test_no_answer_deletes_it(logs, tmp_path, capsys, write, value, sign, code):
     assert "--delete-later-release --execute" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("write", "value"), [(records, "CDM5"), (manifest, {"version": 4})])
 def test_a_report_that_demands_a_clean_bootstrap_has_a_warning(logs, capsys, write, value):
     write(logs, value)
@@ -96,6 +97,7 @@ def test_a_report_that_demands_a_clean_bootstrap_has_a_warning(logs, capsys, wri
         assert capsys.readouterr().err.startswith("warning: a later release"), words
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("magic", [b"CDM3", b"CDM4", b"CDM5", b"CDM6"])
 def test_a_damaged_magic_is_not_a_later_release(logs, capsys, magic):
     path = logs / "visits" / SEGMENT
@@ -123,6 +125,7 @@ def mixed_log(magic, current):
     return frames
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("magic", ["CDM4", "CDM5", "CDM9"])
 @pytest.mark.parametrize(

@@ -90,6 +90,7 @@ def shell() -> Iterator[Terminal]:
     terminal.close()
 
 
+@pytest.mark.slow
 def test_the_shell_completes_names_of_tables_and_queries(shell: Terminal) -> None:
     shell.type("select count(*) from lifec")
     shell.wait_for("lifecycle_records")
@@ -103,6 +104,7 @@ def test_the_shell_completes_names_of_tables_and_queries(shell: Terminal) -> Non
     shell.wait_for("record_json(")
 
 
+@pytest.mark.slow
 def test_the_shell_answers_and_continues_after_a_mistake(shell: Terminal) -> None:
     for hint in (".tables", ".help", "exit"):
         assert hint in shell.seen, "the greeting names it"
@@ -199,6 +201,7 @@ def test_a_slow_command_shows_its_progress(words, shown, result, tmp_path, monke
         terminal.close()
 
 
+@pytest.mark.slow
 def test_a_pipe_gets_the_headline_of_a_build_and_no_progress(tmp_path: Path) -> None:
     log_dir = str(database_help.log_dir("commit-lost-by-producers"))
     words = [sys.executable, "-c", SLOW_DISK, "build", log_dir, "-o", "a.db"]
@@ -228,6 +231,7 @@ with progress.stage("checking"), files.open_file(os.__file__) as file:
     assert subprocess.check_output([sys.executable, "-c", program]) == b"37\n"
 
 
+@pytest.mark.slow
 def test_a_question_that_is_nearly_named_is_named() -> None:
     words = [*INSPECT_DB, "query", str(database_help.built("small-healthy")), "unred"]
     done = subprocess.run(words, capture_output=True, check=False, text=True)

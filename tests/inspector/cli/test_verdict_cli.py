@@ -172,6 +172,7 @@ def test_a_page_says_the_verdict_the_cause_and_what_to_do(tmp_path: Path) -> Non
     assert lines[steps + 2] == "  2  topic storage        REFUSES      1 error"
 
 
+@pytest.mark.slow
 def test_a_crash_fits_one_screen_without_notes_and_actions() -> None:
     with tempfile.TemporaryDirectory(dir="/tmp") as short:  # a long path needs further rows
         lines = shown("verdict", *AS_OF, built("shop-killed", Path(short, "a"))).splitlines()
@@ -316,6 +317,7 @@ def test_a_configuration_counts(storage: Path, tmp_path: Path) -> None:
     assert "topic_capacity_exceeded" in done.stdout
 
 
+@pytest.mark.slow
 def test_a_closed_pipe_is_quiet(tmp_path: Path) -> None:
     log_dir = built("shop-killed", tmp_path / "a")
     reading, writing = os.pipe()

@@ -36,6 +36,7 @@ def tree(tmp_path_factory):
     return root
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WRONG)
 def test_every_command_says_what_the_folder_is(tree, tmp_path, capsys, name):
     given, out = str(tree / name), str(tmp_path / "out")
@@ -111,6 +112,7 @@ def test_an_empty_volume_points_to_the_data_in_its_litter(tmp_path, capsys, plac
     assert f"The log directory is {tmp_path / place}" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("manifest", [True, False])
 @pytest.mark.parametrize("place", ["cursus", "var/lib/cursus", "lost+found/#12", ".snapshot/daily"])
 def test_a_start_on_the_parent_does_not_hide_the_log_directory(tmp_path, capsys, place, manifest):

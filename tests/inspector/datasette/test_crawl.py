@@ -126,6 +126,7 @@ def test_databases_of_earlier_releases(release, kind):
     assert advice_of(crawl(unpack_release(release) / f"{kind}.db")) == current
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("release", "kind"),
     [("0.2.0", "orphan"), ("0.2.0", "older-release"), ("0.3.0", "older-release")],
@@ -153,6 +154,7 @@ def test_the_way_out_of_0_3_0_is_kept_but_called_out_of_date(caplog):
     assert "<pre>" not in site.page(HOME)
 
 
+@pytest.mark.slow
 def test_serve_can_name_the_evidence_that_has_payloads(tmp_path):
     folder, path = unpack_release("0.3.0"), str(tmp_path / "a.db")
     for name in ("logs", "logs/parcels", "logs.tar/logs", "manifest.json"):

@@ -42,6 +42,7 @@ def test_datasette_finds_the_hooks_when_the_plugin_is_imported_first() -> None:
     assert int(found.stdout) > 5
 
 
+@pytest.mark.slow
 def test_the_plugin_is_found_by_its_entry_point(small: Site) -> None:
     found = {item["name"]: item for item in small.json("/-/plugins.json")}
     assert found["cursus-storage"]["static"]
@@ -121,6 +122,7 @@ def test_queries_do_not_hide_tables_of_the_same_name(small: Site) -> None:
     assert small.json(f"/{SMALL}/segments.json")["table"] == "segments"
 
 
+@pytest.mark.slow
 def test_cells_lead_on(small: Site) -> None:
     """From a finding to its file and its bytes, from a segment to its partition."""
     findings = small.page(f"/{DAMAGED}/findings")
@@ -137,6 +139,7 @@ def test_cells_lead_on(small: Site) -> None:
     assert f"/{DAMAGED}/findings?file_id=" in small.page(f"/{DAMAGED}/files/{row['file_id']}")
 
 
+@pytest.mark.slow
 def test_figures_carry_their_unit(small: Site) -> None:
     size = small.json(f"/{SMALL}/files.json?_shape=objects&type=file&_size=1")["rows"][0]["size"]
     assert f"{size:,}&nbsp;B" in small.page(f"/{SMALL}/files?type=file&_size=1")
@@ -162,6 +165,7 @@ def mixed(tmp_path: Path) -> Site:
     return Site({"small": database_help.built(SMALL), "foreign": foreign, "older": older})
 
 
+@pytest.mark.slow
 def test_other_databases_are_left_alone(mixed: Site) -> None:
     page = mixed.page("/foreign/files")
     assert '<a href="http://example.org/">' in page
@@ -275,6 +279,7 @@ def test_a_foreign_database_in_the_place_of_ours_gets_no_more_rights(tmp_path: P
     assert "not authorized" in own.refusal("broker", "select load_extension('x')")
 
 
+@pytest.mark.slow
 def test_a_database_takes_the_place_of_one_of_another_version(tmp_path: Path) -> None:
     database = tmp_path / "broker.db"
     shutil.copy(database_help.built(SMALL), database)

@@ -55,6 +55,7 @@ def test_the_json_view_changes_only_white_space(payload, shown):
     assert shown in html.unescape(str(listed))
 
 
+@pytest.mark.slow
 def test_an_orphan_shows_its_files_first_and_only_the_advice_for_orphans(damaged):
     page = damaged[0].page(f"{HOME}/directory/old-orders")
     assert page.index("<h2>Files") < page.index("can be an orphan") < page.index("<details")
@@ -77,6 +78,7 @@ def test_a_damaged_offset_is_named_on_the_page_of_the_next_record(damaged):
     assert "next readable" not in opened(1, "?offset=0"), "offset 0 has a record"
 
 
+@pytest.mark.slow
 def test_unreachable_records_are_counted_apart_on_every_page(damaged):
     own, written = damaged
     apart = f"; {written - 3} more after damage"

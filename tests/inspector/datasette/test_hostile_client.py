@@ -404,6 +404,7 @@ def test_a_database_that_no_build_makes_gets_an_answer(
 # -- the policy ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "path",
     [

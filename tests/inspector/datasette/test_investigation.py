@@ -66,6 +66,7 @@ def offset_at(image, y):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", ["loyalty", "archiver", "ab-tests", "session-counter"])
 def test_each_line_of_the_chart_ends_at_the_committed_offset(group):
     known, text = TRUTH["consumer_groups"][group], page(f"group/{group}")
@@ -306,6 +307,7 @@ def test_a_report_is_what_cursus_storage_prints(report, command):
     assert page(f"{report}.json", name) == printed
 
 
+@pytest.mark.slow
 def test_csv_files_have_no_formulas_and_no_control_characters(tmp_path):
     own = changed(tmp_path, SHOP, "update files set path = '=1+1' || char(27, 10) || file_id")
     labelled = own.page("/b/segments.csv?_labels=on&_stream=on&_size=3")
@@ -339,6 +341,7 @@ def test_an_older_database_has_the_same_lists(schema):
         assert "orders" in own.page(f"/-/cursus/old/{path}")
 
 
+@pytest.mark.slow
 def test_the_storage_of_a_later_release(tmp_path):
     logs = later_storage.upgraded(tmp_path / "logs")
     load.build(str(logs), str(tmp_path / "b.db"), load.BuildOptions(help_.FIXTURES[SHOP].as_of))

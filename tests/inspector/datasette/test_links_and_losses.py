@@ -60,6 +60,7 @@ def test_the_findings_link_to_the_way_out():
     assert 'id="way-out"' in site(FLIPPED).page(home)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["oldest", "newest"])
 def test_the_records_and_the_lost_rows_cover_every_offset_once(order):
     ((topic, partition, end),) = help_.rows(

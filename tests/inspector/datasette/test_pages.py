@@ -183,6 +183,7 @@ def verdict_and_counts_are_those_of_the_directory(name: str) -> None:
     assert (cause and cause["code"]) == (plan.first_cause and plan.first_cause.code)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", CAPTURES)
 def test_the_inventory_is_that_of_the_reference_byte_for_byte(name: str) -> None:

@@ -90,6 +90,7 @@ def addresses(name, database, everything):
     return found + [f"/{name}/{table}.csv?_size=1000" for table in tables]
 
 
+@pytest.mark.slow
 def test_the_walk_has_every_route(database):
     paths = ["/-/cursus", "/-/cursus//", *(f"/-/cursus/a/{it}" for it in our_pages(database))]
     taken = {next(it for it, _ in routes.ROUTES if re.match(it, path)) for path in paths}
@@ -172,6 +173,7 @@ def test_a_denied_instance_answers_nothing(release, database, tmp_path):
         assert [path for path in paths if client.get(path).status_code != 403] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["records", "_RECORD_ROWS", "committed_records"])
 def test_a_page_that_is_added_later_is_covered(source, database, monkeypatch):
     async def new_page(datasette, request):

@@ -82,6 +82,7 @@ def test_a_text_is_found_although_json_has_escaped_it(small):
     assert "<mark>" in small.page("/-/cursus/a/search?q=K%C3%B6ln")
 
 
+@pytest.mark.slow
 def test_the_filter_of_a_table_warns_about_escaped_letters(tmp_path):
     load.build(
         str(help_.log_dir("small-healthy")),
@@ -102,6 +103,7 @@ def test_the_text_of_users_stays_text(small):
         assert ODD in map(html.unescape, re.findall(r'value="([^"]*)"', text))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("typed", ["%FF", "%00", "%5Cxff", "%20", "%E2%80%AE", "a" * 5000, ""])
 def test_any_input_gets_an_answer(small, typed):
     for page in ("search?q=", "search.json?q="):
@@ -125,6 +127,7 @@ def test_a_search_that_stops_says_so(monkeypatch):
     assert any("stopped" in note for note in answer["notes"])
 
 
+@pytest.mark.slow
 def test_each_aborted_record_is_found_and_opens_its_frame():
     own = site(SHOP)
     for key in STAGED:
@@ -141,6 +144,7 @@ def test_the_page_of_a_transaction_has_its_staged_records():
     assert all(len(it["payload"].encode()) == min(it["payload_bytes"], 1024) for it in items)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("evidence", [False, True])
 def test_a_user_who_may_not_view_records_sees_no_staged_record(evidence):
     own = Site({"a": help_.built(SHOP)})
@@ -169,6 +173,7 @@ def events(query):
         address = f"{HOME}/timeline.json?{urlencode(query | answer['next'])}"
 
 
+@pytest.mark.slow
 def test_the_pages_of_the_timeline_have_each_event_and_file_once():
     items = events({"files": "on"})
     kinds = Counter(it["event"].partition("_")[0] for it in items)
@@ -198,6 +203,7 @@ def test_a_mistake_keeps_the_form():
     assert 'value="orders"' in answer.text
 
 
+@pytest.mark.slow
 def test_an_initialisation_is_not_called_an_abort():
     data, states = (help_.log_dir(SHOP) / layout.JOURNAL).read_bytes(), []
     while data:

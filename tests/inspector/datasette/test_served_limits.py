@@ -51,6 +51,7 @@ def no_answer_takes_room(own: Site) -> bool:
         return own.run(ask()).single_value() == "x"
 
 
+@pytest.mark.slow
 def test_a_large_answer_is_cut_and_says_so(own: Site) -> None:
     document = own.json(f"/broker.json?sql={quote(LARGE)}")
     assert document["truncated"] is True
@@ -67,6 +68,7 @@ def test_a_large_csv_file_is_refused_because_it_cannot_say_so(own: Site) -> None
     assert own.get("/broker.csv?sql=select+nothing").status_code == 400
 
 
+@pytest.mark.slow
 def test_answers_that_are_being_sent_have_a_limit_together(own: Site) -> None:
     """Clients that do not read keep the memory of their answers."""
 
@@ -124,6 +126,7 @@ def test_an_answer_that_is_ready_after_its_client_left_takes_no_room(
     assert no_answer_takes_room(own)
 
 
+@pytest.mark.slow
 def test_a_csv_file_has_all_records(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also those with binary values, and if all pages together exceed the limit."""
     path = database_help.built(SMALL)
@@ -239,6 +242,7 @@ def foreign(tmp_path: Path) -> tuple[Site, str]:
     return Site({}, files=[path], metadata=document), "broker~20a"
 
 
+@pytest.mark.slow
 def test_metadata_describes_a_database_without_the_plugin(foreign: tuple[Site, str]) -> None:
     own, home = foreign
     page = own.page(f"/{home}")

@@ -40,6 +40,7 @@ def stored_events(where="true"):
     return [tuple(row) for row in help_.rows(help_.built(SHOP), sql)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "where"),
     [
@@ -67,6 +68,7 @@ def test_the_page_the_query_and_the_csv_file_have_the_same_events(query, where):
     assert [row["at"] for row in rows] == [at for at, _, _ in expected]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["newest", "oldest"])
 def test_folding_loses_no_event_and_hides_no_deletion(order, monkeypatch):
     monkeypatch.setattr("inspect_db.pages.events.PAGE_SIZE", 7)
@@ -117,6 +119,7 @@ def test_a_rejected_commit_is_never_folded():
     assert "Commit rejected" in site(case).page(f"/-/cursus/{case}/timeline")
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("schema", SCHEMAS)
 def test_a_database_of_any_release_has_the_timeline_and_its_damaged_logs(schema):
@@ -128,6 +131,7 @@ def test_a_database_of_any_release_has_the_timeline_and_its_damaged_logs(schema)
     assert ", partition " in old.page("/-/cursus/b")
 
 
+@pytest.mark.slow
 def test_the_overview_has_a_line_for_each_damaged_log(tmp_path):
     log_dir = inspect_db.fixtures.materialise(help_.FIXTURES["small-healthy"], tmp_path)
     harmed = [("__consumer_offsets", 1), ("orders", 0), ("orders", 1)]

@@ -16,6 +16,7 @@ def described(path):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schema", SCHEMAS)
 def test_every_query_runs_on_the_stored_schema(schema):
     path = stored(schema, OLDER)

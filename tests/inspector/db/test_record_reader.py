@@ -94,6 +94,7 @@ def hashed(tmp_path: Path) -> Bench:
     return Bench(tmp_path, digests=True)
 
 
+@pytest.mark.slow
 def test_an_untouched_file_is_read(bench: Bench) -> None:
     for number in (0, 11, 23):
         found = bench.frame(number)
@@ -101,6 +102,7 @@ def test_an_untouched_file_is_read(bench: Bench) -> None:
         assert found.payload == bytes([65 + number]) * BIG
 
 
+@pytest.mark.slow
 def test_a_file_that_only_grew_is_read_as_far_as_it_was_loaded(bench: Bench) -> None:
     end = bench.log.stat().st_size
     with bench.log.open("ab") as file:
@@ -115,11 +117,13 @@ def test_a_file_that_only_grew_is_read_as_far_as_it_was_loaded(bench: Bench) -> 
     assert (len(tail.data), tail.grown) == (4, True)
 
 
+@pytest.mark.slow
 def test_a_shorter_file_is_refused(bench: Bench) -> None:
     os.truncate(bench.log, bench.positions[20])
     assert "is shorter than it was" in bench.refusal()
 
 
+@pytest.mark.slow
 def test_another_file_in_its_place_is_refused(plain: Bench) -> None:
     copy = plain.log.with_suffix(".copy")
     shutil.copy2(plain.log, copy)
@@ -127,6 +131,7 @@ def test_another_file_in_its_place_is_refused(plain: Bench) -> None:
     assert "was replaced by another file" in plain.refusal()
 
 
+@pytest.mark.slow
 def test_with_digests_the_same_bytes_in_another_file_are_the_same(hashed: Bench) -> None:
     copy = hashed.log.with_suffix(".copy")
     shutil.copy(hashed.log, copy)
@@ -136,11 +141,13 @@ def test_with_digests_the_same_bytes_in_another_file_are_the_same(hashed: Bench)
     assert found.offset == 631
 
 
+@pytest.mark.slow
 def test_a_file_written_to_in_place_is_refused(plain: Bench) -> None:
     plain.overwrite(plain.positions[3] + 200, b"!", times_put_back=True)
     assert "was touched" in plain.refusal(20)
 
 
+@pytest.mark.slow
 def test_with_digests_a_changed_block_is_refused_whatever_its_times_say(hashed: Bench) -> None:
     at = hashed.positions[3] + 200
     hashed.overwrite(at, b"!", times_put_back=True)
@@ -154,6 +161,7 @@ def test_with_digests_a_changed_block_is_refused_whatever_its_times_say(hashed: 
     assert found.payload == bytes([65 + 20]) * BIG
 
 
+@pytest.mark.slow
 def test_a_record_over_the_border_of_two_blocks_needs_both(hashed: Bench) -> None:
     over = next(number for number, at in enumerate(hashed.positions) if at < BLOCK < at + BIG)
     found = hashed.frame(over)
@@ -163,6 +171,7 @@ def test_a_record_over_the_border_of_two_blocks_needs_both(hashed: Bench) -> Non
     assert "was changed" in hashed.refusal(over)
 
 
+@pytest.mark.slow
 def test_another_record_in_a_file_that_grew_is_refused(plain: Bench) -> None:
     other = Record(topic=b"orders", offset=626, payload=b"A" * (BIG - 1), key=b"big!")
     plain.overwrite(plain.positions[0], encode_frame(other))
@@ -214,6 +223,7 @@ def test_a_path_that_leads_elsewhere_is_refused(plain: Bench, secret: Path, path
     assert "SECRET" not in plain.refusal()
 
 
+@pytest.mark.slow
 def test_an_absolute_path_is_refused(plain: Bench, secret: Path) -> None:
     point_at(plain, str(secret), secret)
     assert "not a path below the log directory" in plain.refusal()
@@ -268,6 +278,7 @@ def test_what_is_no_file_of_the_evidence_is_refused(
     bench.refusal()
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=4)
 @pytest.mark.parametrize("value", [7, 1.5, b"\xff"])
 @pytest.mark.parametrize("column", ["path", "device", "inode"])
@@ -289,6 +300,7 @@ def own(plain: Bench) -> Site:
     return Site({"broker": plain.database}, {"broker": plain.log_dir})
 
 
+@pytest.mark.slow
 def test_answers_are_capped_unless_more_is_asked_for(plain: Bench, own: Site) -> None:
     at = f"{plain.file_id}, {plain.positions[2]}"
     sql = f"select length(payload({at})), length(record_hex({at})), record_json({at})"
@@ -310,6 +322,7 @@ def test_a_limit_that_is_none_is_refused(plain: Bench, own: Site, limit: str) ->
     assert told == "the limit of payload() is a number of bytes up to 67,108,868"
 
 
+@pytest.mark.slow
 def test_where_no_record_stands_there_is_none(plain: Bench, own: Site) -> None:
     for at in ("0", "-1", "9223372036854775807", "1.5", "'x'", "null", f"{plain.positions[2] + 1}"):
         assert own.rows("broker", f"select payload({plain.file_id}, {at}) is null")[0] == [
@@ -318,6 +331,7 @@ def test_where_no_record_stands_there_is_none(plain: Bench, own: Site) -> None:
     assert own.rows("broker", "select payload(-1, 0), payload(99999999, 0)") == [[None, None]]
 
 
+@pytest.mark.slow
 def test_every_door_refuses_with_the_same_words(plain: Bench, own: Site) -> None:
     """Datasette, `query` and the shell read by one function."""
     at = f"{plain.file_id}, {plain.positions[2]}"

@@ -116,6 +116,7 @@ def test_damage_comes_first_and_the_other_direction_mirrors_it(name, first, line
     )
 
 
+@pytest.mark.slow
 def test_one_changed_payload_byte_is_found(copy, capsys, private):  # noqa: F811
     offset = change_last_payload_byte(copy / CLOSED)
     before = tree(copy)
@@ -151,6 +152,7 @@ def test_a_database_says_which_payloads_it_lacks(copy, tmp_path):
         assert not found.not_compared
 
 
+@pytest.mark.slow
 def test_digests_prove_that_archives_and_databases_are_equal(tmp_path, capsys, private):  # noqa: F811
     archive = write_tar(tmp_path / "a.tar", {"log": help_.log_dir(HEALTHY)})
     code, out, _ = run_inspector(capsys, "diff", help_.built(HEALTHY), archive)
@@ -194,6 +196,7 @@ def test_a_restore_that_brings_back_a_topic_and_undoes_a_truncation(tmp_path):
     assert "read_acl changes from [ann] to []" in messages(stored, "topic")[1]
 
 
+@pytest.mark.slow
 def test_an_older_journal_shows_in_the_transactions(copy):
     (copy / layout.JOURNAL).unlink()
     known = help_.rows(help_.built(HEALTHY), "select transactional_id from transactions")
@@ -202,6 +205,7 @@ def test_an_older_journal_shows_in_the_transactions(copy):
     assert [(it.key["transactional_id"], it.b) for it in found] == [(n, None) for (n,) in known]
 
 
+@pytest.mark.slow
 def test_a_repeated_record_is_not_lost(copy):
     _, last = growing_logs.frames(copy / CLOSED)[-1]
     extra = copy / "orders" / layout.segment_log(0, last.offset)
@@ -213,6 +217,7 @@ def test_a_repeated_record_is_not_lost(copy):
     ]
 
 
+@pytest.mark.slow
 def test_groups_of_a_later_release_are_not_passed_over(copy):
     value = {"version": 4, "type": "group_lifecycle_snapshot", "group": "g", "epoch": 1}
     item = record.Record(layout.INTERNAL_TOPIC.encode(), payload=json.dumps(value).encode())
@@ -303,6 +308,7 @@ def test_windows_give_what_sets_give(seed, tmp_path, monkeypatch):
         assert (offsets.count, offsets.last) == (len(expected), max(expected, default=-1))
 
 
+@pytest.mark.slow
 def test_offsets_that_are_unknown_after_a_loss_are_not_named(tmp_path):
     a, b = (older_storage.unpack_log_dir("v010-clean", tmp_path / name) for name in "ab")
     (b / "clicks/partition_0_segment_12.log").unlink()

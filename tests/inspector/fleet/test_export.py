@@ -88,6 +88,7 @@ def test_duckdb_and_pandas_read_the_values_of_sqlite(name, tmp_path, capsys):
             assert set(values["broker"]) <= {"007"}
 
 
+@pytest.mark.slow
 def test_extreme_numbers_and_names_are_exact(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(tables, "GROUP_BYTES", 1)  # a row group for each row
     log, folder = tmp_path / "log", tmp_path / "a [b]=*"
@@ -113,6 +114,7 @@ def test_extreme_numbers_and_names_are_exact(tmp_path, capsys, monkeypatch):
     ]
 
 
+@pytest.mark.slow
 def test_a_second_export_replaces_the_first_and_all_files_fit(tmp_path, capsys, private):  # noqa: F811
     folder = tmp_path / "exports"
     inventory, *_ = write_reports(help_.log_dir(HEALTHY), tmp_path / "reports")

@@ -172,6 +172,7 @@ def test_a_line_names_the_options_that_a_database_ignores(log, tmp_path, capsys)
     assert (code, [line["reason"] for line in json.loads(out)]) == (0, [note, ""])
 
 
+@pytest.mark.slow
 def test_diff_says_which_copies_are_empty(log, tmp_path, capsys):
     a, b = tmp_path / "a", tmp_path / "b"
     a.mkdir()

@@ -96,6 +96,7 @@ RENAMES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RENAMES)
 def test_undoing_a_rename_gives_the_same_files(name, logs, history):
     accident, records = RENAMES[name]
@@ -144,6 +145,7 @@ def flipped_offset(logs):
     (logs / ACTIVE).write_bytes(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "accident",
     [
@@ -386,6 +388,7 @@ def test_the_groups_that_lose_their_offsets_are_named(logs):
     assert figures(verdict_document(logs, backup))["notify", "read_again"] == ("at_most", 30 - 8)
 
 
+@pytest.mark.slow
 def test_a_changed_offset_in_a_backup_is_never_a_position(logs, tmp_path):
     backup = Path(back_up(str(lose_first_commits(logs, "notify", more_rides=0)), "changed").path)
     for path in backup.glob(f"{layout.INTERNAL_TOPIC}/*.log"):

@@ -137,6 +137,7 @@ def zero_offsets(logs):
             zero(path, 0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("running", [True, False])
 @pytest.mark.parametrize("accident", [lose_offsets, zero_offsets])
 def test_lost_offsets_do_not_hide_a_copy_of_a_running_broker(logs, history, accident, running):

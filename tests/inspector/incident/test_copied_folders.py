@@ -169,6 +169,7 @@ def test_without_a_manifest_a_copy_does_not_become_a_topic(logs):
     assert [item.topic for item in report.topics] == ["carts", "payments", "rides"]
 
 
+@pytest.mark.slow
 def test_the_step_that_moves_a_folder_prints_no_line_for_each_record(logs, history):
     copy(history / "new" / "rides", logs / "spare.bak")
     commands = (step["command"] or "" for step in verdict_document(logs)["way_out"])

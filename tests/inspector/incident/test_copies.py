@@ -75,6 +75,7 @@ def test_a_good_backup_of_a_healthy_directory_has_nothing_to_offer(logs, backup)
     assert save(logs, backup)[0].complete
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("days", "settings", "back"), [(0, None, 20), (30, KEEP_ALL, 20), (30, None, 0)]
 )
@@ -90,6 +91,7 @@ def test_a_removed_topic_comes_back_unless_it_may_have_expired(logs, backup, day
     assert offered(document) == ([] if back else [("more_records", "rides", 20)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("days", "settings", "first", "offers"),
     [
@@ -296,6 +298,7 @@ def test_a_changed_backup_is_not_offered_whole(logs):
     assert "newer_copy" not in [kind for kind, _, _ in found]
 
 
+@pytest.mark.slow
 def test_a_backup_on_which_a_broker_has_run_must_first_lose_its_checksum_list(logs):
     newer, empty = backed_up(logs)
     with BlockingRuntime.start(str(newer)) as runtime:
@@ -331,6 +334,7 @@ def test_the_lost_end_of_a_log_is_not_filled_from_a_history_that_has_diverged(lo
     assert ("more_records", "rides", 10) in offered(verdict_document(backup, logs))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["absent", "truncated", "other_history"])
 def test_a_deliberate_removal_is_offered_and_leaves_the_salvage_complete(logs, backup, kind):
     with BlockingRuntime.start(str(logs)) as runtime:
@@ -348,6 +352,7 @@ def test_a_deliberate_removal_is_offered_and_leaves_the_salvage_complete(logs, b
     assert (document["way_out"], offered(document)) == ([], [(kind, "rides", 20)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("group", "used"), [(True, False), (False, False), (False, True)])
 def test_only_a_group_shows_that_a_truncated_topic_was_deleted(logs, tmp_path, group, used):
     """A topic that is created again has the epoch that it had before its truncation."""

@@ -84,6 +84,7 @@ def test_space_is_freed_before_the_start(logs, tmp_path, capsys):
     assert text.index("Free space first") < text.index("systemctl start")
 
 
+@pytest.mark.slow
 def test_a_disk_that_is_really_full(tmp_path):
     unshare = ["unshare", "-m" if os.geteuid() == 0 else "-rm", "sh", "-c"]
     mount = f"mount -t tmpfs -o size=128k tmpfs {tmp_path}"

@@ -166,6 +166,7 @@ def test_records_that_have_expired_since_a_backup_need_no_decision(shop, shares_
     ]
 
 
+@pytest.mark.slow
 def test_a_backup_is_still_the_past_when_its_groups_were_compacted_away(shop):
     backup = copy(shop, shop.parent / "backup")
     with BlockingRuntime.start(str(shop)) as runtime:

@@ -75,10 +75,12 @@ def test_a_healthy_directory_passes_every_command(logs):
     assert (is_ready(logs), status(logs)) == (True, "starts_clean")
 
 
+@pytest.mark.slow
 def test_older_offsets_are_neither_ready_nor_clean(older_offsets):
     assert (is_ready(older_offsets), status(older_offsets)) == (False, "unconfirmed")
 
 
+@pytest.mark.slow
 def test_older_offsets_are_no_exact_positions(older_offsets):
     report = salvage_with_report(str(older_offsets), "saved")
     assert (list(report.with_positions), report.has_all_positions) == ([], False)

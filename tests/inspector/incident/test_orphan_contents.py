@@ -164,6 +164,7 @@ def test_snapshots_that_only_the_copy_has_must_be_kept(logs, history):
     assert counts(answers(logs)["spare"]) == ("keep", "carts", 10, 10, 0)
 
 
+@pytest.mark.slow
 def test_the_space_is_what_deleting_frees(logs):
     def used():
         du = subprocess.run(["du", "-sB1", logs], capture_output=True, check=True)
@@ -184,6 +185,7 @@ def test_the_space_is_what_deleting_frees(logs):
     assert found["linked"] < found["sparse"]
 
 
+@pytest.mark.slow
 def test_an_update_withdraws_the_proof_when_the_live_log_loses_records(logs):
     copy(logs / "rides", logs / "spare")
     for _ in range(2):
@@ -194,6 +196,7 @@ def test_an_update_withdraws_the_proof_when_the_live_log_loses_records(logs):
     assert answers(logs, update=True) == {}
 
 
+@pytest.mark.slow
 def test_a_database_of_an_earlier_release_says_unknown_and_why(logs):
     copy(logs / "rides", logs / "spare")
     path = built(logs)
@@ -212,6 +215,7 @@ def test_a_database_of_an_earlier_release_says_unknown_and_why(logs):
     assert answers(logs, update=True)["spare"]["answer"] == "only a copy"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["rides.bak", "a-copy", "spare"])
 def test_copies_never_calls_the_live_file_the_copy(logs, name):
     copy(logs / "rides", logs / name)
@@ -248,6 +252,7 @@ def test_the_pages_do_not_read_the_inventory_of_a_large_copy(logs, monkeypatch):
         assert "It is only a copy." in site.page(f"/-/cursus/case{page}")
 
 
+@pytest.mark.slow
 def test_the_overview_lists_first_what_must_be_kept(logs):
     for number in range(5):
         copy(logs / "rides", logs / f"rides.{number}")

@@ -42,6 +42,7 @@ def test_a_container_that_cannot_see_locks_gets_the_same_route(logs, monkeypatch
     assert [it.split()[1] for it in commands(inside)[:3]] == ["stop", "recover", "replace"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["memory", "log directory", "copy", "deleted"])
 def test_the_folder_above_serves_if_the_working_directory_does_not(
     where, logs, history, tmp_path, monkeypatch

@@ -81,6 +81,7 @@ def test_a_group_whose_new_registration_is_lost_has_no_old_offset(last_commit_lo
         assert (row["committed_offset"], row["unread"], row["doubt"]) == (20, 10, None)
 
 
+@pytest.mark.slow
 def test_the_pages_do_not_count_markers_as_records():
     path = database_help.built("shop-healthy")
     ((topic, data, everything),) = database_help.rows(

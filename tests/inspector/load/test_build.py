@@ -58,6 +58,7 @@ def once(action: Callable[[], object]) -> load.Progress:
 # -- equality ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_same_evidence_same_digest_wherever_and_whenever(evidence: Path, tmp_path: Path) -> None:
     load.build(str(evidence), str(tmp_path / "a.db"), options())
     copy = tmp_path / "elsewhere" / "copied"
@@ -119,6 +120,7 @@ def unharmed(old: tuple[Path, bytes]) -> None:
     assert [path.name for path in target.parent.iterdir()] == ["broker.db"]
 
 
+@pytest.mark.slow
 def test_full_disk(evidence: Path, old: tuple[Path, bytes]) -> None:
     target, _ = old
     program = (
@@ -139,6 +141,7 @@ def test_full_disk(evidence: Path, old: tuple[Path, bytes]) -> None:
     unharmed(old)
 
 
+@pytest.mark.slow
 def test_destination_that_cannot_be_written(evidence: Path) -> None:
     # The folders of pytest are private, and their parents are not ours to open to another user.
     place = help_.temporary_folder("cursus-unwritable-")
@@ -171,12 +174,14 @@ def interrupt() -> None:
     raise KeyboardInterrupt
 
 
+@pytest.mark.slow
 def test_interruption(evidence: Path, old: tuple[Path, bytes]) -> None:
     with pytest.raises(KeyboardInterrupt):
         load.build(str(evidence), str(old[0]), options(), once(interrupt))
     unharmed(old)
 
 
+@pytest.mark.slow
 def test_killed_worker_leaves_the_old_database_and_the_next_build_cleans_up(
     evidence: Path, old: tuple[Path, bytes]
 ) -> None:
@@ -193,6 +198,7 @@ def test_killed_worker_leaves_the_old_database_and_the_next_build_cleans_up(
     assert [path.name for path in target.parent.iterdir()] == ["broker.db"]
 
 
+@pytest.mark.slow
 def test_leftovers_of_an_older_database_go(evidence: Path, old: tuple[Path, bytes]) -> None:
     target, _ = old
     for suffix in ("-wal", "-shm", "-journal"):
@@ -220,6 +226,7 @@ def replace(path: Path) -> None:
     other.rename(path)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=4)
 @pytest.mark.parametrize("change", [grow, shrink, replace, Path.unlink])
 def test_evidence_that_changes_is_told(
@@ -266,6 +273,7 @@ def test_what_is_not_a_database_is_not_overwritten(evidence: Path, tmp_path: Pat
     assert target.read_text() == "years of work"
 
 
+@pytest.mark.slow
 def test_a_database_of_another_version_names_the_command(evidence: Path, tmp_path: Path) -> None:
     target = tmp_path / "broker.db"
     load.build(str(evidence), str(target), options(records="none"))
@@ -280,6 +288,7 @@ def test_a_database_of_another_version_names_the_command(evidence: Path, tmp_pat
 # -- options, functions, models ----------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_payloads_and_hashes(evidence: Path, tmp_path: Path) -> None:
     target = tmp_path / "broker.db"
     load.build(str(evidence), str(target), options(payload_bytes=5, hashes=True))
@@ -305,12 +314,14 @@ def test_a_time_outside_the_calendar_stands_beside_as_it_was_written() -> None:
     assert rows == [(None, "9999-12-31T23:59:59.9-12:00")] * 3
 
 
+@pytest.mark.slow
 def test_records_internal(evidence: Path, tmp_path: Path) -> None:
     target = tmp_path / "broker.db"
     load.build(str(evidence), str(target), options(records="internal"))
     assert help_.rows(target, "select distinct topic from records") == [("__consumer_offsets",)]
 
 
+@pytest.mark.slow
 def test_functions_read_the_evidence_and_only_where_told(
     evidence: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -340,6 +351,7 @@ def test_queries_only_read(sql: str, tmp_path: Path, capsys: pytest.CaptureFixtu
     assert path.read_bytes() == before
 
 
+@pytest.mark.slow
 def test_models_by_the_example() -> None:
     example = Path(__file__).resolve().parents[3] / "docs" / "examples" / "unread.py"
     done = subprocess.run(

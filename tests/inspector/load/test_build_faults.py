@@ -77,6 +77,7 @@ def test_full_disk(small_disk: Path) -> None:
     open_database(str(target)).close()
 
 
+@pytest.mark.slow
 def test_full_disk_by_the_command(small_disk: Path) -> None:
     target, before = old_database(small_disk)
     words = [*command(), str(database_help.log_dir(LARGE)), "-o", str(target)]
@@ -87,6 +88,7 @@ def test_full_disk_by_the_command(small_disk: Path) -> None:
     assert intact(target, before)
 
 
+@pytest.mark.slow
 def test_limit_of_a_file(tmp_path: Path) -> None:
     target, before = old_database(tmp_path)
     limit = "import resource as r; r.setrlimit(r.RLIMIT_FSIZE, (1 << 20, 1 << 20)); "
@@ -155,6 +157,7 @@ def listing(log_dir: Path) -> list[tuple[str, int]]:
     return sorted((str(item), item.lstat().st_mtime_ns) for item in log_dir.rglob("*"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["plainly", "deeper", "dots", "linked directory", "linked file"])
 def test_destination_inside_the_log_directory(way: str, tmp_path: Path) -> None:
     log_dir = fresh(tmp_path / "evidence")
@@ -234,6 +237,7 @@ def test_killed(tmp_path: Path) -> None:
     open_database(str(target)).close()
 
 
+@pytest.mark.slow
 def test_the_unfinished_file_of_a_running_build_stays(tmp_path: Path) -> None:
     target, _ = old_database(tmp_path)
     running = tmp_path / f".broker.db.building-{os.getpid()}-abcd0123"
@@ -338,6 +342,7 @@ def test_full_disk_of_a_worker(small_disk: Path) -> None:
     assert not workers_of(os.getpid())
 
 
+@pytest.mark.slow
 def test_evidence_that_a_worker_cannot_reach(tmp_path: Path) -> None:
     target, before = old_database(tmp_path)
     log_dir = fresh(tmp_path / "evidence")
@@ -505,6 +510,7 @@ def test_evidence_that_changes_is_said_to(
     assert database_help.rows(target, "select changed_files from build") == [(1,)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["directory", "file", "file in a topic"])
 def test_what_appears_is_said_to(kind: str, tmp_path: Path) -> None:
     log_dir = fresh(tmp_path / "evidence")
@@ -528,6 +534,7 @@ def test_what_appears_is_said_to(kind: str, tmp_path: Path) -> None:
     assert database_help.rows(target, "select changed_files from build") == [(1,)]
 
 
+@pytest.mark.slow
 def test_quiet_evidence_is_not_said_to_change(tmp_path: Path) -> None:
     result = load.build(str(fresh(tmp_path / "e")), str(tmp_path / "broker.db"), options(OLD))
     assert result.changed == ()

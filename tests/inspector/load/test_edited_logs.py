@@ -25,6 +25,7 @@ def edit(log: Path) -> None:
         file.write(codec.encode_frame(replace(record, epoch=record.epoch + 3)))
 
 
+@pytest.mark.slow
 def test_edited_between_the_comparison_of_its_beginning_and_its_scan(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -60,6 +60,7 @@ def test_groups_epochs_offsets_and_revisions(name: str) -> None:
             assert revisions.get(group, {}) == want["revisions"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HEALTHY)
 def test_partitions_and_segments(name: str) -> None:
     path = help_.built(name)
@@ -151,6 +152,7 @@ def test_journal_and_transactions(name: str) -> None:
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HEALTHY)
 def test_producers_after_a_start(name: str) -> None:
     path = help_.built(name)
@@ -169,6 +171,7 @@ def test_producers_after_a_start(name: str) -> None:
             assert found == part["producers_after_start"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CAPTURES)
 def test_inventory_is_that_of_the_reference_byte_for_byte(name: str) -> None:
     reference = help_.ROOT / name / "inventory.json"

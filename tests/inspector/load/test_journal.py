@@ -102,6 +102,7 @@ def test_every_acknowledged_record_is_found_by_its_key_and_by_its_text(day):
     assert sorted(map(tuple, rows)) == sorted(sent for it in kept for sent in it.records)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", [None, *TOPICS])
 def test_the_timeline_has_the_commits_and_aborts_of_the_ledger(day, topic):
     logs, _, kept = day
@@ -118,6 +119,7 @@ def test_the_timeline_has_the_commits_and_aborts_of_the_ledger(day, topic):
             ]
 
 
+@pytest.mark.slow
 def test_committed_records_that_the_log_has_lost_are_marked(day, tmp_path):
     logs = shutil.copytree(day[0], tmp_path / "logs")
     committed = [sent for it in day[2] if it.outcome == "committed" for sent in it.records]
@@ -229,6 +231,7 @@ JOURNALS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bodies", "frames", "records"), JOURNALS.values(), ids=JOURNALS)
 def test_the_meaning_of_frames(bodies, frames, records, tmp_path):
     with opened(directory(tmp_path, bodies)) as database:
@@ -246,6 +249,7 @@ def test_a_record_has_the_position_of_its_last_frame(tmp_path):
     assert list(map(tuple, found)) == [(str(item), last, item) for item in range(50)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
@@ -274,6 +278,7 @@ def test_the_span_of_the_timeline_includes_both_ends(tmp_path):
         assert [row[5] for row in database.query("timeline", **span).rows] == [4, 3, 2]
 
 
+@pytest.mark.slow
 def test_an_update_follows_the_journal(tmp_path):
     logs = shutil.copytree(database_help.log_dir("small-healthy"), tmp_path / "logs")
     inspect_db.build(logs, tmp_path / "updated.db", payload_bytes=9)

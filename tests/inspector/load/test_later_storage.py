@@ -131,6 +131,7 @@ def test_an_update_and_workers_give_the_same_rows(logs):
     assert built(logs, "--jobs", "2")(sql) == wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_the_scan_by_columns_agrees_with_the_plain_scan(tmp_path, seed):
     chance = random.Random(seed)
@@ -159,6 +160,7 @@ def test_the_scan_by_columns_agrees_with_the_plain_scan(tmp_path, seed):
 # -- damage --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [3, 4, 9])
 def test_a_wrong_checksum_is_damage(logs, capsys, at):
     change(logs / LOG, b"parcel %d" % at, b"parcel X")
@@ -219,6 +221,7 @@ def test_a_salvage_has_everything(logs):
 DONE = {"id": "x", "epoch": 1, "state": "committed"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "content"),
     [
@@ -331,6 +334,7 @@ OLD = ("old", '{"group":"g","topic":"parcels","partition":0,"offset":3}')
 REGISTERED, FIRST = later.registration("g", "parcels"), later.commit("g", "parcels", 1, 5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("records", "offsets"),
     [
@@ -363,6 +367,7 @@ def test_the_committed_offset_follows_the_later_rules(logs, records, offsets):
         assert built(logs)("select committed_offset from committed_offsets") == [*zip(offsets)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "epoch", "offset"), [("committed", 1, 9), ("committed", 2, 4), ("aborted", 1, 4)]
 )

@@ -83,6 +83,7 @@ def test_a_database_of_runs_equals_a_database_of_single_snapshots(
     assert database_help.rows(packed, count) < database_help.rows(plain, count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_the_views_show_the_offsets_of_every_payload(seed: int, tmp_path: Path) -> None:
     log_dir, records = written(tmp_path, seed)

@@ -68,6 +68,7 @@ def answers(
     return columns, found
 
 
+@pytest.mark.slow
 def test_every_table_and_view_opens(
     both: tuple[sqlite3.Connection, apsw.Connection],
 ) -> None:

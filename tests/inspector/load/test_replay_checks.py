@@ -105,6 +105,7 @@ def agree(connection: apsw.Connection, findings: Iterable[Finding], *, declared:
     assert list(connection.execute("select * from check_q12")) == []
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=3)
 @pytest.mark.parametrize("name", list(help_.FIXTURES))
 def test_on_every_fixture(name: str) -> None:

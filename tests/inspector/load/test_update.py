@@ -228,6 +228,7 @@ def test_a_log_that_was_touched_while_it_was_read_is_compared(tmp_path: Path) ->
     bench.agrees()
 
 
+@pytest.mark.slow
 def test_a_segment_that_grew_behind_a_changed_record_is_scanned_whole(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     log = max(bench.logs("orders"), key=lambda path: path.name)
@@ -237,6 +238,7 @@ def test_a_segment_that_grew_behind_a_changed_record_is_scanned_whole(tmp_path: 
     bench.agrees()
 
 
+@pytest.mark.slow
 def test_a_segment_whose_index_was_rewritten_is_scanned_whole(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     log = max(bench.logs("orders"), key=lambda path: path.name)
@@ -325,6 +327,7 @@ def test_without_a_database_it_is_a_full_build(tmp_path: Path) -> None:
     bench.agrees()
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize(
     ("changes", "why"),
@@ -451,6 +454,7 @@ def test_a_kept_batch_of_numbers_that_lead_nowhere_is_not_believed(
     bench.agrees()
 
 
+@pytest.mark.slow
 def test_a_digest_that_could_not_be_made_is_made_when_it_can(tmp_path: Path) -> None:
     """The build before was not allowed to read the file, this one is."""
     for hashes in (False, True):
@@ -477,6 +481,7 @@ def test_a_file_of_the_future_does_not_hide_one_of_now(tmp_path: Path) -> None:
         assert time.time_ns() - entry.ctime_ns >= pipeline.TICK_NS
 
 
+@pytest.mark.slow
 def test_a_torn_copy_of_a_database_is_a_full_build(tmp_path: Path) -> None:
     bench = Bench(tmp_path, TINY)
     os.truncate(bench.database, bench.database.stat().st_size // 2)

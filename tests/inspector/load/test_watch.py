@@ -107,6 +107,7 @@ def test_a_directory_that_goes_and_comes_back(tmp_path: Path) -> None:
         assert watcher.end(signal.SIGINT)[0] == 0
 
 
+@pytest.mark.slow
 def test_a_directory_that_is_not_there(tmp_path: Path) -> None:
     with watching(tmp_path / "nowhere", tmp_path / "broker.db") as watcher:
         out, err = watcher.child.communicate(timeout=30)

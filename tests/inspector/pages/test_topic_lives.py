@@ -264,6 +264,7 @@ def events_of(world, **options):
     return [(row["event"], row["certainty"]) for row in rows if row["group_name"] is None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause", [0.001, 60])
 def test_every_life_of_a_topic_is_told_in_order(pause, world):
     world.pause = pause
@@ -283,6 +284,7 @@ def test_every_life_of_a_topic_is_told_in_order(pause, world):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("copied", "more"), [(False, []), (True, [("last_group_ended", "unknown")])]
 )
@@ -331,6 +333,7 @@ def text_of(page):
     return " ".join(re.sub("<[^>]*>", " ", page).split())
 
 
+@pytest.mark.slow
 def test_the_pages_answer_both_questions(world):
     world.create("orders")
     with_readers(world, "billing", "mail")
@@ -374,6 +377,7 @@ def truncated_twice(world):
     with_readers(world, "billing")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deleted", [False, True])
 def test_each_ended_life_of_a_group_can_have_lost_records(deleted, world):
     truncated_twice(world)

@@ -153,6 +153,7 @@ def test_replace_warns_of_lost_settings_although_the_report_is_gone(logs, tmp_pa
     assert replace(*words, backup).startswith("The command will move")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("report", "first"),
     [

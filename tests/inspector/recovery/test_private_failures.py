@@ -74,6 +74,7 @@ def test_a_disk_problem_is_named(fault, cause, errors_of_recovery, monkeypatch, 
     assert f"was working in {tmp_path}," in errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("silent", [False, pytest.param(True, marks=pytest.mark.full_size)])
 def test_a_broker_that_cannot_be_reached(silent, errors_of_recovery, monkeypatch):
     async def dial(*_):

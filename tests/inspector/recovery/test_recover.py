@@ -345,6 +345,7 @@ def test_the_limits_of_the_configuration_apply(recover, out, tmp_path):
     assert (status, "--config" in errors, os.listdir(out)) == (1, True, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*MADE, "new-unfinished"])
 @pytest.mark.parametrize("kind", ["folder", "file", "link"])
 def test_nothing_is_overwritten(name, kind, recover, out):
@@ -388,6 +389,7 @@ def test_the_remains_of_an_interrupted_replace_are_refused(name, recover, source
     assert os.listdir(out) == ["new"]
 
 
+@pytest.mark.slow
 def test_nobody_else_can_use_the_private_broker_and_its_death_is_an_error(
     recover, out, monkeypatch
 ):

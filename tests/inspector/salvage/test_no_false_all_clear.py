@@ -78,6 +78,7 @@ def remove(path, *segments):
         (path / name).with_suffix(".index").unlink()
 
 
+@pytest.mark.slow
 def test_strict_fails_if_a_copy_is_ahead_of_the_directory(directory, backup, tmp_path, verdict):
     (empty := tmp_path / "not mounted").mkdir()
     for path in (empty, backup):
@@ -86,6 +87,7 @@ def test_strict_fails_if_a_copy_is_ahead_of_the_directory(directory, backup, tmp
     assert verdict(directory, "--fill-from", backup)["answer"] == CLEAN
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("removal", ["delete", "again", "truncate", "group", "retention"])
 def test_strict_passes_after_a_deliberate_removal(directory, backup, verdict, removal):
     with BlockingRuntime.start(str(directory)) as runtime:
@@ -116,6 +118,7 @@ def test_strict_fails_for_a_changed_backup_until_a_broker_has_run(directory, tmp
     assert verdict(saved)["answer"] == CLEAN
 
 
+@pytest.mark.slow
 def test_a_copy_that_begins_later_is_not_offered_in_place_of_the_directory(
     directory, backup, verdict
 ):
@@ -126,6 +129,7 @@ def test_a_copy_that_begins_later_is_not_offered_in_place_of_the_directory(
     assert ("rides" in dict(map(reversed, offered(found))), found["answer"]) == (True, DOUBTFUL)
 
 
+@pytest.mark.slow
 def test_a_copy_that_was_compacted_since_is_not_offered_either(tmp_path, verdict, monkeypatch):
     monkeypatch.chdir(tmp_path)
     records = [Record(key=b"k%d" % (number % 2), payload=b"%d" % number) for number in range(9)]

@@ -36,6 +36,7 @@ def accounted(item: Salvaged) -> int:
     )
 
 
+@pytest.mark.slow
 def test_records_of_older_builds_are_all_there(tmp_path: Path) -> None:
     found = salvage(str(log_dir("legacy-august")), str(tmp_path / "saved"))
     truth = json.loads((FIXTURES / "legacy-august" / "expected.json").read_bytes())
@@ -88,6 +89,7 @@ def test_records_of_undecided_transactions_are_kept_apart(tmp_path: Path) -> Non
         assert all(raw(decode(line).value) for line in lines)
 
 
+@pytest.mark.slow
 def test_nothing_is_written_into_the_evidence_or_over_files(tmp_path: Path) -> None:
     evidence = log_dir("shop-healthy")
     with pytest.raises(Failure, match="is inside the log directory"):
@@ -125,6 +127,7 @@ def test_different_records_with_one_offset_are_all_saved(tmp_path: Path) -> None
     assert decode((saved / found.conflicting_file).read_bytes()).value == "before"
 
 
+@pytest.mark.slow
 def test_a_partition_may_have_more_segments_than_a_process_can_open(tmp_path: Path) -> None:
     for base in range(100):
         _segment(tmp_path / "logs", 0, base, b"one")
@@ -219,6 +222,7 @@ def test_the_plan_reads_a_manifest_with_extra_text() -> None:
     assert "extra text after its end" in doubt
 
 
+@pytest.mark.slow
 def test_the_topic_of_the_default_group_is_first() -> None:
     """The broker registers this group for the first topic that is created."""
     found = plan(str(log_dir("shop-healthy")))

@@ -164,6 +164,7 @@ def test_damage_that_the_backup_covers_loses_nothing(ledger, logs, seed):
     assert report.has_all_positions
 
 
+@pytest.mark.slow
 def test_each_range_names_its_origin_and_the_rest_stays_lost(ledger, logs, capsys):
     first = shutil.copytree(ledger.root / "backup", logs.parent / "first")
     destroy(first / RIDES, 6)
@@ -192,6 +193,7 @@ def test_markers_are_not_counted_as_filled_records(ledger, logs):
     assert (values, report.complete) == (ledger.values, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accident", ["cut", "zeros", "zeros without a checkpoint"])
 def test_the_end_of_a_log_is_filled(ledger, logs, accident):
     path = logs / RIDES
@@ -213,6 +215,7 @@ def test_a_copy_that_goes_further_adds_nothing_but_is_named(ledger, tmp_path):
     assert f"{ledger.root / 'logs'} implies 33" in of(report, "rides").problems[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "reason"),
     [("truncated", "lifecycle epoch 1, not 2"), ("created again", "another record at offset")],

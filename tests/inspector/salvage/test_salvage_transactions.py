@@ -39,6 +39,7 @@ def damage(random, path):
     path.write_bytes(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fewest", [2, 2**31])
 @pytest.mark.parametrize("seed", range(4))
 def test_the_next_marker_decides_each_record(seed, fewest, tmp_path, monkeypatch):

@@ -154,6 +154,7 @@ def test_zips_of_windows_and_macos(logs, tmp_path):
         assert judgement.judge(source).findings == judgement.judge(str(logs)).findings
 
 
+@pytest.mark.slow
 def test_several_log_directories_are_listed_and_one_can_be_named(logs, tmp_path, capsys):
     sent = write_tar(tmp_path / "all.tar", {"a/data": logs, "b/data": logs})
     assert f"Name one of these: {sent}/a/data, {sent}/b/data" in refusal(sent)
@@ -324,6 +325,7 @@ def test_the_padding_of_a_large_blocking_factor_is_accepted(blocks, logs, tmp_pa
         assert source.kind == "directory"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["small-healthy"])
 @pytest.mark.parametrize("mode", ["w", "w:gz"])
 def test_only_a_plain_tar_comes_with_a_reservation(name, mode, tmp_path, capsys, caplog):

@@ -150,6 +150,7 @@ def test_sql_that_needs_more_says_so(capsys, sql):
     assert re.match(f"error: This database was built from JSON reports, {LACKS}", err)
 
 
+@pytest.mark.slow
 def test_reports_as_powershell_saves_and_zips_them(tmp_path, capsys):
     write_reports(help_.log_dir("damaged-cut-at-4096"), tmp_path / "ticket", "utf-16")
     sent = write_zip(tmp_path / "ticket.zip", {"case/17": tmp_path / "ticket"})
@@ -231,6 +232,7 @@ def test_the_offsets_topic_alone_gives_the_groups():
     assert table(part, "distinct place, unread from committed_offsets") == [(None, None)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [SMALL, "damaged-older-offsets", "group-topic-gone"])
 def test_the_offsets_topic_alone_is_not_compared_with_a_missing_manifest(name, capsys):
     def codes(path):

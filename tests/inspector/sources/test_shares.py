@@ -38,6 +38,7 @@ def fail_to_sync_directories(monkeypatch, number):
     monkeypatch.setattr(os, "fsync", fsync)
 
 
+@pytest.mark.slow
 def test_tools_write_to_a_share_that_cannot_sync_directories(data, monkeypatch, capsys):
     fail_to_sync_directories(monkeypatch, errno.EINVAL)
     run_inspector(capsys, "salvage", data, "--topic", "visits", "-o", "saved")

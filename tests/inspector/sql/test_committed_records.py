@@ -80,6 +80,7 @@ def test_older_databases_have_the_view(schema):
     assert found == help_.rows(help_.built(name), sql)
 
 
+@pytest.mark.slow
 def test_the_payloads_of_schema_2_are_text(tmp_path):
     path = tmp_path / "old.db"
     path.write_bytes(released_databases.content(2, released_databases.OLDER))

@@ -71,6 +71,7 @@ def test_every_answer_that_a_loss_changes_has_a_new_note(harmed):
     assert silent == []
 
 
+@pytest.mark.slow
 def test_a_loss_elsewhere_gets_no_note():
     for harmed, name, given in (
         (LOGS, "timeline", {}),
@@ -89,6 +90,7 @@ def test_a_loss_in_the_other_database_is_named():
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", named_queries())
 def test_every_limit_is_a_parameter_that_gets_a_note(name):
     query = named_queries()[name]
@@ -107,6 +109,7 @@ def test_every_limit_is_a_parameter_that_gets_a_note(name):
     assert ("only the 100 largest" in str(whole.notes)) == (name == "largest_records")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("harmed", "name", "words"),
     [

@@ -181,6 +181,7 @@ def place(tmp_path_factory):
     return Place(tmp_path_factory.mktemp("finding"), records, ["g"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 def test_a_search_resolves_json_escapes_and_counts_cut_payloads(place, front_end):
     ask = getattr(place, front_end)
@@ -219,6 +220,7 @@ def test_a_comparison_that_cannot_match_has_a_note(place, front_end, condition, 
     assert (rows, note in notes) == ([], True)
 
 
+@pytest.mark.slow
 def test_the_bytes_of_the_function_payload_are_not_silently_compared_with_text(place):
     sql = "select 1 from records where key = 'many' and {} = '1' limit 1"
     with inspect_db.open(place.path, place.log_dir) as database:
@@ -247,6 +249,7 @@ def test_functions_and_attached_databases_note_cut_payloads(place):
         assert database.sql("select payload from old.records").notes[0].startswith("old: ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 def test_a_text_with_two_meanings_names_the_other(place, front_end):
     ask = getattr(place, front_end)
@@ -259,6 +262,7 @@ def test_a_text_with_two_meanings_names_the_other(place, front_end):
     assert (rows, notes.split()[-1]) == ([], "x'ff'")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "condition",
     [

@@ -137,6 +137,7 @@ def test_every_named_query_has_the_same_answer_everywhere(kind, name):
             assert front_end(kind, name, given) == said, (front_end.__name__, given)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("front_end", [command, shell, python, datasette])
 def test_each_front_end_warns_and_refuses(front_end):
     said = front_end("compacted", "offsets_at", {"group": "mailer", "moment": RIGHT["moment"]})
@@ -152,6 +153,7 @@ def test_each_front_end_warns_and_refuses(front_end):
     assert front_end("whole", "select payload from committed_records limit 1", {}).notes == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("front_end", [command, python, datasette])
 @pytest.mark.parametrize(
     ("condition", "value", "literal"),
@@ -181,6 +183,7 @@ def test_a_parameter_means_what_its_column_holds(front_end, condition, value, li
     assert front_end("compacted", sql, {"p": value}).rows == table(["n"], expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("front_end", [command, python, datasette])
 @pytest.mark.parametrize(
     ("condition", "value"),
@@ -203,6 +206,7 @@ def test_python_compares_a_year_and_a_datetime_as_times(year):
         assert opened.sql(sql, y=year, t="5").rows == [(0, "5")]
 
 
+@pytest.mark.slow
 def test_pages_and_downloads_show_the_notes():
     asked = f"?group=mailer&moment={RIGHT['moment']}"
     compacted = site("compacted")
@@ -218,6 +222,7 @@ def test_pages_and_downloads_show_the_notes():
         assert "Note: This database was built from the folder" in site("partial").page(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("denied", ["snapshots", "group_lives"])
 def test_notes_and_hints_obey_permissions(denied):
     rules = {"databases": {"a": {"tables": {denied: {"allow": False}}}}}
@@ -242,6 +247,7 @@ def test_datasette_keeps_the_names_of_adapted_columns():
     assert found == [{"7=:p": 1}]
 
 
+@pytest.mark.slow
 def test_all_listings_have_the_same_headings():
     lines = printed(["queries"]).rows.splitlines()
     headings = [line for line in lines if not line.startswith(" ")]

@@ -37,6 +37,7 @@ def opened(sql: str) -> set[str]:
         return {roots[int(row[3])] for row in program if row[1] == "OpenRead" and row[3] in roots}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(QUERIES))
 def test_only_queries_that_need_records_read_them(name: str) -> None:
     query = QUERIES[name]

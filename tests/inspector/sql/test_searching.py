@@ -63,6 +63,7 @@ def written(folder, topics, payload_bytes=0):
     return folder / "a.db", log_dir
 
 
+@pytest.mark.slow
 def test_the_files_give_the_rows_of_a_build_with_payloads(tmp_path):
     rng = random.Random(7)
     pieces = [*'ab/"\\\n\0 ü😀\ufffd', "\\u00FC", "\\/", "u00fc"]
@@ -90,6 +91,7 @@ def test_the_files_give_the_rows_of_a_build_with_payloads(tmp_path):
     assert hits > 300
 
 
+@pytest.mark.slow
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("case", ["small-healthy", "damaged-older-offsets"])
 def test_captured_directories_give_the_same_rows(case, tmp_path):
@@ -109,6 +111,7 @@ def large(tmp_path_factory):
     return written(tmp_path_factory.mktemp("large"), {"t": payloads}, payload_bytes=10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 def test_a_changed_block_is_counted_and_the_others_are_searched(large, tmp_path, front_end):
     path, log_dir = large[0], shutil.copytree(large[1], tmp_path / "copy")
@@ -133,6 +136,7 @@ def test_missing_and_grown_files_are_named(large, tmp_path):
     assert (rows, notes.startswith(f"1,201 payloads could not be searched: {SEGMENT}")) == (1, True)
 
 
+@pytest.mark.slow
 def test_a_search_that_meets_a_limit_says_how_far_it_came(large, monkeypatch):
     site = Site({"a": large[0]}, {"a": large[1]})
     found = site.json("/a/query-payload_search.json?text=xx")
@@ -189,6 +193,7 @@ def holed(tmp_path_factory):
     return folder / "b.db"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 def test_a_search_counts_the_lost_offsets_and_names_the_orphans_of_its_topics(holed, front_end):
     for query, given, expected in [
@@ -210,6 +215,7 @@ def test_committed_records_name_the_orphans_that_they_include(holed, large):
     assert ORPHAN in html.unescape(Site({"a": holed}).page("/a/committed_records"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("denied", ["damage", "topics"])
 def test_a_viewer_loses_only_the_note_that_needs_a_denied_table(holed, denied):
     rules = {"allow_sql": False, "tables": {denied: {"allow": False}}}
@@ -268,6 +274,7 @@ def test_a_note_counts_the_journal_and_its_question_shows_the_records(shop, fron
     assert ask(*place, "transaction_outcomes", transaction="done") == (1, "")
 
 
+@pytest.mark.slow
 def test_payloads_of_the_journal_are_never_silently_left_out(shop, tmp_path):
     assert ask("python", shop / "whole.db", None, "payload_search", text="other") == (
         0,

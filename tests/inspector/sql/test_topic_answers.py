@@ -81,6 +81,7 @@ def test_a_broker_starts_with_a_manifest_from_before_the_first_truncation(stored
         assert [item.latest for item in client.offsets("plain")] == [0]
 
 
+@pytest.mark.slow
 def test_the_topic_page_says_which_retention_applies(stored, tmp_path):
     site = Site({"b": built(stored, tmp_path, 1, 2)})
     for topic, retention in {

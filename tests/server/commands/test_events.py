@@ -82,6 +82,7 @@ def test_an_answer_is_complete_or_refused_unless_the_client_reads_in_parts(clien
     assert client.refusal("READ_STREAM", **CART, max_events=0).code == "invalid_batch"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitioner", ["hash_key", "round_robin"])
 def test_an_aggregate_continues_after_its_topic_has_grown(partitioner, tmp_path):
     keys = [f"k{n}" for n in range(12)]
@@ -180,6 +181,7 @@ def test_snapshots_share_an_fsync_and_are_answered_after_it(tmp_path):
             assert read(client, key)[0]["snapshot"] == {"version": 1, "payload": key}
 
 
+@pytest.mark.slow
 def test_a_snapshot_that_could_not_be_read_back_is_refused(client):
     append(client, 1)
     for message in ("\udcff", "<" * (11 << 20)):

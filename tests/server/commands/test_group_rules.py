@@ -128,6 +128,7 @@ def test_only_a_registration_or_a_first_join_creates_a_group(scene: Scene) -> No
     assert scene.ask("LIST_GROUPS").decode() == "OK count=3 groups=Z,default-group,ä"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["DELETE", "TRUNCATE"])
 def test_a_group_ends_with_its_topic(command: str, scene: Scene, size: int) -> None:
     members = scene.join(size)
@@ -248,6 +249,7 @@ def test_a_batch_is_accepted_or_refused_as_a_whole(scene: Scene, size: int) -> N
     assert [scene.offset(partition) for partition in range(3)] == [5, 6, 0]
 
 
+@pytest.mark.slow
 def test_offsets_survive_a_restart_and_members_do_not(scene: Scene, size: int) -> None:
     for _ in range(2):
         members = scene.join(size)
@@ -277,6 +279,7 @@ def test_others_see_a_commit_only_after_its_fsync(scene: Scene, size: int) -> No
     assert scene.offset(0) == 5
 
 
+@pytest.mark.slow
 def test_a_repeated_commit_is_answered_after_its_key_has_moved(scene: Scene, size: int) -> None:
     """With more groups, the internal topic grows, and the snapshots go to another partition."""
     me = scene.join(size)[0]
@@ -315,6 +318,7 @@ def test_partitions_are_assigned_in_ranges(scene: Scene, size: int) -> None:
     assert assigned == [*([partition] for partition in range(size + 1)), []]
 
 
+@pytest.mark.slow
 def test_every_command_of_a_member_is_fenced(scene: Scene, size: int) -> None:
     members = scene.join(size)
     for member in members:
@@ -343,6 +347,7 @@ def test_each_departure_begins_a_generation(scene: Scene, size: int) -> None:
     assert (status["generation"], status["state"], status["members"]) == (2 * size, "Dead", [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["HEARTBEAT", "SYNC_GROUP", "JOIN_GROUP"])
 def test_silent_members_expire_together(command: str, scene: Scene, size: int) -> None:
     members = scene.join(size)

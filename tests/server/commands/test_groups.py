@@ -182,6 +182,7 @@ class ExistingConsumer:
             self._join()
 
 
+@pytest.mark.slow
 def test_two_existing_consumers_share_a_topic_and_settle(broker: RunningBroker) -> None:
     with broker.client() as producer:
         producer.ask("CREATE", topic="shared", partitions=4)

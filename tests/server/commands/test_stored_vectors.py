@@ -34,6 +34,7 @@ def stored(item):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("vector", VECTORS["visibility"], ids=lambda vector: vector["name"])
 def test_each_isolation_level_gets_its_records(vector, tmp_path, monkeypatch):
     first = vector["first_offset"]

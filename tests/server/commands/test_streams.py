@@ -185,6 +185,7 @@ def test_the_topics_of_a_pattern_share_one_byte_budget(broker: RunningBroker) ->
     assert counts == [1, 1, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("large", ["request", "record"])
 def test_an_idle_stream_keeps_no_large_payload(large: str, broker: RunningBroker) -> None:
     sizes = {"request": 1, "record": 1, large: 8 << 20}

@@ -273,6 +273,7 @@ def test_a_full_transaction_refuses_the_publish_and_can_still_end(result, tmp_pa
         assert list(map(len, seen(client))) == (sizes if result == "commit" else [])
 
 
+@pytest.mark.slow
 def test_requests_past_a_limit_change_nothing(tmp_path, monkeypatch):
     monkeypatch.setattr(transaction_coordinator, "MAX_RECORDS", 1)
     monkeypatch.setattr(transaction_coordinator, "MAX_IDS", 1)

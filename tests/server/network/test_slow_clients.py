@@ -72,6 +72,7 @@ def test_a_stalled_sender_loses_its_memory_only_if_another_needs_it(
         assert clients.counters.too_slow["request"] in {1, 2}
 
 
+@pytest.mark.slow
 def test_senders_that_exceed_the_limit_together_all_get_through(
     tmp_path: Path, transport: Transport, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -63,6 +63,7 @@ def test_who_does_not_read_is_dropped_and_others_go_on(
         wait_for(lambda: broker.serving.services.responses.bytes == 0)
 
 
+@pytest.mark.slow
 def test_a_long_poll_ends_with_its_client(tmp_path: Path, transport: Transport) -> None:
     with RunningBroker(tmp_path / "logs", transport=transport) as broker:
         with broker.client() as client:
@@ -178,6 +179,7 @@ def test_further_clients_wait_for_a_place(tmp_path: Path, transport: Transport) 
         second.close()
 
 
+@pytest.mark.slow
 def test_records_without_an_answer_are_written_all_the_same(served: BrokerProcess) -> None:
     with served.client() as client:
         client.ask("CREATE", topic="orders", partitions=1)

@@ -119,6 +119,7 @@ def test_a_record_that_cannot_be_written_uses_no_offset(tmp_path: Path) -> None:
         assert store.append(value(1)) == 1
 
 
+@pytest.mark.slow
 def test_the_largest_record_goes_whole_into_a_segment(tmp_path: Path) -> None:
     with open_log(tmp_path) as store:
         store.append(value(0))
@@ -263,6 +264,7 @@ def test_what_changed_since_it_was_judged_is_not_opened(tmp_path: Path) -> None:
     BlockingLog.open(Durable(), str(tmp_path), TOPIC, 0, state).close()
 
 
+@pytest.mark.slow
 def test_a_torn_tail_is_cut_and_appends_go_on_behind_it(quick: Path) -> None:
     with open_log(quick, log_settings()) as store:
         store.append_batch([value(at) for at in range(3)])
@@ -376,6 +378,7 @@ def test_compaction_keeps_the_latest_value_of_every_key(tmp_path: Path) -> None:
         assert again.leo == 160
 
 
+@pytest.mark.slow
 def test_truncation_drops_the_tail_and_appends_go_on(quick: Path) -> None:
     for offset in range(0, 31):
         place = quick / str(offset)

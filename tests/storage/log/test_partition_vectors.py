@@ -75,6 +75,7 @@ def wanted_opening(case: dict[str, Any]) -> dict[str, Any]:
 OPENING = [case for case in LOGS if wanted_opening(case)["opens"]]
 
 
+@pytest.mark.slow
 def test_opening(case: dict[str, Any], log_dir: Path) -> None:
     before = tree(log_dir)
     expected = wanted_opening(case)
@@ -98,6 +99,7 @@ def test_opening(case: dict[str, Any], log_dir: Path) -> None:
         assert store.hwm == store.hwm == store.leo
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", OPENING, ids=lambda case: case["name"])
 def test_files_after(case: dict[str, Any], log_dir: Path) -> None:
     """After opening, the action if there is one, and closing. (Refused: see test_opening.)"""

@@ -149,6 +149,7 @@ def test_a_journal_is_opened_and_cut(vector: dict[str, Any], tmp_path: Path) -> 
     assert plan_of(tmp_path).journal.cut is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "vector", [v for v in JOURNALS if v not in OPENS], ids=lambda v: str(v["name"])
 )

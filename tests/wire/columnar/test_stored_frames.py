@@ -61,6 +61,7 @@ def fetched(head: BatchHead, *runs: bytes) -> bytes:
     return bytes(batch_of_columns(head, [columns_of_frames(frames_in(run)) for run in runs]))
 
 
+@pytest.mark.slow
 @given(batches(lowest_epoch=-1))
 @settings(max_examples=60, deadline=None)
 def test_a_batch_becomes_the_frames_of_its_records(batch: Batch) -> None:
@@ -73,6 +74,7 @@ def test_a_batch_becomes_the_frames_of_its_records(batch: Batch) -> None:
         assert wanted[1] == b"".join(encode_frame(to_stored(r, 0)) for r in batch.records)
 
 
+@pytest.mark.slow
 @given(batches(min_size=1))
 @settings(max_examples=60, deadline=None)
 def test_good_records_take_the_columnar_path(batch: Batch) -> None:
@@ -87,6 +89,7 @@ def parts_of(batch: Batch) -> list[bytes]:
     return [encode_batch(Batch(batch.head, [record]))[len(empty) + 4 :] for record in batch.records]
 
 
+@pytest.mark.slow
 @given(batches(min_size=1), st.integers(0, 2**64 - 50))
 @settings(max_examples=60, deadline=None)
 def test_frames_are_numbered_and_become_a_batch_again(batch: Batch, first: int) -> None:

@@ -34,18 +34,32 @@ where t.topic = o.topic
         and p.log_end < o.offset_before and p.damaged_offsets = 0 and p.missing_offsets = 0
   ));
 
--- The first commit of a new epoch does not show where the group began. It may have read from offset 0.
-with internal (damaged) as materialized (
-    select exists (select 1 from damage where topic = '__consumer_offsets' and kind <> 'unreachable')
-)
-update offset_losses set (began_again, repeated_at_most, explanation) = (
-    select cause <> 'moved_back', iif(obstacle is null, offset_before, null), coalesce(
-        obstacle,
-        'The group began again without its offsets, so it can get every record before offset '
-        || ltrim(offset_before, '0') || iif(offset_before = 0, '0', '') || ' again.'
+-- The first commit of a new epoch does not show where the group began. It may have read from offset 0,
+-- and so repeat what any earlier epoch had read. The highest offset of each is that of one of its losses.
+with internal (damaged, compacted) as materialized (
+    select exists (select 1 from damage where topic = '__consumer_offsets' and kind <> 'unreachable'),
+        exists (select 1 from segments where topic = '__consumer_offsets' and compacted)
+        or exists (select 1 from partitions where topic = '__consumer_offsets' and base_offset > 0)
+),
+-- The first epoch of each group that follows one whose commits may be gone. A deletion takes an epoch
+-- of its own, so the registrations of a group are at most two epochs apart.
+gaps as materialized (
+    select group_name, min(epoch) as epoch
+    from internal, (
+        select group_name, epoch, lag(epoch, 1, -1) over lives as previous,
+            lag(commits) over lives as previous_commits
+        from group_lives
+        window lives as (partition by group_name order by epoch)
     )
-    from (
-        select case
+    where epoch > 1 and @minus(epoch, previous) > 2 or compacted and previous_commits = 0
+    group by group_name
+),
+bounds as materialized (
+    select group_name, topic, partition, epoch_before, offset_before, epoch_after,
+        max(offset_before) over (
+            partition by group_name, topic, partition order by epoch_before
+        ) as highest,
+        case
             when cause = 'moved_back'
             then 'The group gets the records between the two offsets again. The files do not show '
                 || 'whether it went further back before the later commit.'
@@ -54,10 +68,26 @@ update offset_losses set (began_again, repeated_at_most, explanation) = (
                 || 'producers sent the earlier records again.'
             when damaged
             then 'The group began again, and damage may hide how far it had got before.'
+            when gaps.epoch <= epoch_after
+            then 'The group began again. The commits of an earlier epoch may no longer be on disk, '
+                || 'so the files do not show how far it had got before.'
         end as obstacle
-        from internal
+    from internal
+    cross join offset_losses
+    left join gaps using (group_name)
+)
+update offset_losses as o
+set began_again = o.cause <> 'moved_back',
+    repeated_at_most = iif(b.obstacle is null, b.highest, null),
+    explanation = coalesce(
+        b.obstacle,
+        'The group began again without its offsets, so it can get every record before offset '
+        || ltrim(b.highest, '0') || iif(b.highest = 0, '0', '') || ' again.'
+        || iif(b.highest > b.offset_before, ' It had committed that offset earlier.', '')
     )
-);
+from bounds as b
+where (o.group_name, o.topic, o.partition, o.epoch_before, o.offset_before, o.epoch_after)
+    = (b.group_name, b.topic, b.partition, b.epoch_before, b.offset_before, b.epoch_after);
 
 create temp table sizes (topic, partition, bytes, record_bytes, modified_at, primary key (topic, partition));
 

@@ -8,9 +8,12 @@
 --   counted from offset 0), or `several_commits` if the commits in between are no longer on disk.
 --   `removed` counts the offsets of the step that are before the current log start. It is null for
 --   an earlier epoch, which may have read an earlier log. Setting `min_step` speeds up the query on
---   a long history, but can miss a step after which the group moved back. If `at_start` is 1, the
---   step is not a skip: it came within five seconds of the registration, when a new group commits
---   its initial offset.
+--   a long history, but can miss a step after which the group moved back. A new group commits its
+--   initial offset at once, but nothing marks that commit. So two columns describe a first commit
+--   that came within five seconds of the registration. If `at_start` is 1, the commit is at or
+--   before the current log start, so it skips no record of the current log. If `may_be_start` is 1,
+--   the group may have begun at that commit, for example with `start="latest"`. In that case, it
+--   did not receive the offsets of the step in this epoch.
 -- if commits are missing: A step can consist of several commits
 -- parameter group: Name of the group. (required)
 -- parameter topic: Name of the topic; all topics if omitted.
@@ -96,36 +99,43 @@ steps as (
         -- The note on the limit counts this many further rows.
         limit min(:limit, 1000000000) + 10000
     ) as b
+),
+described as (
+    select
+        b.topic,
+        b.partition,
+        b.before as first_offset,
+        @minus(b.after, 1) as last_offset,
+        @minus(b.after, b.before) as offsets,
+        case
+            when b.revision - coalesce(b.previous, 0) > 1 then 'several_commits'
+            when b.before = 0 and not exists (
+                select 1 from offset_history as o
+                where (o.group_name, o.topic, o.epoch, o.revision, o.partition)
+                    = (:group, b.topic, b.epoch, b.previous, b.partition)
+            ) then 'first_commit'
+            else 'commit'
+        end as kind,
+        b.committed_at,
+        b.epoch,
+        b.revision,
+        (
+            select max(0, min(b.after, p.base_offset) - b.before)
+            from consumer_groups as g, partitions as p
+            where (g.group_name, g.epoch, p.topic, p.partition) = (:group, b.epoch, b.topic, b.partition)
+        ) as removed,
+        b.file_id,
+        b.position,
+        b.before = 0 and exists (
+            select 1 from group_lives as l
+            where (l.group_name, l.epoch) = (:group, b.epoch) and @is_start(l.began, b.committed_at)
+        ) as early
+    from steps as b
 )
-select
-    b.topic,
-    b.partition,
-    b.before as first_offset,
-    @minus(b.after, 1) as last_offset,
-    @minus(b.after, b.before) as offsets,
-    case
-        when b.revision - coalesce(b.previous, 0) > 1 then 'several_commits'
-        when b.before = 0 and not exists (
-            select 1 from offset_history as o
-            where (o.group_name, o.topic, o.epoch, o.revision, o.partition)
-                = (:group, b.topic, b.epoch, b.previous, b.partition)
-        ) then 'first_commit'
-        else 'commit'
-    end as kind,
-    b.committed_at,
-    b.epoch,
-    b.revision,
-    (
-        select max(0, min(b.after, p.base_offset) - b.before)
-        from consumer_groups as g, partitions as p
-        where (g.group_name, g.epoch, p.topic, p.partition) = (:group, b.epoch, b.topic, b.partition)
-    ) as removed,
-    b.file_id,
-    b.position,
-    b.before = 0 and exists (
-        select 1 from group_lives as l
-        where (l.group_name, l.epoch) = (:group, b.epoch) and @is_start(l.began, b.committed_at)
-    ) as at_start
-from steps as b
-order by offsets desc, b.epoch desc, b.revision desc, b.topic, b.partition
+select topic, partition, first_offset, last_offset, offsets, kind, committed_at, epoch, revision,
+    removed, file_id, position,
+    early and removed is offsets as at_start,
+    early and removed is not offsets and kind <> 'commit' as may_be_start
+from described
+order by offsets desc, epoch desc, revision desc, topic, partition
 limit :limit

@@ -12,8 +12,8 @@
 --   records without committing them. If records are gone and the group has committed a later
 --   offset, it may have read them before they were lost, so the `certainty` is `unknown` or
 --   `probably`. It is also `unknown` for the offsets before the initial offset of a new group.
---   Records that compaction replaced are not listed. For records that an offset reset skipped, see
---   `forward_steps`.
+--   Records that compaction replaced are not listed. For records that a group skipped by an offset
+--   reset, or by beginning at the end of the log, see `forward_steps`.
 -- if commits are missing: What the group received between two distant commits is unknown
 -- parameter group: Name of the group; all groups that are not deleted if omitted.
 with recursive readers as materialized (
@@ -127,8 +127,12 @@ ranges (group_name, topic, partition, first_offset, bound, past, records, reason
         iif(leap and start is not 1, 'probably', 'unknown'),
         case
             when start
-            then 'The group committed ' || after || ' as soon as it was registered. It began there, '
-                || 'or read them before their removal.'
+            then 'The group committed ' || after || ' soon after it was registered. It may have '
+                || 'begun there, or read them before their removal.' || iif(
+                    after > log_start,
+                    ' If it began there, it did not receive the offsets from ' || log_start
+                    || ' up to that commit in this epoch either.', ''
+                )
             when leap
             then 'One commit passed more than a segment of removed offsets, from ' || before || ' to '
                 || after || '. Fast work before the removal would look the same.'

@@ -6,11 +6,13 @@
 --   registered again (`began_again` is 1). Then `offset_after` is its first commit on disk, which
 --   can be higher than `offset_before`, or null. Do not subtract the two offsets:
 --   `repeated_at_most` is the maximum number of records that the group can process twice, based on
---   its commits. If it is null, `explanation` says why. Groups with two offset histories are not
---   included. The `disputed_offsets` query shows these groups. If the `cause` is `moved_back` or
---   `unexplained`, no deletion of the group explains the loss. With any other cause, somebody
---   deleted the group on purpose, or truncated or deleted its topic. Only commits count, and not
---   the `initial_offsets` that some older upstream releases wrote into a registration.
+--   its highest commit in any earlier epoch. If it is null, `explanation` says why. A deleted group
+--   that was never registered again has no row; `topic_history` shows where it stood. Groups with
+--   two offset histories are not included. The `disputed_offsets` query shows these groups. If the
+--   `cause` is `moved_back` or `unexplained`, no deletion of the group explains the loss. With any
+--   other cause, somebody deleted the group on purpose, or truncated or deleted its topic. Only
+--   commits count, and not the `initial_offsets` that some older upstream releases wrote into a
+--   registration.
 -- if commits are missing: A loss among these commits is not shown
 -- parameter group: Name of the group; all groups if omitted.
 select

@@ -293,7 +293,7 @@ create table committed_offsets ( -- Committed offsets of existing groups after s
     committed_at text, -- Timestamp of the snapshot, in UTC; null if the offset comes from the registration of the group.
     disputed integer not null, -- 1 if the group has two offset histories for this topic on disk.
     place text not null, -- Where the committed offset is: `in_log`, `below_start`, `beyond_end`, or `no_log` (the partition has no live segment).
-    unread integer not null, -- Number of reachable records that the group has not read yet. Control records are not counted.
+    unread integer not null, -- Number of reachable records that the group has not read yet. Control records are not counted. If `place` is `no_log`, 0 does not mean that the group has read everything: the number is unknown.
     unreachable integer not null, -- Number of unreachable records that the group has not read yet. Control records are not counted.
     log_start any, -- Base offset of the first live segment; null if there is no live segment.
     log_end any, -- Offset after the last reachable record; null if there is no live segment.
@@ -303,7 +303,7 @@ create table committed_offsets ( -- Committed offsets of existing groups after s
 
 create index committed_offsets_by_partition on committed_offsets (topic, partition);
 
-create table offset_losses ( -- Committed offsets that a group lost. Either a later commit was lower, or the group was registered again.
+create table offset_losses ( -- Committed offsets that a group lost. Either a later commit was lower, or the group was registered again. A deleted group that was never registered again has no row.
     group_name any not null, -- Name of the group. Groups with two offset histories are not included.
     topic any not null, -- Name of the topic.
     partition any not null, -- Number of the partition.
@@ -315,7 +315,7 @@ create table offset_losses ( -- Committed offsets that a group lost. Either a la
     committed_after text, -- Timestamp of the later commit, in UTC, or null.
     cause text, -- Why: `moved_back` (a lower commit in the same epoch), `unexplained` (a new epoch, but the group was not deleted), or `group_deleted`. If the topic suggests why the group was deleted, the cause is `topic_truncated` or `topic_recreated`.
     began_again integer, -- 1 if the group was registered again, and so began without its offsets; 0 if it moved back within an epoch.
-    repeated_at_most any, -- Maximum number of records that the group can process twice, of those that it had committed in `epoch_before`; null if the files do not show this.
+    repeated_at_most any, -- Maximum number of records that the group can process again in `epoch_after`, which is its highest commit in any earlier epoch; null if the files do not show this.
     explanation text, -- What `repeated_at_most` counts, or why it is null. Both are null in a database built from JSON reports.
     primary key (group_name, topic, partition, epoch_before, offset_before, epoch_after)
 ) strict, without rowid;
@@ -366,7 +366,7 @@ create view group_partitions ( -- Every partition of every existing group, with 
     partition, -- Number of the partition. Partitions that have neither files nor a committed offset are listed up to number 1023.
     committed_offset, -- The next offset to read; null if the group has not committed an offset for this partition.
     place, -- Where the committed offset is: `in_log`, `below_start`, `beyond_end`, or `no_log` (the partition has no live segment). Without a committed offset, the place is `in_log` or `no_log`.
-    unread, -- Number of reachable records that the group has not read yet. Control records are not counted.
+    unread, -- Number of reachable records that the group has not read yet. Control records are not counted. If `place` is `no_log`, 0 does not mean that the group has read everything: the number is unknown.
     unreachable, -- Number of unreachable records that the group has not read yet. Control records are not counted.
     lag, -- `log_end` minus the committed offset, which counts as 0 if there is none. The lag is never negative, and is null if there is no live segment.
     log_start, -- Base offset of the first live segment; null if there is no live segment.
@@ -455,7 +455,7 @@ create view consumer_lag ( -- How far each group is behind the end of each of it
     lag, -- `log_end` minus `committed_offset`, but at least 0. This counts offsets, including those of markers and of records that compaction or retention removed.
     place, -- Where the committed offset is: `in_log`, `below_start`, `beyond_end`, or `no_log` (the partition has no live segment).
     outside_by, -- Distance of the committed offset from the log; 0 if it is `in_log`.
-    unread -- Number of records that the group still has to read, as in the `group_partitions` view.
+    unread -- Number of records that the group still has to read, as in the `group_partitions` view. If `place` is `no_log`, 0 does not mean that the group has read everything: the number is unknown.
 ) as
 select
     group_name,

@@ -263,17 +263,7 @@ def _join_first(items: list[str], total: int = 0) -> str:
 
 def on_lost_partitions(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
     """The note on a lag, if a partition of a group has lost its log."""
-    if query.name != "unread":
-        return ()
-    sql = "select group_name from _group_totals where lost and coalesce(group_name = ?, 1)"
-    if not (groups := [from_name(name) for (name,) in rows.execute(sql, (values.get("group"),))]):
-        return ()
-    note = (
-        f"the lag of group{'s' * (len(groups) > 1)} {listed(groups)} is unknown in the partitions "
-        "whose place is no_log, because their logs are lost. There, 0 does not mean that all "
-        "records were read."
-    )
-    return (IncompleteNote(note),)
+    return notes.on_lost_partitions(rows, values.get("group")) if query.name == "unread" else ()
 
 
 def on_older_losses(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:

@@ -71,6 +71,7 @@ where s.largest_record > :size and s.topic is not :omitted and r.payload_bytes >
 _STAGED: Final = "staged_records"
 _LONGER_STAGED: Final = 'select 1 from "{0}".staged_records where payload_bytes > :size'
 _WITH_PAYLOADS: Final = frozenset((*RECORD_VIEWS, _STAGED))
+_WITH_UNREAD: Final = frozenset(("committed_offsets", "consumer_lag", "group_partitions"))
 #: Words that end a comparison.
 _COMPARISON_ENDS: Final = frozenset(
     ("and", "or", "from", "where", "then", "group", "order", "limit")
@@ -234,6 +235,19 @@ def on_older_losses(rows: Rows, group: SqlValue = None) -> tuple[str, ...]:
     return (IncompleteNote(note),)
 
 
+def on_lost_partitions(rows: Rows, group: SqlValue = None) -> tuple[str, ...]:
+    """The note on a lag, if a partition of one group or of any has lost its log."""
+    sql = "select group_name from _group_totals where lost and coalesce(group_name = ?, 1)"
+    if not (groups := [from_name(name) for (name,) in rows.execute(sql, (group,))]):
+        return ()
+    note = (
+        f"the lag of group{'s' * (len(groups) > 1)} {listed(groups)} is unknown in the partitions "
+        "whose place is no_log, because their logs are lost. There, 0 does not mean that all "
+        "records were read."
+    )
+    return (IncompleteNote(note),)
+
+
 def _read_schema_version(rows: Rows) -> int:
     ((version,),) = rows.execute("select schema_version from build").fetchall()
     return int(version)
@@ -286,6 +300,8 @@ def _on_omissions(rows: Rows, words: list[str]) -> Iterator[str]:
         yield from on_unread_folders(rows)
     if "offset_losses" in tables:
         yield from on_older_losses(rows)
+    if tables & _WITH_UNREAD and (_has_star(words) or "unread" in words):
+        yield from on_lost_partitions(rows)
     reads_settings = "topics" in tables and (_has_star(words) or _NEWER_SETTINGS & {*words})
     if reads_settings and _read_schema_version(rows) < 9 and not coverage_of(rows):
         yield OLDER_SETTINGS

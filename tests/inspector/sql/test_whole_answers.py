@@ -6,6 +6,7 @@ import shutil
 import sqlite3
 from contextlib import closing
 from dataclasses import fields
+from importlib.resources import files
 from random import Random
 
 import pytest
@@ -17,6 +18,7 @@ from cursus import layout
 from cursus.formats.metadata import later_manifest, manifest
 from inspect_db.compat.unconverted import adapt_to_stored_schema
 from inspect_db.db.database import connect_as_stored, read_connection
+from inspect_db.schema import expand
 from inspect_db.sql.catalogue import named_queries
 
 
@@ -59,6 +61,46 @@ def test_a_group_that_began_again_has_a_loss(first, deleted_again, world):
         answer = database.query("offset_losses")
     columns = "partition offset_before offset_after epoch_after began_again repeated_at_most"
     assert pick(answer, columns) == [(0, 70, first, 3, 1, 70)]
+
+
+def commit_in_three_epochs(world):
+    world.create("orders")
+    world.send("orders", 0, 50)
+    for offset in (20, 5, 35):
+        if offset != 20:
+            world.delete_group("billing")
+        world.register("billing", "orders")
+        world.read("billing", 0, offset)
+    return world.close()
+
+
+def test_a_group_can_repeat_what_any_earlier_epoch_read(world):
+    with build(commit_in_three_epochs(world)) as database:
+        rows = pick(database.query("offset_losses"), "epoch_after offset_before repeated_at_most")
+    assert sorted(rows) == [(3, 20, 20), (5, 5, 20)]
+
+
+def test_repeats_are_unknown_if_an_earlier_epoch_is_gone(world):
+    log_dir = commit_in_three_epochs(world)
+    build(log_dir).close()
+    totals = files("inspect_db.load").joinpath("totals.sql").read_text()
+    with closing(sqlite3.connect(log_dir.with_name("a.db"))) as connection:
+        connection.execute("delete from group_lives where epoch = 1")
+        connection.execute("delete from offset_losses where epoch_before = 1")
+        connection.executescript(expand(totals))
+        rows = connection.execute("select epoch_after, repeated_at_most from offset_losses")
+        assert rows.fetchall() == [(5, None)]
+
+
+def test_a_first_commit_inside_the_log_may_be_a_skip(world):
+    world.create("orders")
+    world.send("orders", 0, 50)
+    world.pause = 0.01
+    world.register("billing", "orders")
+    world.storage.commit_offsets("billing", "orders", {0: 40})
+    with build(world.close()) as database:
+        steps = database.query("forward_steps", group="billing")
+    assert pick(steps, "last_offset at_start may_be_start") == [(39, 0, 1)]
 
 
 def test_repeats_in_a_new_log_are_unknown(world):
@@ -108,18 +150,18 @@ def expire(world):
 
 
 @pytest.mark.parametrize(
-    ("commits", "pause", "certainty", "at_start"),
+    ("commits", "pause", "certainty", "start"),
     [
-        pytest.param((50, 100), 60, "unknown", 0, id="read everything"),
-        pytest.param((50, 100, 103), 60, "unknown", 0, id="read everything and went on"),
-        pytest.param((100, 103), 0.01, "unknown", 1, id="began at the start"),
-        pytest.param((103,), 0.01, "unknown", 1, id="began at the end"),
-        pytest.param((103,), 60, "probably", 0, id="waited at 0"),
-        pytest.param((5, 103), 0.01, "probably", 0, id="fell behind"),
+        pytest.param((50, 100), 60, "unknown", (0, 0), id="read everything"),
+        pytest.param((50, 100, 103), 60, "unknown", (0, 0), id="read everything and went on"),
+        pytest.param((100, 103), 0.01, "unknown", (1, 0), id="began at the start"),
+        pytest.param((103,), 0.01, "unknown", (0, 1), id="began at the end"),
+        pytest.param((103,), 60, "probably", (0, 0), id="waited at 0"),
+        pytest.param((5, 103), 0.01, "probably", (0, 0), id="fell behind"),
     ],
 )
 def test_only_a_group_that_leapt_has_probably_missed_records(
-    commits, pause, certainty, at_start, world
+    commits, pause, certainty, start, world
 ):
     world.create("orders")
     world.send("orders", 0, 100)
@@ -133,9 +175,9 @@ def test_only_a_group_that_leapt_has_probably_missed_records(
     remove()
     with build(log_dir) as database:
         never = pick(database.query("never_received"), "last_offset certainty")
-        steps = pick(database.query("forward_steps", group="billing"), "at_start")
+        steps = pick(database.query("forward_steps", group="billing"), "at_start may_be_start")
     assert max(never) == (99, certainty)
-    assert steps[0] == (at_start,)
+    assert steps[0] == start
 
 
 @pytest.mark.parametrize(("unread", "lag"), [(0, None), (3, 3)])
@@ -153,6 +195,7 @@ def test_a_group_with_a_lost_partition_has_no_lag_of_zero(unread, lag, world):
         assert database.sql("select lag from _topic_totals where topic = 'orders'").rows == [(lag,)]
         said = 'the lag of group "billing" is unknown'
         assert any(said in note for note in database.query("unread").notes)
+        assert any(said in note for note in database.sql("select * from consumer_lag").notes)
         assert not any(said in note for note in database.query("unread", group="wide").notes)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from itertools import groupby
 from typing import Final
 
-from inspect_db.pages.table_list import FIRST, SUBJECTS
+from inspect_db.pages.table_list import MAIN_TABLES, SUBJECTS
 from inspect_db.schema import (
     PACKED_TABLES,
     SchemaObject,
@@ -53,7 +53,7 @@ Tables whose names begin with an underscore serve the views and `build --update`
 
 
 #: The ten tables and views that the page lists first. The browser begins with most of them too.
-_MOST_USEFUL: Final = (*FIRST, "committed_records", "consumer_lag")
+_MOST_USEFUL: Final = (*MAIN_TABLES, "committed_records", "consumer_lag")
 
 
 def _overview(objects: Mapping[str, SchemaObject]) -> list[str]:

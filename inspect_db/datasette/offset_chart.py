@@ -116,16 +116,15 @@ def _compute_axes(timeline: JsonObject, *, by_time: bool) -> _Axes:
     steps = (size * 10**power for power in range(21) for size in (1, 2, 5))
     step = next(step for step in steps if 5 * step >= max_offset)
     highest = max(-(-max_offset // step), 1) * step
-    times = _times(timeline)
     if by_time:
+        times = _times(timeline)
         begin, end = min(times), max(times)
         positions = [_percent((time - begin) / (end - begin)) for time in times[: len(points)]]
         ticks = [begin + (end - begin) * share / 4 for share in range(5)]
         return _Axes(positions, ticks, begin, end, step, highest)
     count = len(points)
     positions = [_percent(index / count) for index in range(count)]
-    ticks = [times[min(count * share // 4, count - 1)] for share in range(5)] if times else []
-    return _Axes(positions, ticks, None, None, step, highest, (100 - 2 * MARGIN) / count)
+    return _Axes(positions, [], None, None, step, highest, (100 - 2 * MARGIN) / count)
 
 
 def _draw_bands(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:

@@ -79,6 +79,15 @@ def format_measure(item: Impact) -> str:
     return MEASURES[item.measure]
 
 
+def is_redundant(item: Impact, rows: Sequence[Impact]) -> bool:
+    """Does a possible loss of unknown size only repeat another row about the same partition?"""
+    return (item.measure, item.precision) == ("possibly_missing", "unknown") and any(
+        (other.measure, other.precision) == ("destroyed", "unknown")
+        and (other.topic, other.partition) == (item.topic, item.partition)
+        for other in rows
+    )
+
+
 def format_totals(rows: Sequence[Impact]) -> str:
     """Return a sentence that sums the figures of all partitions, or ``""`` if there are none."""
     parts: list[str] = []
@@ -101,6 +110,8 @@ def format_totals(rows: Sequence[Impact]) -> str:
         else:
             number = f"{f'{low:,} to' if low else 'at most'} {counted(high, 'record')}"
         if measure == "possibly_missing" and not bounded and parts:
+            if not low and parts[0] == f"{number} lost":
+                continue  # a second unknown number adds nothing
             # After an upper bound, readers would take that for the whole loss.
             parts = [f"{number} {words}", f"in addition, {parts[0]}", *parts[1:]]
         else:
@@ -149,13 +160,12 @@ def format_assessment(
     )
     if assessment.impact:
         yield from ("", result_heading)
-        if sum(item.measure in _TOTALS for item in assessment.impact) > 1:
-            yield f"  {format_totals(assessment.impact)}"
-        yield from _format_table(
-            assessment.impact if everything else pick_largest_impacts(assessment.impact, ROWS)
-        )
-        if not everything and len(assessment.impact) > ROWS:
-            yield f"  … and {len(assessment.impact) - ROWS:,} more (--all shows them)"
+        rows = [item for item in assessment.impact if not is_redundant(item, assessment.impact)]
+        if sum(item.measure in _TOTALS for item in rows) > 1:
+            yield f"  {format_totals(rows)}"
+        yield from _format_table(rows if everything else pick_largest_impacts(rows, ROWS))
+        if not everything and len(rows) > ROWS:
+            yield f"  … and {len(rows) - ROWS:,} more (--all shows them)"
         yield f"  {_COUNTED}"
     elif is_harmless(assessment):
         yield from ("", result_heading, f"  {NO_IMPACT}")

@@ -73,11 +73,13 @@ def describe_assessment(rows: Rows, stored: Assessment | None) -> JsonObject:
     if stored is not None:
         for incident in document["incidents"]:
             incident["place"] = _find_location(rows, incident["text"])
+        shown = text.pick_largest_impacts(stored.impact, text.ROWS)
         document["impact"] = [
             msgspec.structs.asdict(item)
             | {"subject": text.format_subject(item), "what": text.format_measure(item)}
             | {"figure": text.format_figure(item), "about": _list_known_subjects(rows, item)}
-            for item in text.pick_largest_impacts(stored.impact, text.ROWS)
+            | {"redundant": text.is_redundant(item, shown)}
+            for item in shown
         ]
     return document | {
         "impact_total": None if stored is None else len(stored.impact),

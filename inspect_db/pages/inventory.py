@@ -27,7 +27,7 @@ from inspect_db.pages import (
     is_manifest_missing,
 )
 from inspect_db.pages.pagination import Listing, ListOptions
-from inspect_db.pages.topics import TOPICS, TORN_TAIL
+from inspect_db.pages.topics import TOPICS, TORN_TAIL, list_missing_partitions
 from inspect_db.schema.coverage import coverage_of
 from inspect_db.values import SqlName, from_name, name, number
 
@@ -69,6 +69,11 @@ def list_inventory(rows: Rows, choice: ListOptions) -> JsonObject:
     listing = replace(TOPICS, size=_MAX_TOPICS).read(rows, choice)
     for topic in listing["items"]:
         topic |= _list_partitions(rows, name(topic["topic"]))
+        topic["missing"] = (
+            list_missing_partitions(rows, name(topic["topic"]))[:_MAX_PARTITIONS]
+            if topic["missing_partitions"]
+            else []
+        )
     return {
         **listing,
         **list_strays(rows),
@@ -161,7 +166,7 @@ def describe_directory(rows: Rows, topic: SqlName, choice: ListOptions) -> JsonO
         "only_segments": (coverage := coverage_of(rows)) is not None
         and "damage" not in coverage.tables,
         "contents": orphan_contents(rows, topic),
-        "missing": _list_missing_partitions(rows, topic) if summary["missing_partitions"] else [],
+        "missing": list_missing_partitions(rows, topic) if summary["missing_partitions"] else [],
         "groups": if_known(lambda: fetch_all(rows, groups_sql, (topic, LIST_LIMIT))),
         **findings_where(rows, _IN_DIRECTORY, (topic, prefix)),
     }
@@ -186,18 +191,6 @@ def findings_by_code(rows: Rows, topic: SqlName) -> list[JsonObject]:
     for item in findings:
         codes.setdefault(item["code"], []).append(item)
     return [items[0] | {"places": items} for items in codes.values()]
-
-
-def _list_missing_partitions(rows: Rows, topic: SqlName) -> list[int]:
-    """The first declared partitions that have no live segment."""
-    cursor = rows.execute(
-        "with recursive n (n) as (select 0 union all select n + 1 from n "
-        "where n + 1 < (select declared_partitions from topics where topic = ?1)) "
-        "select n from n where not exists (select 1 from partitions "
-        f"where topic = ?1 and partition = n and live_segments) limit {LIST_LIMIT}",
-        (topic,),
-    )
-    return [partition for (partition,) in cursor.fetchall()]
 
 
 # -- the reports of cursus-storage ------------------------------------------------------------

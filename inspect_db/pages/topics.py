@@ -126,6 +126,9 @@ def describe_topic(rows: Rows, name: SqlName, page: int = 1) -> JsonObject | Non
         "definition": definition,
         "parts": partitions,
         "parts_total": count,
+        "missing": list_missing_partitions(rows, name)
+        if definition and definition["missing_partitions"] and not position["skipped"]
+        else [],
         **position,
         "records": fetch_int(
             rows, "select coalesce(sum(live_records), 0) from partitions where topic = ?", (name,)
@@ -142,6 +145,18 @@ def describe_topic(rows: Rows, name: SqlName, page: int = 1) -> JsonObject | Non
 
 
 _UNKNOWN_BLOCKING: Final = dict.fromkeys(("blocking", "blocking_total"))
+
+
+def list_missing_partitions(rows: Rows, topic: SqlName) -> list[int]:
+    """The first declared partitions that have no live segment."""
+    cursor = rows.execute(
+        "with recursive n (n) as (select 0 union all select n + 1 from n "
+        "where n + 1 < (select declared_partitions from topics where topic = ?1)) "
+        "select n from n where not exists (select 1 from partitions "
+        f"where topic = ?1 and partition = n and live_segments) limit {LIST_LIMIT}",
+        (topic,),
+    )
+    return [partition for (partition,) in cursor.fetchall()]
 
 
 def _list_groups(rows: Rows, name: SqlName) -> JsonObject:

@@ -122,6 +122,31 @@ def test_a_group_that_began_again_says_so_although_it_committed_more(shop):
     assert "began again" not in shop.page(f"{HOME}/group/mail")
 
 
+def test_the_commit_axis_has_no_times(shop):
+    page = shop.page(f"{HOME}/group/billing?axis=commits")
+    assert re.findall(r'<text class="(?:first|last)"[^>]*>([^<]*)', page) == [
+        *("first commit", "last commit")
+    ]
+
+
+@pytest.mark.parametrize("path", ["topic/news", "inventory"])
+def test_a_missing_partition_has_a_row(shop, path):
+    assert re.search("Partition 0 (– )*log missing", words(shop.page(f"{HOME}/{path}")))
+
+
+def test_the_table_of_lags_warns_about_a_lost_partition(shop):
+    assert 'the lag of group "mail" is unknown' in words(shop.page("/a/consumer_lag"))
+
+
+def test_the_overview_states_an_unknown_loss_once(shop):
+    assert "may be lost" not in words(shop.page(HOME)).partition("Data loss after")[2]
+
+
+def test_a_copied_directory_is_not_called_harmless(shop):
+    ((advice,),) = shop.rows("a", "select action from findings where path = 'orders copy'")
+    assert "keep it, because its records may exist nowhere else" in advice
+
+
 def test_the_page_of_a_topic_has_every_setting(shop):
     shown = words(shop.page(f"{HOME}/topic/private")).partition("Settings ")[2]
     assert shown.startswith(

@@ -60,6 +60,14 @@ def test_a_total_without_a_bound_does_not_begin_with_one():
     )
 
 
+def test_an_unknown_loss_is_stated_once():
+    rows = (row("destroyed", "unknown", None), row("possibly_missing", "unknown", None))
+    assessment = Assessment((Incident("missing", "Gone."),), rows)
+    assert text.summarize_impact(assessment) == "In total: an unknown number of records lost."
+    lines = text.format_assessment(assessment, everything=False)
+    assert [line for line in lines if "t/0" in line] == ["  t/0  records lost  unknown"]
+
+
 def test_the_total_agrees_with_a_lower_bound_from_other_files():
     figure = row("possibly_missing", "at_least", 88)
     assert text.format_measure(figure) == "records missing according to other files"

@@ -150,18 +150,20 @@ def _is_ignored(config: pytest.Config, case: Path, start: Path) -> bool:
 
     Projects keep pytest out of the data of their cases by ignoring a directory above them, or with
     ``norecursedirs``, which pytest's own hook would apply. So only a path at or inside a directory
-    of cases counts.
+    of cases counts. A path inside a case stands for the case.
     """
     cwd = config.invocation_params.dir
     ignored = {(cwd / path).resolve() for path in config.getoption("ignore") or ()}
     patterns = [os.path.abspath(cwd / entry) for entry in config.getoption("ignore_glob") or ()]
     if not (ignored or patterns):
         return False
+    if any(case in path.parents for path in ignored):
+        return True
     roots = [case, *(entry for root in _find_roots(config) for entry in (root, root.resolve()))]
     return any(
         path.resolve() in ignored or any(fnmatch(str(path), entry) for entry in patterns)
         for folder in (case, _FOLDERS[config][case])
-        for path in (folder, *folder.parents)
+        for path in (folder / "case.json", folder, *folder.parents)
         if any(map(path.is_relative_to, roots))
         and not start.resolve().is_relative_to(path.resolve())
     )

@@ -37,9 +37,11 @@ from typing import Any, Final
 
 import msgspec
 
+from cursus import layout
 from cursus.console.display import safe_text
 from cursus.console.progress import stage
-from cursus.console.terminal import counted, fits_one_screen
+from cursus.console.shell import quote
+from cursus.console.terminal import Command, counted, fits_one_screen
 from cursus.evidence.directory import LogDirectory
 from cursus.findings import Finding, Lost
 from cursus.formats import timestamps
@@ -69,9 +71,14 @@ _REFERRAL: Final = re.compile(
 )
 #: The number of differences and of losses of keys that are shown without ``--all``.
 _DIFFERENCES: Final = 3
-_UNRESOLVED_DIFFERENCE_ADVICE: Final = (
-    "Only the application can tell which record is right. `inspect-db salvage` with the same "
-    "--fill-from saves both, and puts the backup's record in differing/."
+_AFTER_SAVING_BOTH: Final = (
+    "The directory's record is then in saved/, and the backup's in saved/differing/.",
+    "If the directory's record is right, keep it, and pass a newer backup from now on.",
+    "If the backup's is right, replace the directory with the saved records:",
+    "- Stop the applications and the broker. If they were running, remove saved/ and save again.",
+    "- Copy the backup's line over the line with the same offset in saved/.",
+    "- Start a broker on an empty directory, and pass its address as --broker to "
+    "`cursus restore saved --edited --execute`. Then restore the consumer offsets as it says.",
 )
 UNEXPLAINED: Final = "the verdict has no explanation"
 
@@ -311,7 +318,7 @@ def _format_report(judged: Judgement, *, everything: bool) -> Iterator[str]:
     ]
     overdue = [item for item in judged.offers if item.kind == retention.KIND]
     section = text.format_overdue(overdue, retention.ADVICE, everything=everything)
-    compared = list(_describe_scrub(judged.scrub, everything=everything))
+    compared = list(_describe_scrub(judged.scrub, judged.log_dir, everything=everything))
     # The differences must be read before the steps that decide them.
     if judged.scrub.has_findings:
         section = chain(compared, section)
@@ -338,7 +345,7 @@ def _format_report(judged: Judgement, *, everything: bool) -> Iterator[str]:
             yield code if where and ", " not in code and f" {where}:" in incident_texts else line
 
 
-def _describe_scrub(scrub: Scrub, *, everything: bool) -> Iterator[str]:
+def _describe_scrub(scrub: Scrub, log_dir: str, *, everything: bool) -> Iterator[str]:
     """Yield the section about the comparison with the backups, after an empty line."""
     if scrub.comparisons:
         yield from ("", f"Comparison with the backup{'s' * (len(scrub.comparisons) > 1)}")
@@ -365,8 +372,11 @@ def _describe_scrub(scrub: Scrub, *, everything: bool) -> Iterator[str]:
         yield from (f"  {safe_text(line)}" for line in shown)
         if len(lines) > len(shown):
             yield f"  … and {len(lines) - len(shown):,} more (--all shows them)"
-    if not all(item.replaced for item in scrub.differences):
-        yield f"  {_UNRESOLVED_DIFFERENCE_ADVICE}"
+    if any(not it.replaced and it.topic != layout.INTERNAL_TOPIC for it in scrub.differences):
+        yield "  Only the application can tell which record is right. This command saves both:"
+        backups = "".join(f" --fill-from {quote(item.copy)}" for item in scrub.comparisons)
+        yield Command(f"      inspect-db salvage {quote(log_dir)} -o saved{backups}")
+        yield from (f"  {line}" for line in _AFTER_SAVING_BOTH)
     for item in scrub.comparisons:
         equal = ", and none differs" * bool(item.compared and not scrub.differences)
         yield (

@@ -37,6 +37,7 @@ from inspect_db.check.renames import UNPACK, Rename
 from inspect_db.incident import output_folder
 from inspect_db.incident.output_folder import Need
 from inspect_db.salvage.orphans import Orphan
+from inspect_db.salvage.passed_records import warn_from_report
 
 
 @dataclass(frozen=True, slots=True)
@@ -426,9 +427,11 @@ def _list_offset_steps(context: CommandContext, paths: cutover.RecoveryPaths) ->
     """Yield a step for each file of consumer offsets that a finished recovery has written."""
     dated_files = []
     short_topics: Sequence[str] = ()
+    warning = ""
     with suppress(OSError, ValueError):
-        report = read_limited(os.path.join(paths.salvage, salvage_report.FILE_NAME))
-        short_topics = salvage_report.decode(report).outrun_topics
+        data = read_limited(os.path.join(paths.salvage, salvage_report.FILE_NAME))
+        report = salvage_report.decode(data)
+        short_topics, warning = report.outrun_topics, warn_from_report(report)
     with suppress(OSError):
         names = filter(_DATED_POSITIONS_FILE.fullmatch, names_in(paths.salvage))
         dated_files = [os.path.join(paths.salvage, name) for name in names]
@@ -450,7 +453,7 @@ def _list_offset_steps(context: CommandContext, paths: cutover.RecoveryPaths) ->
                 f" If the file does not exist, or {paths.screen} lists another file, "
                 "follow that report."
             )
-        yield structs.replace(step, text=step.text + notes)
+        yield structs.replace(step, text=step.text + warning + notes)
 
 
 def _has_only_zero_offsets(file: str) -> bool:

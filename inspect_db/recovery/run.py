@@ -47,6 +47,7 @@ from inspect_db.recovery.work_dir import (
 )
 from inspect_db.salvage import salvage_with_report
 from inspect_db.salvage.backfill import MAY_HAVE_EXPIRED
+from inspect_db.salvage.passed_records import warn_from_report
 
 
 def recover(request: RecoveryRequest) -> RecoveryReport:
@@ -313,8 +314,9 @@ def _list_steps(
         f" These topics need a login: {safe_text(access_risks.describe_logins(logins))}."
         * bool(logins)
     )
+    offset_warnings = warn_from_report(report) + login_warning
     for step in steps:
-        text = step.text + login_warning * step.owner
+        text = step.text + offset_warnings * step.owner
         # Without the replacement, a script would apply the new positions to the old log.
         if source.archive and step.command:
             text = text.replace(", for example:", ".") + EXAMPLE + step.command

@@ -11,6 +11,7 @@ from campaigns.incidents.recovery import Operator
 from support.rides import copy, swap
 
 from cursus import layout
+from cursus.backup.staging import back_up
 from cursus.broker.blocking import BlockingRuntime
 from cursus.formats.record import Record
 
@@ -307,3 +308,64 @@ def test_a_backup_of_an_abandoned_history_lowers_no_offset(site):
     command = f"inspect-db recover {site.evidence} -o new --allow-missing --json"
     site.take({"way_out": json.loads(site.run(command))["steps"]})
     assert site.read("orders", "billing") == names("new", 40, 35)
+
+
+def damage_after_a_backup(site, value):
+    """Back up with checksums, and then change one bit of ``value`` in the topic "first"."""
+    back_up(str(site.logs), str(site.work / "monday"), lambda *_: None)
+    site.backups.append(site.work / "monday")
+    log = site.logs / "first" / layout.segment_log(0, 0)
+    log.write_bytes(log.read_bytes().replace(value.encode(), value.replace("o", "n").encode(), 1))
+
+
+@pytest.mark.parametrize("damage", ["changed record", "lost segment", "lost keys"])
+def test_a_group_that_has_passed_restored_records_is_named_and_can_reread_them(site, damage):
+    topic, base = ("prices", 24) if damage == "lost keys" else ("first", 4)
+    if damage == "lost keys":
+        site.create(topic, cleanup_policy="compact")
+        site.send(topic, ["o0"] * 20)  # compaction removes these, and then permits gaps
+    for start, stop in ((0, 4), (4, 6), (6, 10)):
+        site.send(topic, names("o", stop, start), roll=damage != "changed record")
+    if damage == "lost keys":
+        with site.storage() as storage:
+            assert storage.compact(topic, 0).records_removed == 20
+    site.commit("early", topic, base)
+    site.commit("late", topic, base + 1)
+    if damage == "changed record":
+        damage_after_a_backup(site, "o4")
+    else:
+        site.back_up("monday")
+        for path in (site.logs / topic).glob(layout.segment_log(0, base)[:-3] + "*"):
+            path.unlink()
+    steps = site.ask()["way_out"]
+    (reset,) = (step for step in steps if step["owner"])
+    site.take({"way_out": steps[: steps.index(reset)]})
+    for text in (reset["text"], (site.work / "logs-recovered-report.txt").read_text()):
+        assert text.count(f'a backup restores: "late" (in "{topic}/0").') == 1
+        assert "set its `offset` in the file to 0" in text
+    file = site.work / "logs-recovered-salvage/positions.json"
+    file.write_text(file.read_text().replace('"offset": 5,', '"offset": 0,'))
+    site.run(reset["command"])
+    assert site.read(topic, "early") == names("o", 10, 4)
+    assert site.read(topic, "late") == names("o", 10)
+
+
+def test_the_backups_version_of_the_last_shared_record_can_be_restored(site):
+    site.send("first", names("o", 10))
+    site.commit("billing", "first", 8)
+    damage_after_a_backup(site, "o9")
+    site.send("first", ["o10"])
+    text = site.run(f"inspect-db verdict {site.evidence} --strict", (4,))
+    site.run(re.search(r"inspect-db salvage .*", text)[0], (3,))
+    saved = site.work / "saved/first-0.jsonl"
+    lines = saved.read_text().splitlines(keepends=True)
+    assert "n9" in lines[9]
+    lines[9] = (site.work / "saved/differing/first-0.jsonl").read_text()
+    saved.write_text("".join(lines))
+    shutil.rmtree(site.logs)
+    site.run("systemctl start cursus")
+    restore = re.search(r"`(cursus restore .*?)`", " ".join(text.split()))[1]
+    printed = site.run(f"{restore} 2>&1", (0, 3))
+    site.run(re.search(r"cursus offset reset --from .*", printed)[0] + " --execute")
+    assert site.read("first") == names("o", 11)
+    assert site.read("first", "billing") == names("o", 11, 8)

@@ -1,0 +1,42 @@
+"""Warn of the groups whose offsets are past records that a recovery takes from a backup.
+
+The verdict and ``recover`` add this warning to the step that restores the consumer offsets.
+
+No file shows whether a group read those offsets before or after the damage. Moving it back would
+be a guess, so the operator decides.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from cursus.console.display import safe_text
+from cursus.formats.recovery.salvage_report import Filled, Report, SavedGroup
+from cursus.replay.changes.storage_state import PartitionKey
+from cursus.replay.finding_limits import listed
+
+
+def warn_of_passed_records(
+    groups: Iterable[SavedGroup], list_filled: Callable[[PartitionKey], Iterable[Filled]]
+) -> str:
+    """Return the warning with a leading space, or ``""`` if no group has passed such a record."""
+    passed: dict[str, list[str]] = {}
+    for group in groups:
+        for key, offset in sorted(group.offsets_by_partition().items()):
+            if any(part.records and part.first < offset for part in list_filled(key)):
+                passed.setdefault(group.group, []).append(f"{key[0]}/{key[1]}")
+    if not passed:
+        return ""
+    names = listed(sorted(passed), {name: f" (in {listed(passed[name])})" for name in passed})
+    return (
+        f" Groups have already passed records that a backup restores: {safe_text(names)}. "
+        "If a group read there after the damage, it missed them or got a damaged version. "
+        "To let it reread the partition, first set its `offset` in the file to 0."
+    )
+
+
+def warn_from_report(report: Report) -> str:
+    """Like :func:`warn_of_passed_records`, for a salvage that is already written."""
+    filled = {(item.topic, item.partition): item.filled for item in report.partitions}
+    dated = report.dated_positions.groups if report.dated_positions else ()
+    return warn_of_passed_records((*report.groups, *dated), lambda key: filled.get(key, ()))

@@ -5,6 +5,9 @@ module processes all records of a batch together, which is faster. The producer 
 :class:`Outgoing` with :func:`encode`, and the consumer decodes each response into a
 :class:`Fetched`.
 
+*Presence bits* (``bits``) are a bit mask of the optional fields that occur in a batch, such as
+``KEY``. A *control marker* is the record that ends a transaction, which applications never see.
+
 Source: docs/spec/wire-v2.md, sections 5 and 6.
 """
 
@@ -167,6 +170,7 @@ def _build_columns(fields: Mapping[str, Any], count: int, numbering: Numbering) 
         **dict.fromkeys(("key", *_EMPTY_TEXTS), empty),
         **dict.fromkeys(_ZERO_NUMBERS, zeros),
     }
+    # The positions and lengths of the records in ``data`` are not needed for encoding.
     return RecordColumns(
         data,
         zeros,
@@ -248,6 +252,7 @@ class Fetched:
         self.start: int | None = None
         self.last: Fingerprint | None = None
         self.transactional = False
+        #: The offset after the last record that is not a control marker.
         self._records_end: int | None = None
         # Columns have no timestamps. A broker sends none, because it does not store them.
         if columns_and_bits is not None and not columns_and_bits[1] & TIMESTAMP:
@@ -269,9 +274,10 @@ class Fetched:
             self.first, self._records_end = data_records[0].offset, data_records[-1].offset + 1
 
     def _read_columns(self, columns: RecordColumns, bits: int, topic: str, partition: int) -> None:
+        """Set the attributes from a batch that was decoded by column."""
         self.start, self.next = int(columns.offset[0]), int(columns.offset[-1]) + 1
-        texts = columns.payload.at(-1), columns.key.at(-1), columns.producer_id.at(-1)
-        self.last = _fingerprint(self.next - 1, *texts, int(columns.sequence[-1]))
+        value_key_producer = columns.payload.at(-1), columns.key.at(-1), columns.producer_id.at(-1)
+        self.last = _fingerprint(self.next - 1, *value_key_producer, int(columns.sequence[-1]))
         self.transactional = bool(columns.transactional_id.length[-1])
         if bits & CONTROL_TYPE:
             columns = columns.rows(~columns.control_type.present)
@@ -280,7 +286,7 @@ class Fetched:
             self.first, self._records_end = int(columns.offset[0]), int(columns.offset[-1]) + 1
 
     def after_records(self, end: int | None) -> int | None:
-        """Return the offset after the last one of :meth:`records`, or ``None`` without any."""
+        """Return the offset after the last record of ``records(end)``, or ``None`` without any."""
         if end is None or self._records_end is None or self._records_end <= end:
             return self._records_end
         records = self.records(end)
@@ -311,6 +317,8 @@ def _records_from_columns(
         columns.sequence.tolist(),
         _int_values(columns.epoch),
     ]
+    # ``fields`` is in the order of Record's fields. Trailing ones that no record has are left to
+    # their defaults.
     if bits & ~(PRODUCER | KEY):
         fields += [
             _interned_values(columns.event_type, _decode_text),
@@ -318,6 +326,7 @@ def _records_from_columns(
             _int_values(columns.aggregate_version),
             _bytes_values(columns.metadata),
         ]
+    # The transaction and control fields have the highest bits.
     if bits >= TRANSACTIONAL_ID:
         fields += [
             _interned_values(columns.transactional_id, _decode_text),

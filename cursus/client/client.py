@@ -70,7 +70,10 @@ REPEATABLE: Final = READ_COMMANDS | {
 
 @runtime_checkable
 class _Consumer(Protocol):
-    """A consumer, which has to know whether an exception has ended the ``async with`` block."""
+    """A consumer, whose ``let_go()`` decides whether its last records count as processed.
+
+    ``failed`` means that an exception has ended the ``async with`` block.
+    """
 
     def let_go(self, *, failed: bool) -> None: ...
 
@@ -131,6 +134,7 @@ class Client:
         )
 
     def _uses_loop(self) -> bool:
+        """Is the client still active in its event loop, so that no other loop may use it?"""
         loop = self._affinity.loop
         return bool(self._open_connections) or (
             loop is not None and loop.is_running() and not self._closed
@@ -234,6 +238,8 @@ class Client:
         """Send a command and return its response. Retry the command if that is safe.
 
         Raises a :class:`CursusError`.
+
+        ``shared`` is the connection to use instead of the client's own ``shared`` connection.
         """
         self._affinity.check_call()
         payload = encode_command(command, fields)
@@ -247,6 +253,8 @@ class Client:
                 if await attempts.wait_to_retry(error):
                     continue
                 if (
+                    # An earlier attempt may have been executed, which matters more than this
+                    # transient (``passing``) error.
                     attempts.unknown_outcome is not None
                     and error.passing
                     and command not in READ_COMMANDS

@@ -37,7 +37,7 @@ class CursusError(Exception):
 
     @property
     def passing(self) -> bool:
-        """Can the same request succeed later?"""
+        """Is the error transient, so that the same request can succeed later?"""
         return False
 
     def __init__(
@@ -69,6 +69,7 @@ class CursusError(Exception):
 def _rebuilt(
     kind: type[CursusError], args: tuple[Any, ...], state: Mapping[str, Any], cause: Any
 ) -> CursusError:
+    """Recreate a pickled error with its cause, without calling its constructor."""
     error = kind.__new__(kind, *args)
     error.__dict__.update(state)
     error.__cause__ = cause
@@ -194,6 +195,7 @@ def records_lost_class(kind: type[CursusError]) -> type[RecordsLost]:
     """Return the class that is both :class:`RecordsLost` and ``kind``."""
 
     def reduce(error: RecordsLost) -> tuple[Any, ...]:  # pickle cannot find the class by its name
+        # Keep the arguments, state and cause, and replace the class with ``kind``.
         return _rebuilt_lost, (kind, *CursusError.__reduce__(error)[1][1:])
 
     if issubclass(RecordsLost, kind) or issubclass(kind, RecordsLost):

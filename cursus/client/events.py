@@ -11,6 +11,9 @@ An aggregate is the sequence of events with one key. They have the versions 1, 2
 The broker accepts only the next version of an aggregate. So an append that is sent twice is stored
 once, and only one of two competing writers succeeds.
 
+``attempts.unknown_outcome`` is the error of an earlier attempt that the broker may have executed.
+The *upstream broker* is the original one, written in Go.
+
 Source: docs/spec/wire-v2.md, section 8.7; docs/spec/journal.md, section 7.4.
 """
 
@@ -202,15 +205,17 @@ class EventStore:
         and the version 0. ``timeout`` applies to each part of a long history.
         """
         attempts = Attempts(self.client, timeout)
-        page = first = await self._read_page(key, from_version, snapshot, _PAGE, attempts)
-        events = list(first.events)
-        while page.events and (last := events[-1].aggregate_version) < first.version:
+        page = first_page = await self._read_page(key, from_version, snapshot, _PAGE, attempts)
+        events = list(first_page.events)
+        while page.events and (last := events[-1].aggregate_version) < first_page.version:
             page = await self._read_page(
                 key, last + 1, False, _PAGE, Attempts(self.client, timeout)
             )
             events += page.events
         return History(
-            first.snapshot, events, events[-1].aggregate_version if events else first.version
+            first_page.snapshot,
+            events,
+            events[-1].aggregate_version if events else first_page.version,
         )
 
     async def _read_page(
@@ -234,21 +239,22 @@ class EventStore:
         }
         payload = encode_command(Command.READ_STREAM, fields)
         response = await attempts.repeat(self.client.shared, Command.READ_STREAM, payload)
-        first, separator, batch = response.partition(SEPARATOR)
-        head = responses.parse_json(first, _StreamHeader)
+        header_json, separator, batch = response.partition(SEPARATOR)
+        head = responses.parse_json(header_json, _StreamHeader)
+        # The connection joins the JSON header and the batch with SEPARATOR. An error has no batch.
         if not separator:
             code, _, details = head.error.partition(" ")
             if not code:
-                raise responses.unexpected_response_error(first.decode("utf-8", "replace"))
+                raise responses.unexpected_response_error(header_json.decode("utf-8", "replace"))
             raise error_from_reply(refusal(code, reason=details), str(self.client.address))
         try:
             events = Fetched(batch, self.topic).records()
         except WireError as error:
             raise responses.unexpected_response_error(error.message) from error
         snapshot = None if head.snapshot is None else head.snapshot.snapshot()
-        before = from_version - 1 if snapshot is None else snapshot.version
-        last = events[-1].aggregate_version if events else before
-        return History(snapshot, events, last if head.version is None else head.version)
+        preceding_version = from_version - 1 if snapshot is None else snapshot.version
+        last_version = events[-1].aggregate_version if events else preceding_version
+        return History(snapshot, events, last_version if head.version is None else head.version)
 
     async def version(self, key: bytes | str, *, timeout: float | None = None) -> int:
         """Return the version of an aggregate's last event, or 0 if it has no events."""
@@ -297,11 +303,15 @@ class _Version(msgspec.Struct, frozen=True):
 
 
 def _encode_key(key: bytes | str) -> bytes | str:
-    """Keep an enum member, whose aggregate may have an old name."""
+    """Convert a key to bytes, unless it is an enum member that needs a look-up.
+
+    Its events may be stored under ``str(member)``; see :mod:`cursus.client.network.enum_names`.
+    """
     return key if old_name(key) else to_bytes(key)
 
 
 def _may_be_written(fields: Mapping[str, str]) -> bool:
+    """Do the fields of a failed append leave it open whether the event was stored?"""
     return fields.get("outcome") != "not_accepted"
 
 

@@ -138,6 +138,7 @@ def active_exceptions(context: ExecutionContext) -> list[BaseException]:
         error: object = sys.exception()
         if context is not threading.current_thread():
             error = sys._current_exceptions().get(context.ident or 0)
+        # Before Python 3.12, sys._current_exceptions() gives (type, value, traceback).
         error = error[1] if isinstance(error, tuple) else error
         return [error] if isinstance(error, BaseException) else []
     errors = []
@@ -165,11 +166,12 @@ def sole_waiting_task(context: ExecutionContext) -> asyncio.Task[Any] | None:
     callbacks = getattr(context, "_callbacks", None)
     if not callbacks or len(callbacks) > 1:
         return None
+    # asyncio stores each callback as a pair of the function and its contextvars context.
     callback = callbacks[0][0]
     if type(callback) is partial and callback.func is _WAIT_FOR_CALLBACK:
         return sole_waiting_task(callback.args[0])
-    owner = getattr(callback, "__self__", None)
-    return owner if isinstance(owner, asyncio.Task) else None
+    bound_to = getattr(callback, "__self__", None)
+    return bound_to if isinstance(bound_to, asyncio.Task) else None
 
 
 def find_waiting_task(future: AnyFuture) -> tuple[asyncio.Task[Any] | None, bool]:
@@ -180,11 +182,11 @@ def find_waiting_task(future: AnyFuture) -> tuple[asyncio.Task[Any] | None, bool
     is_job = isinstance(future, Job)
     for item in list(getattr(future, "_done_callbacks" if is_job else "_callbacks", None) or ()):
         callback = item if is_job else item[0]
-        owner = getattr(callback, "__self__", None)
-        if isinstance(owner, asyncio.Task):
-            return owner, True
-        if isinstance(owner, asyncio.TaskGroup):
-            return vars(owner).get("_parent_task"), False
+        bound_to = getattr(callback, "__self__", None)
+        if isinstance(bound_to, asyncio.Task):
+            return bound_to, True
+        if isinstance(bound_to, asyncio.TaskGroup):
+            return vars(bound_to).get("_parent_task"), False
         name = getattr(callback, "__qualname__", "")
         is_wait_for = type(callback) is partial and callback.func is _WAIT_FOR_CALLBACK
         outer = callback.args[0] if is_wait_for else _future_completed_by(callback, name)
@@ -192,6 +194,8 @@ def find_waiting_task(future: AnyFuture) -> tuple[asyncio.Task[Any] | None, bool
             continue
         task, waits_alone = find_waiting_task(outer)
         if task is not None:
+            # The callback of asyncio.wait() has this name, and the future of gather() has
+            # ``_children``.
             has_siblings = name.startswith("_wait.") or len(getattr(outer, "_children", ())) > 1
             return task, waits_alone and not has_siblings
     return None, False
@@ -206,7 +210,10 @@ def sole_function_callback(task: asyncio.Task[Any]) -> object:
 
 
 def block_until_chained(job: Job[Any], seconds: float) -> bool:
-    """Block until an event loop has asked for the result of a job, at most ``seconds``."""
+    """Block until an event loop has chained a future to the job, at most ``seconds``.
+
+    Return whether one has. ``run_in_executor()`` does that just after it has submitted the job.
+    """
     deadline = time.monotonic() + seconds
     while not (callbacks := getattr(job, "_done_callbacks", ())) and time.monotonic() < deadline:
         time.sleep(0.00002)
@@ -229,6 +236,7 @@ def waits_for_own_lock(task: asyncio.Task[Any]) -> bool:
     The block may also be in a task that waits for this one.
     """
     calls = list(_coroutines(task))
+    # In such a wait, the innermost call is Lock.acquire(), and its caller is Lock.__aenter__().
     frame = getattr(calls[-2], "cr_frame", None) if calls[1:] else None
     if frame is None or frame.f_code is not asyncio.Lock.__aenter__.__code__:
         return False
@@ -341,20 +349,20 @@ def _waits_for_job(job: Job[Any]) -> list[Wait]:
 
 def _waits_woken_by(callback: Any, future: AnyFuture, unawaited: list[Job[Any]]) -> list[Wait]:
     """Return the waits that end when ``future`` runs this done callback."""
-    owner = getattr(callback, "__self__", None)
-    if isinstance(owner, asyncio.Task):
-        return [Wait(owner)]
+    bound_to = getattr(callback, "__self__", None)
+    if isinstance(bound_to, asyncio.Task):
+        return [Wait(bound_to)]
     if isinstance(callback, partial):
         return (
             _waits_in_wait_for(callback.args[0], unawaited)
             if callback.func is _WAIT_FOR_CALLBACK
             else []
         )
-    if isinstance(owner, asyncio.TaskGroup) and (parent := vars(owner).get("_parent_task")):
+    if isinstance(bound_to, asyncio.TaskGroup) and (parent := vars(bound_to).get("_parent_task")):
         wait = Wait(parent)
-        wait.combinator = owner
-        wait.siblings = tuple(vars(owner)["_tasks"] - {future})
-        wait.in_group_body = vars(owner).get("_on_completed_fut") is None
+        wait.combinator = bound_to
+        wait.siblings = tuple(vars(bound_to)["_tasks"] - {future})
+        wait.in_group_body = vars(bound_to).get("_on_completed_fut") is None
         return [wait]
     name = getattr(callback, "__qualname__", "")
     if name in _LOOP_STOP_CALLBACKS and not isinstance(future, Job):
@@ -475,6 +483,7 @@ def is_interrupted(thread: threading.Thread) -> bool:
     recognised by its argument, which is the frame that it interrupted. Under gevent, a handler can
     interrupt any greenlet.
     """
+    # Without gevent (the two classes are then the same), only the main thread runs handlers.
     if thread is not threading.main_thread() and threading.Thread is Thread:
         return False
     for frame in _walk_stack(_top_frame(thread)):

@@ -37,6 +37,7 @@ class ThreadMarker(Protocol):
         """Is the caller running in the marked thread?"""
 
 
+#: A marker that matches no thread, because nobody holds its lock.
 NO_THREAD: Final = cast(ThreadMarker, _thread.RLock())
 
 
@@ -103,7 +104,7 @@ class LoopAffinity:
             self._bind(loop, self._stays)
 
     def check_close(self) -> bool:
-        """Check the caller of a close. Return False in a forked child whose parent will close."""
+        """Check the caller of a close. Return False in a forked child, unless it is a daemon."""
         detect_fork()
         loop = running_loop()
         if self._parent_pid is not None and self.loop is not None:
@@ -155,6 +156,7 @@ class LoopAffinity:
                 self._on_migration(Migration(is_new_loop, is_forked))
 
     def _refusal(self, is_gone: bool) -> CursusError:
+        """Return the error for a refused call. ``is_gone`` means that the old loop cannot run."""
         name = self._name
         if self._parent_pid is not None:
             return forked_error(name)
@@ -215,10 +217,11 @@ _last_pid = os.getpid()
 
 def _after_fork() -> None:
     global _last_pid
+    # getppid() is wrong if the parent has ended already.
     parent_pid, _last_pid = (
         _last_pid,
         os.getpid(),
-    )  # getppid() is wrong if the parent has ended already
+    )
     for affinity in list(_affinities):
         affinity._after_fork(parent_pid)
 

@@ -12,6 +12,11 @@ Each class here wraps the asyncio class of the same name (``inner``), and runs i
 event loop in a background thread (``portal``). So heartbeats continue while the program processes a
 record, and Ctrl-C interrupts every call immediately. Several threads can use the same client,
 producer or consumer. A forked process does not have the thread, so it needs a new client.
+
+A *job* is one call in a thread pool. A consumer's ``cursor`` hands out the fetched records, and
+tracks those that are delivered but not yet processed. ``portal.inherited`` is true and
+``SAME_PROCESS`` is false in a forked child. ``portal.call()`` runs a coroutine and waits for it,
+and ``portal.end()`` does the same unless the client is already closed.
 """
 
 from __future__ import annotations
@@ -225,6 +230,7 @@ class Producer:
 
     def _current_caller(self) -> object:
         """Return the calling thread or task, so that its own flush reports its lost records."""
+        # The cached caller is valid while ``probe() is expected``. The default never is.
         probe, expected, caller = getattr(self._callers, "cached_caller", (bool, True, None))
         return caller if probe() is expected else self._find_caller()
 
@@ -327,6 +333,7 @@ class Producer:
                 raise
 
     def _abandon(self, entry: Entry) -> None:
+        """Have the loop withdraw an interrupted call's record, or leave its error to a flush."""
         with suppress(RuntimeError):  # the loop has ended
             self.portal.loop.call_soon_threadsafe(self._record_queue.abandon, entry)
 
@@ -356,7 +363,7 @@ class Consumer:
         self._cursor = self.inner.cursor
         #: The last reader, if it is an ordinary thread and not a task or a job of a thread pool.
         self._thread: threading.Thread | None = None
-        #: The last reader that is a job of a thread pool.
+        #: The last reader that is a job of a thread pool, as its thread and its future.
         self._job: tuple[threading.Thread | None, Future[Any] | None] = None, None
         self._read_lock = threading.RLock()
         self._open_in_client = client.consumers
@@ -419,6 +426,8 @@ class Consumer:
 
         Raises ``TimeoutError``, or :class:`ClientClosed` if the consumer has ended.
         """
+        # The list has at most one record. The tracker may be watching for the first use of the
+        # list, and must now watch the record.
         for record in (records := self.get_many(timeout, max_records=1)):
             return self._cursor.commit_tracker.transfer_watch(records, record)
         raise consuming.consumer_ended_error()

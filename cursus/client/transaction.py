@@ -13,6 +13,8 @@ producer has used the ID in between, and relies on the old transaction being abo
 
 ``END_TXN`` can safely be repeated, because the broker remembers the result until the next epoch.
 
+``Attempts`` holds the deadline of one call, and waits between its retries.
+
 Source: docs/spec/wire-v2.md, section 8.6; docs/spec/journal.md, section 3.1.
 """
 
@@ -131,12 +133,14 @@ class Transaction:
         self.state: State = "new"
         self._client = client
         self._consumer = consumer
+        #: The consumer's offsets that the commit includes.
         self._progress: Progress | None = None
         self._lock = asyncio.Lock()
         self._lazy_connection: LazyConnection | None = None
         self._steps: list[_Step] = []
-        #: Number of steps that were sent in this epoch, and their missing responses.
+        #: The number of steps that were sent in this epoch.
         self._sent = 0
+        #: The connection and the response future of each unconfirmed step, oldest first.
         self._pending_responses: deque[tuple[BrokerConnection, asyncio.Future[bytes]]] = deque()
         #: The reason why the transaction cannot commit.
         self._failure: CursusError | None = None
@@ -188,6 +192,7 @@ class Transaction:
         self.producer_id, self.epoch = await self._new_epoch(Attempts(self._client, timeout))
 
     async def _new_epoch(self, attempts: Attempts) -> tuple[str, int]:
+        """Send ``INIT_PRODUCER_ID`` with retries, and return the producer ID and the epoch."""
         payload = encode_command(
             Command.INIT_PRODUCER_ID, {"transactional_id": self.transactional_id}
         )
@@ -263,9 +268,8 @@ class Transaction:
     @asynccontextmanager
     async def _adding_step(self) -> AsyncIterator[None]:
         """Hold the lock. After any error, a step is missing, so the transaction must not commit."""
-        lock = (
-            self._checked_lock()
-        )  # a call from the wrong event loop must not fail the transaction
+        # A call from the wrong event loop must not fail the transaction.
+        lock = self._checked_lock()
         try:
             async with lock:
                 yield
@@ -349,6 +353,7 @@ class Transaction:
         while True:
             unsent = self._sent < len(self._steps)
             limit = _MAX_PENDING_STEPS - 1 if unsent else max_pending
+            # Take the oldest response if it has arrived, or wait for it if too many are missing.
             if pending and (len(pending) > limit or pending[0][1].done()):
                 connection, response = pending.popleft()
                 await connection.wait_for_response(response, deadline)
@@ -561,6 +566,7 @@ class Transaction:
             )
             aborted.__cause__ = error
             return aborted
+        # A commit that is refused with ``state=open`` is treated like a change of the group.
         group_changed = isinstance(error, Fenced) or error.fields.get("state") == "open"
         if group_changed and self._consumer is not None:
             self._consumer.rejoin()

@@ -17,6 +17,12 @@ A *context* is an asyncio task, a job in a thread pool, or a thread. The tracker
 
 In every other case the group receives the records again, unless their owner later asks for more or
 closes the consumer itself. One warning says so, except after a close during an exception.
+
+A ``Wait`` (from ``introspection``) describes how one context waits for another. Its ``siblings``
+are other futures that it awaits at the same time, through a ``combinator`` such as ``gather()``. It
+is ``detachable`` if the waiter can stop waiting early, as with ``shield()``, and ``in_group_body``
+if the waiter has not reached the end of its ``TaskGroup`` block. A waiter *collects* a result when
+it actually receives it.
 """
 
 from __future__ import annotations
@@ -105,10 +111,12 @@ class RecordOwner:
             introspection.call_when_done(wait.detachable.future, lambda _: self._note_wait(wait))
 
     def _note_other_tasks(self, task: asyncio.Task[Any]) -> None:
+        """If the task has returned ``None``, remember the tasks that may continue its work."""
         if not introspection.has_failed(task) and task.result() is None:
             self._other_tasks = tuple(other for other in asyncio.all_tasks() if not _is_idle(other))
 
     def _note_wait(self, wait: Wait) -> None:
+        """Record, as the context ends, whether its waiter is still waiting."""
         self._awaited = wait.is_still_waiting
         if self._siblings:  # the waiter sees the siblings that are done when it resumes
             asyncio.get_running_loop().call_soon(self._drop_pending_siblings)
@@ -126,6 +134,7 @@ class RecordOwner:
             return []
         self._has_checked_waiter = True
         return (
+            # A waiter that is a job keeps its exceptions in the thread that runs it.
             introspection.active_exceptions((wait and wait.thread) or waiter.context)
             + waiter.exceptions_of_waiters()
         )
@@ -252,13 +261,13 @@ class CommitTracker:
         thread may not be waiting yet for the job that it has submitted. In an event loop, the
         search for it continues in the background; elsewhere, this call blocks briefly.
         """
-        known = self.owner
-        while known is not None and known.context is not context:
-            known = known.waiter
+        existing_owner = self.owner
+        while existing_owner is not None and existing_owner.context is not context:
+            existing_owner = existing_owner.waiter
         if self._searched_owner is not None and self._searched_owner.context is context:
-            known = self._searched_owner
-        if known is not None:
-            return known
+            existing_owner = self._searched_owner
+        if existing_owner is not None:
+            return existing_owner
         owner = RecordOwner(context)
         if self.name is None or depth == _MAX_CHAIN_LENGTH:
             return owner
@@ -311,11 +320,13 @@ class CommitTracker:
                 self._give_up_search()
 
     def _give_up_search(self) -> None:
+        """End the pending search, and deduct its duration from the time left for searches."""
         search, self._search = self._search, None
         if search is not None:
             self._search_seconds_left -= time.monotonic() - search.started_at
 
     def _try_finish_search(self, search: _WaiterSearch) -> bool:
+        """Look for the waiter once. If it is known, end the search and return True."""
         owner = search.owner
         if (
             owner.waiter is None
@@ -380,9 +391,11 @@ class CommitTracker:
         assert self.owner is not None
         owner, context = self.owner.current_owner(), introspection.current_context()
         if owner.has_returned(result):
-            known = self._previous_result_user
+            previous_user = self._previous_result_user
             self._result_user = (
-                known if known is not None and known.context is context else self.owner_for(context)
+                previous_user
+                if previous_user is not None and previous_user.context is context
+                else self.owner_for(context)
             )
             owner.pass_to(self._result_user)
         elif owner.context is context and owner is not self.owner:

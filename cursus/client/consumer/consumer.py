@@ -14,6 +14,10 @@ The membership has its own connection, so a heartbeat never waits for a fetch.
 After a restart of the broker, a consumer continues at the next offset. It stops when it is closed
 or when an error occurs. With ``until="end"``, it also stops at the end of the log.
 
+In each partition, ``processed <= position <= fetched``: the offsets up to which the application has
+processed and received records, and the consumer has fetched them. *Markers* are the control records
+that end transactions. ``_affinity`` refuses calls from another event loop or process.
+
 Source: docs/spec/wire-v2.md, sections 8.4 and 8.5; docs/spec/README.md, decisions 70 and 82.
 """
 
@@ -137,7 +141,8 @@ class Consumer:
         self._partitions = None if partitions is None else tuple(partitions)
         self._start = start
         self._reset_policy = reset
-        #: False for the classes of cursus-client, where ``reset`` says where a new group begins.
+        #: Does ``start`` say where a new group begins? The wrappers with the API of the official
+        #: client (cursus-client) set this to False, and then ``reset`` decides.
         self.has_start = True
         #: The first offsets of a group that this consumer has created, until they are committed.
         self._initial_offsets: dict[int, int] = {}
@@ -192,9 +197,9 @@ class Consumer:
         return self._started and (self._affinity.is_inherited or not self._closed)
 
     def _migrate(self, migration: Migration) -> None:
-        if (
-            migration.new_loop and self._started
-        ):  # a started consumer changes its loop only to close
+        """Adapt to a new event loop, or to a forked process."""
+        # A started consumer changes its loop only to close.
+        if migration.new_loop and self._started:
             self._loop, self._closing = self._affinity.loop, asyncio.Lock()
             self._state_changed = asyncio.Event()
         if migration.new_process and not self._started and self._membership is not None:
@@ -251,9 +256,8 @@ class Consumer:
         except BaseException:
             await self._shut_down(_INTERRUPTED_SECONDS)
             raise
-        if (
-            self._closed
-        ):  # another task closed it during the start, and could not clean up all of it
+        # Another task closed it during the start, and could not clean up all of it.
+        if self._closed:
             await self._shut_down(CLOSE_SECONDS)
 
     async def close(self, timeout: float = CLOSE_SECONDS) -> Mapping[int, int]:
@@ -311,6 +315,7 @@ class Consumer:
             for state in self._partition_states.values():
                 state.drop()
             await self._fetcher.close()
+            # Repeat if the reader finishes a record meanwhile, but never retry the same offsets.
             while (pending := self._auto_commit_offsets()) and pending != self._failed_commits:
                 try:
                     if timeout:
@@ -327,9 +332,9 @@ class Consumer:
                 }
             if membership is not None:
                 await membership.leave(deadline)
-            if (
-                not self.cursor.has_unprocessed
-            ):  # otherwise the reader may end by closing the client
+            # Stay registered while records are unprocessed: closing the client may still commit
+            # them.
+            if not self.cursor.has_unprocessed:
                 self.client.leave(self)
         return pending
 
@@ -436,14 +441,16 @@ class Consumer:
         gained = [partition for partition in partitions if partition not in self._partition_states]
         # Read the committed offsets first. Otherwise a new commit could seem beyond the log end.
         commits = await self._fetch_committed(partitions)
-        logs = await self.client.offsets(self.topic) if gained else []
+        all_log_offsets = await self.client.offsets(self.topic) if gained else []
         for partition, committed in commits.items():
             state = self._partition_states.get(partition)
             if state is None:
                 # A group on a pattern can have more partitions than one of its topics.
-                missing = partition >= len(logs)
+                missing = partition >= len(all_log_offsets)
                 log_offsets = (
-                    PartitionOffsets(partition, 0, 0, 0, 0) if missing else logs[partition]
+                    PartitionOffsets(partition, 0, 0, 0, 0)
+                    if missing
+                    else all_log_offsets[partition]
                 )
                 if is_new and not committed:
                     committed = self._initial_offsets[partition] = self._choose_first_offset(
@@ -487,6 +494,7 @@ class Consumer:
                     raise
 
     def _begin_partition(self, log_offsets: PartitionOffsets, position: int) -> None:
+        """Start fetching at ``position``, with a warning if that is beyond the log end."""
         partition = log_offsets.partition
         if position > log_offsets.leo:
             text = offset_beyond_end_warning(
@@ -617,6 +625,7 @@ class Consumer:
         for partition, state in self._partition_states.items():
             if state.has_pages:
                 if len(self._partition_states) > 1:
+                    # Move it to the end of the dictionary, so that the others go first next time.
                     self._partition_states[partition] = self._partition_states.pop(partition)
                 return state
         return None
@@ -727,6 +736,7 @@ class Consumer:
         }
 
     async def _commit(self, offsets: Mapping[int, int], timeout: float | None) -> None:
+        """Send the offsets in chunks. If the member is fenced, request a rejoin and raise."""
         membership = self._membership
         assert membership is not None
         pairs = sorted(offsets.items())

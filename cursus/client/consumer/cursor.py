@@ -12,6 +12,10 @@ count as processed. That depends on who read them, so the cursor reports each ch
 Taking records never waits, so a cancelled call has taken none. The blocking consumer takes them in
 the application's thread, while the event loop adds pages and reads the offsets. The loop takes no
 lock for this, because a signal handler may interrupt the reader and then wait for the loop.
+
+In a ``PartitionState``, ``undelivered`` iterates over the rest of the page, ``position`` is the
+offset after the last delivered record, and ``processed`` is the offset that may be committed. A
+``RecordOwner`` is a reader together with the chain of tasks and threads that wait for it.
 """
 
 from __future__ import annotations
@@ -77,6 +81,8 @@ class Cursor:
                     self.commit_tracker.earlier_exceptions.note_waiters(errors)
             if reader is not self._reader:
                 record = self.take(reader) if self._change_reader(reader) else None
+                # If the reader returns the record as its result, whoever uses it first becomes
+                # responsible for it.
                 return record and self.commit_tracker.watch_first_use(record)
         if exception() is not None:
             self.commit_tracker.earlier_exceptions.note_reader()
@@ -182,6 +188,7 @@ class Page:
         self._reader = cursor.commit_tracker.owner_for(reader)
         self._records = list(self.partition_state.undelivered)
         self._remaining = self.partition_state.undelivered = iter(self._records)
+        #: Replaces the partition's iterator after :attr:`records` has handed out the whole page.
         self._empty: Iterator[Record] = iter([])
 
     @property
@@ -194,6 +201,7 @@ class Page:
         return self._records
 
     def _is_current(self) -> bool:
+        """Is the cursor still on this page? First undo the skip that :attr:`records` has made."""
         if self.partition_state.undelivered is self._empty:
             self.partition_state.undelivered = self._remaining
         return (

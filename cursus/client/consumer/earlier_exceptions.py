@@ -53,6 +53,7 @@ class EarlierExceptions:
         self._of_waiters = _take_snapshot(errors)
 
     def _tracebacks(self, error: BaseException | None) -> list[TracebackType | None]:
+        """Return the tracebacks that this exception had each time it was noted."""
         snapshots = self._at_creation, self._of_reader, self._of_waiters
         return [snapshot[id(error)][1] for snapshot in snapshots if id(error) in snapshot]
 

@@ -12,6 +12,11 @@ after the broker has restarted. On one connection, it notices that the topic was
 created again. After a new connection, :mod:`cursus.client.consumer.truncation_check` checks
 for that.
 
+In a partition's ``state``, ``fetched`` is the next offset to request, ``scanned`` is that offset
+after skipping transaction markers, and ``end`` is the offset at which to stop, if any. A ``page``
+has the offsets ``start`` (of its first record), ``first`` (of its first record that is not a
+marker) and ``next`` (after its last record). An error is ``passing`` if it is transient.
+
 Source: docs/spec/wire-v2.md, sections 8.3 and 9; docs/spec/broker.md, section 8.4;
 docs/spec/README.md, decisions 74, 79 and 85.
 """
@@ -116,6 +121,7 @@ class PollSource:
         return page
 
     async def _forget_cursor(self) -> None:
+        """Make the broker discard its cursor, by closing the connection."""
         await self._lazy_connection.close()
 
     async def close(self) -> None:
@@ -146,6 +152,7 @@ class SharedPollSource(PollSource):
         state, shared_fetcher = self._state, self._shared_fetcher
         await self.close()
         partition, scanned = state.partition, state.scanned
+        # The last fetch made progress, and the log is known to have more records.
         behind = scanned != self._last_fetch_offset and scanned < shared_fetcher.end_offsets.get(
             partition, 0
         )
@@ -372,6 +379,7 @@ class Fetcher:
                 break
             if ahead.first is not None:
                 return ahead.first
+            # Only markers were found. If it was just one of the two requested, the log ends here.
             offset, may_have_markers = ahead.next, ahead.next != offset + 1
         return offset
 
@@ -391,6 +399,7 @@ class Fetcher:
             await self.truncation_check.check_end(state)
 
     def _reset_to(self, state: PartitionState, error: Conflict) -> None:
+        """Continue at the earliest or latest offset, which the broker's error contains."""
         offset = int(error.fields.get(self._reset, "0"))
         log.warning(
             "%s partition %d: offset %d does not exist any more; continuing at %d",

@@ -78,11 +78,11 @@ def _watching_subclass(original_class: type) -> type:
     methods |= {
         name: wrap_operator(name) for name in _OPERATORS if getattr(original_class, name, None)
     }
-    if hasattr(
-        original_class, "__dataclass_fields__"
-    ):  # orjson does not look for it in a base class
+    # Orjson does not look for it in a base class.
+    if hasattr(original_class, "__dataclass_fields__"):
         methods["__dataclass_fields__"] = original_class.__dataclass_fields__
     if not hasattr(original_class, "__struct_fields__"):  # msgspec sets the slots itself
         methods["__slots__"] = ()
+    # Call the metaclass, as a ``class`` statement would.
     subclass: type = type(original_class)(original_class.__name__, (original_class,), methods)
     return subclass

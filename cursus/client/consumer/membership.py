@@ -62,6 +62,7 @@ class Membership:
         self._on_assignment = on_assignment
         self._on_failure = on_failure
         self._lazy_connection = LazyConnection(client)
+        #: The assignment that was last passed to ``on_assignment``.
         self._assignment: Assignment | None = None
         #: The member ID that the broker may have registered.
         self._member: str | None = None
@@ -133,6 +134,7 @@ class Membership:
             self._joining = False
 
     async def _register(self) -> Assignment:
+        """Send ``JOIN_GROUP`` and return the assignment, without passing it to the consumer."""
         fields = {**self._group_fields, "member": self._member_name}
         try:
             response = await self._client.ask(
@@ -150,9 +152,8 @@ class Membership:
         while True:
             await self._rejoin_requested.wait()
             self._rejoin_requested.clear()
-            waiter_count = len(
-                self._waiters
-            )  # later waiters may need a newer generation than this join's
+            # Later waiters may need a newer generation than this join's.
+            waiter_count = len(self._waiters)
             try:
                 await self.join()
             except CursusError as error:
@@ -199,7 +200,10 @@ class Membership:
         self._rejoin_requested.set()
 
     def _raise_if_fatal(self, error: CursusError) -> bool:
-        """Count an error, and raise it unless it is temporary. Return whether the group changed."""
+        """Count an error, and raise it unless it is transient (``passing``) or a rejoin solves it.
+
+        Return True if a rejoin is needed, because the member is fenced or the group is gone.
+        """
         self._client.counters["cursus.consumer.heartbeat.failed"] += 1
         fenced = isinstance(error, Fenced) or error.code == "group_not_found"
         if not (fenced or error.passing or isinstance(error, OutcomeUnknown)):
@@ -207,11 +211,11 @@ class Membership:
         return fenced
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        """End the membership if one of its tasks has ended before the close."""
         error = None if task.cancelled() else task.exception()
         if not self._closing:
-            for (
-                other
-            ) in self._tasks:  # otherwise a member that cannot join would keep its partitions
+            # Stop the heartbeats too, or a member that cannot join would keep its partitions.
+            for other in self._tasks:
                 other.cancel()
             default_error = CursusError(
                 "the membership in the group has ended", code="membership_ended"

@@ -49,7 +49,10 @@ class PartitionState:
         return max(offset, self.scanned if self.end is None else min(self.scanned, self.end))
 
     def add(self, page: Fetched) -> None:
-        """Add fetched records. An empty response means that the log has no more records."""
+        """Add fetched records. An empty response means that the log has no more records.
+
+        ``page.next`` is the offset after the page, or ``None`` if the response was empty.
+        """
         if page.next is None:
             self.at_end = self.end is not None
             return

@@ -9,6 +9,9 @@ first response on each connection, and the consumer runs them before it rejoins 
 - The lifecycle epoch of the topic, which counts its truncations, is the same.
 - The last record that was read is the same, unless retention or compaction has removed it.
 
+A *fingerprint* is the offset of a record and a hash of its contents. ``state.last_record`` is that
+of the last fetched record.
+
 Source: docs/spec/broker.md, section 8.4; docs/spec/README.md, decisions 71 and 85.
 """
 
@@ -85,7 +88,7 @@ class TruncationCheck:
         if last is not None:
             fields = {"topic": self._topic, "partition": state.partition}
             offsets = responses.parse_offsets(await self._client.ask(Command.LIST_OFFSETS, fields))
-            if any(item.leo <= last.offset for item in offsets):
+            if any(item.leo <= last.offset for item in offsets):  # leo: log end offset
                 raise log_replaced_error(self._client, self._topic)
 
     async def read_fingerprint(self, partition: int, offset: int) -> Fingerprint | None:

@@ -34,6 +34,7 @@ CONNECT_SECONDS: Final = 5.0
 _PROBE_FRACTION: Final = 0.1
 #: OpenSSL error numbers for a rejected certificate.
 _EXPIRED, _WRONG_HOST = {9, 10}, {62, 63, 64}
+# The first bytes that a TLS server and an HTTP server send in response to our protocol.
 _TLS_ALERT, _HTTP = b"\x15\x03", b"HTTP/"
 _RESET_ERRORS: Final = (ConnectionResetError, BrokenPipeError)
 
@@ -138,6 +139,7 @@ async def connect(
     """
     loop = asyncio.get_running_loop()
     compressions = (address.compression, Compression.NONE)
+    # Propose the configured compression, with no compression as the fallback.
     offer = Offer(compressions if address.compression else compressions[:1])
     connection = BrokerConnection(loop, offer, str(address))
     seconds = max(min(deadline - loop.time(), CONNECT_SECONDS), 0.001)
@@ -158,13 +160,16 @@ async def connect(
         if connected and isinstance(error, TimeoutError) and not connection.first_bytes:
             await connection.probe(seconds * _PROBE_FRACTION)
         connection.abort()
-        closed = connected and not connection.first_bytes and isinstance(error, ConnectionError)
+        closed_silently = (
+            connected and not connection.first_bytes and isinstance(error, ConnectionError)
+        )
         if (
-            closed
+            closed_silently
             and address.tls is None
             and dial_function is dial
             and await _speaks_tls(address, deadline)
         ):
+            # The server sent no alert. Pretend that it did, so that _diagnose() names TLS.
             connection.first_bytes = _TLS_ALERT
         was_reset = address.tls is not None and not connected and isinstance(error, _RESET_ERRORS)
         if was_reset and dial_function is dial and await _speaks_without_tls(address, deadline):
@@ -236,6 +241,10 @@ def _diagnose(
     connected: bool,
     seconds: float,
 ) -> tuple[str, str]:
+    """Return the error code and message for a failed connection attempt.
+
+    ``connected`` means that the transport was established, so that the negotiation has failed.
+    """
     if isinstance(error, ConnectionFailed):
         return error.code, error.message
     if connection.first_bytes.startswith(_TLS_ALERT):

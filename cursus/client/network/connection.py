@@ -10,6 +10,10 @@ incomplete when the connection is lost, and the broker ignores incomplete frames
 A request that times out does not fail the others. Its late response is dropped, and the connection
 closes when no other request is waiting.
 
+Two kinds of request have several response frames. ``STREAM`` subscribes to a partition, and the
+broker then pushes frames of records. ``READ_STREAM`` reads the events of one aggregate, and gets a
+JSON header and then a batch.
+
 Source: docs/spec/wire-v2.md, sections 1 and 2.1.
 """
 
@@ -81,7 +85,9 @@ _CLOSE_ON_TIMEOUT: Final = frozenset(
 #: Separates the two frames in the response to ``READ_STREAM``. The first frame is JSON, so it
 #: cannot contain this byte.
 SEPARATOR: Final = b"\0"
+#: How many bytes are needed to recognise a TLS or HTTP server.
 _FIRST_BYTES: Final = 16
+#: From this size on, header and payload are written separately, to avoid a copy.
 _LARGE_PAYLOAD_BYTES: Final = 1 << 16
 _TIMEOUT_MESSAGE: Final = "no answer before the deadline"
 
@@ -91,7 +97,10 @@ class _Status(msgspec.Struct):
 
 
 def _has_second_frame(frame: bytes) -> bool:
-    """Does a second frame follow? The upstream broker reports errors as JSON in the first frame."""
+    """Does a batch follow this first frame of a response to ``READ_STREAM``?
+
+    Upstream Cursus, the Go broker, reports an error as JSON in the first frame and sends no batch.
+    """
     try:
         return msgspec.json.decode(frame, type=_Status).status == "OK"
     except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -109,13 +118,18 @@ class _Request:
         self.command = command
         self.response = response
         self.expects_response = expects_response
+        #: Can the whole request have reached the broker?
         self.sent = False
         #: The first of the two frames of the response to ``READ_STREAM``.
         self.head = b""
 
 
 class BrokerConnection(asyncio.BufferedProtocol):
-    """A connection to a broker. The future ``opened`` completes when it accepts requests."""
+    """A connection to a broker. The future ``opened`` completes when it accepts requests.
+
+    ``offer`` lists the protocol versions and compression methods that the client proposes in the
+    opening handshake (the *negotiation*). ``host`` is the broker's address, for error messages.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, offer: Offer, host: str) -> None:
         self.host = host
@@ -125,18 +139,26 @@ class BrokerConnection(asyncio.BufferedProtocol):
         self.first_bytes = b""
         self.last_response_time = loop.time()
         self._loop = loop
+        #: The protocol's state machine, which encodes and decodes frames but does no I/O.
         self._wire = ClientConnection(offer)
         self._transport: asyncio.Transport | None = None
         self._encrypted = False
         self._paused = False
+        #: The requests that have not been passed to the transport.
         self._send_queue: deque[tuple[_Request, CommandPayload | Payload]] = deque()
+        #: The requests that were passed to the transport and expect a response, oldest first.
         self._in_flight: deque[_Request] = deque()
+        #: The request whose frame is still in the transport's buffer.
         self._partly_sent: _Request | None = None
+        #: Pushed frames that arrived before :meth:`next_stream_frame` was called.
         self._buffered_frames: deque[Reply] = deque()
+        #: The error that ended the connection, or ``None`` while it is alive.
         self._reason: BaseException | None = None
         self._receive_buffer = memoryview(b"")
-        #: If a request has expired since the last response: the writes that were waiting then.
+        #: ``None`` unless a request has timed out since the last response. Then it has the futures
+        #: of the *writes* (commands not in ``READ_COMMANDS``) that were pending at that moment.
         self._writes_at_timeout: list[asyncio.Future[bytes]] | None = None
+        # Set by retire() and drop(), respectively.
         self._retired = self._is_dropped = False
 
     @property
@@ -151,18 +173,20 @@ class BrokerConnection(asyncio.BufferedProtocol):
 
     @property
     def may_be_dead(self) -> bool:
-        """Has a request expired since the last response, so that new ones need a new connection?
+        """Should new requests use a new connection, because one has timed out on this one?
 
-        New requests keep using this connection while an earlier write is pending, to stay in order.
+        Any response shows that the connection is alive again. While a command that changes data is
+        still pending from before the timeout, the result is False, so that later commands cannot
+        overtake it on another connection.
         """
         writes = self._writes_at_timeout
         return writes is not None and all(response.done() for response in writes)
 
     def _pending_requests(self) -> Iterator[_Request]:
         """Yield the requests whose callers still wait, beginning with the newest."""
-        partial = () if self._partly_sent is None else (self._partly_sent,)
+        partly_sent = () if self._partly_sent is None else (self._partly_sent,)
         unsent = (request for request, _ in reversed(self._send_queue))
-        requests = chain(unsent, partial, reversed(self._in_flight))
+        requests = chain(unsent, partly_sent, reversed(self._in_flight))
         return (request for request in requests if not request.response.done())
 
     # -- calls from the transport ----------------------------------------------------------
@@ -172,12 +196,15 @@ class BrokerConnection(asyncio.BufferedProtocol):
         # The transports of uvloop have the methods of asyncio.Transport, but not the class.
         self._transport = transport = cast(asyncio.Transport, transport)
         self._encrypted = transport.get_extra_info("ssl_object") is not None
+        # With this limit, pause_writing() is called whenever any byte remains unsent.
         transport.set_write_buffer_limits(high=0)
         transport.write(self._wire.open())
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the buffer for the next received bytes."""
-        detect_fork()  # a child that runs its parent's loop must let go of the socket first
+        # In a forked child, this runs the client's fork handler, which calls detach_socket(). So
+        # the child cannot take bytes that are meant for its parent.
+        detect_fork()
         self._receive_buffer = self._wire.get_buffer()
         return self._receive_buffer
 
@@ -237,6 +264,7 @@ class BrokerConnection(asyncio.BufferedProtocol):
     def _send(
         self, command: Command, payload: CommandPayload | Payload, expects_response: bool
     ) -> _Request:
+        """Queue a request, write as much as possible, and return the request."""
         if not self.usable:
             raise self._no_response_error(False, command, self._reason)
         request = _Request(command, self._loop.create_future(), expects_response)
@@ -277,6 +305,7 @@ class BrokerConnection(asyncio.BufferedProtocol):
                 self.retire()
 
     def _expire(self, response: asyncio.Future[bytes]) -> None:
+        """Close the connection at a deadline, unless the response has arrived."""
         if not response.done():
             self.abort(TimeoutError(_TIMEOUT_MESSAGE))
 
@@ -307,22 +336,23 @@ class BrokerConnection(asyncio.BufferedProtocol):
             if request.response.done():
                 continue  # the request was cancelled or has expired
             try:
-                pieces = self._wire.request(request.command, payload)[1]
+                header_and_payload = self._wire.request(request.command, payload)[1]
             except WireError as error:
                 request.response.set_exception(encoding_error(error))
                 continue
             if request.expects_response:
                 self._in_flight.append(request)
-            if len(pieces[1]) < _LARGE_PAYLOAD_BYTES:
-                transport.write(b"".join(pieces))
+            if len(header_and_payload[1]) < _LARGE_PAYLOAD_BYTES:
+                transport.write(b"".join(header_and_payload))
             else:
-                transport.write(pieces[0])
-                transport.write(pieces[1])
+                transport.write(header_and_payload[0])
+                transport.write(header_and_payload[1])
             if not (self._paused or transport.is_closing()):
                 self._mark_sent(request)
             else:
                 self._partly_sent = request
-                # A message of TLS itself can keep the buffer full after the request has left it.
+                # With TLS, the remaining bytes may be TLS's own messages and not part of the
+                # request. So assume that the broker may have received it.
                 request.sent = self._encrypted
 
     @staticmethod
@@ -352,6 +382,7 @@ class BrokerConnection(asyncio.BufferedProtocol):
             self._transport.pause_reading()
 
     def _resolve(self, response: asyncio.Future[bytes], reply: Reply, head: bytes = b"") -> None:
+        """Complete a future with the broker's error, or with ``head`` and the reply's payload."""
         if response.done():
             return
         if isinstance(reply.payload, ErrorReply):
@@ -377,9 +408,10 @@ class BrokerConnection(asyncio.BufferedProtocol):
         return await self.wait_for_response(response, deadline)
 
     async def probe(self, seconds: float) -> None:
-        """Send an empty line, which makes an HTTP server respond.
+        """Provoke a response from a silent peer, to find out whether it is an HTTP server.
 
-        Then wait at most ``seconds`` seconds for the connection to close.
+        Sends an empty line, and waits at most ``seconds`` for the connection to close. Any response
+        appears in ``first_bytes``.
         """
         if self._transport is not None:
             self._transport.write(b"\r\n\r\n")
@@ -429,6 +461,7 @@ class BrokerConnection(asyncio.BufferedProtocol):
         self._transport, self._is_dropped = None, True
 
     def _fail(self, reason: BaseException) -> None:
+        """Remember why the connection has ended, and fail all pending requests."""
         if self._reason is None:
             self._reason = reason
         if not self.opened.done():
@@ -452,9 +485,9 @@ class BrokerConnection(asyncio.BufferedProtocol):
             text = f"no complete answer to {command.name}; it may have been carried out"
             error = OutcomeUnknown(text, code="outcome_unknown", host=self.host)
         else:
-            late = isinstance(reason, TimeoutError)
-            text = f"no answer to {command.name}" if late else "the connection was lost"
-            code = "no_answer" if late else "connection_lost"
+            timed_out = isinstance(reason, TimeoutError)
+            text = f"no answer to {command.name}" if timed_out else "the connection was lost"
+            code = "no_answer" if timed_out else "connection_lost"
             error = ConnectionFailed(text, code=code, host=self.host)
         error.__cause__ = reason
         return error

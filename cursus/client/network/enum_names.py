@@ -10,6 +10,8 @@ topic of a producer  the value if it exists, because producers have always sent 
 group, ID            the old name if it exists
 key of an aggregate  the old name if only it has events; only upstream's client sent it
 ===================  =======================================================================
+
+An *aggregate* is the sequence of events with one key. *Upstream* is the original Cursus project.
 """
 
 from __future__ import annotations
@@ -78,6 +80,7 @@ class EnumNameResolver:
     """The names that one client has chosen. They do not change while it lives."""
 
     def __init__(self) -> None:
+        #: The name to send, by field, topic (empty except for a key), old name and value.
         self._chosen: dict[tuple[str, ...], str] = {}
 
     def recall(self, field: str, member: str) -> str:
@@ -134,7 +137,11 @@ async def _is_in_use(field: str, old: str, value: str, topic: str, ask: Ask) -> 
     described = await _response_or_none(ask(Command.DESCRIBE, {field: old}))
     if described is None:
         return False
-    if any(end.leo for end in responses.parse_json(described, responses.Description).partitions):
+    # A log end offset (``leo``) above 0 shows that the topic with the old name was written to.
+    if any(
+        partition.leo
+        for partition in responses.parse_json(described, responses.Description).partitions
+    ):
         return True
     return await _response_or_none(ask(Command.DESCRIBE, {field: value})) is None
 

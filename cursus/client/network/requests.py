@@ -59,7 +59,10 @@ class Component(Protocol):
 
 
 class ClientProtocol(Protocol):
-    """The members of :class:`cursus.client.Client` that the modules below it use."""
+    """The members of :class:`cursus.client.Client` that the modules below it use.
+
+    ``_affinity`` checks that a call comes from the event loop and process that own the client.
+    """
 
     address: Address
     backoff: Backoff
@@ -145,10 +148,15 @@ class LazyConnection:
         return CommandPayload(await self._client.shared._names.choose(payload.fields, ask))
 
     def name(self, field: str, fields: str) -> str:
-        """Return the name that :meth:`resolve_names` has chosen for a topic, a group or an ID."""
+        """Return the name that :meth:`resolve_names` has chosen for a topic, a group or an ID.
+
+        ``field`` is the kind of name, such as ``"topic"``. Despite its name, ``fields`` is one
+        value: the string or enum member that the application passed.
+        """
         return fields if type(fields) is str else self._client.shared._names.recall(field, fields)
 
     def _retire(self, connection: BrokerConnection) -> None:
+        """Stop using a connection, and let it close when its pending requests have ended."""
         self._connection = None
         self._retired.add(connection)
         connection.closed.add_done_callback(lambda _: self._retired.discard(connection))
@@ -186,7 +194,7 @@ class Attempts:
         """Wait before the next attempt. Return False if another attempt cannot succeed in time."""
         if isinstance(error, OutcomeUnknown):
             self.unknown_outcome = error
-        elif not error.passing:
+        elif not error.passing:  # the error is not transient
             return False
         pause = self._backoff.wait(error)
         if self._loop.time() + pause >= self.deadline:
@@ -298,10 +306,12 @@ def to_bytes(value: bytes | str) -> bytes:
 
 
 def _format_field(command: Command, field: str, value: object) -> str:
+    """Convert a Python value to the text of a field."""
     if type(value) is str:
         return value
     if isinstance(value, str) and old_name(value):
         text = text_to_send(field, value)
+        # Keep the enum member itself if resolve_names() still has to choose its name.
         return value if is_name(command, field) and text == value else text
     if isinstance(value, bytes):
         return value.decode("utf-8", "surrogateescape")

@@ -2,6 +2,8 @@
 
 A response is either text of the form ``OK name=value …`` or a JSON document.
 
+``leo`` is the log end offset, and ``hwm`` is the high watermark.
+
 Source: docs/spec/wire-v2.md, sections 7.2 and 8.
 """
 
@@ -29,7 +31,11 @@ _OFFSETS: Final = re.compile(r"P(\d+):earliest=(\d+):latest=(\d+):leo=(\d+):hwm=
 
 
 class TopicDefinition(msgspec.Struct, frozen=True):
-    """The definition of a topic."""
+    """The definition of a topic.
+
+    ``revision`` is the version of the definition, and ``lifecycle_epoch`` counts the truncations of
+    the topic.
+    """
 
     topic: str
     partitions: int

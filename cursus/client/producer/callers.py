@@ -6,6 +6,8 @@ or more *contexts*: asyncio tasks, jobs in a thread pool, or threads. There can 
 call. Such a *wrapper* acts for the task that awaits it, so the call belongs to both.
 
 A context variable could not tell a wrapper from a task with its own work, because both inherit it.
+
+An *eager* task runs its first step inside ``create_task()``, which needs a task factory.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ _MAX_CHAIN_LENGTH: Final = 8
 #: A task whose coroutine has one of these names counts as a wrapper. It may do other work too,
 #: so it also remains a caller of its records.
 _WRAPPER_NAMES: Final = frozenset({"put", "flush", "close", "to_thread", "wait_for"})
-#: The equivalent of ``put()`` in the cursus-client API.
+#: The equivalent of ``put()`` in the wrappers with the API of the official client.
 _COMPATIBLE_PUT: Final = "AsyncProducer.send"
 #: How long a job of the event loop's pool waits until the loop has added its callback.
 _CALLBACK_WAIT_SECONDS: Final = 0.1
@@ -104,6 +106,7 @@ class CallerResolver:
             if callback is not self._gather_callback():
                 self._gather_callback, self._caller = (
                     ref(callback),
+                    # Leave out the put() task itself.
                     _make_caller(_with_waiting_tasks(task)[1:]),
                 )
             return self._caller
@@ -135,9 +138,11 @@ def find_caller(local: threading.local) -> Caller:
     if loop is not None:
         task = asyncio.current_task(loop)
         coroutine = None if task is None else task.get_coro()
+        # bool() is never True, so this caller is not reused unless a better probe follows.
         contexts, probe, expected = [task, thread], bool, True
         # An eager task begins while the one that creates it is still running.
         if type(coroutine) is CoroutineType and loop.get_task_factory() is None:
+            # A fast form of ``lambda: coroutine.cr_running``.
             probe = MethodType(attrgetter("cr_running"), coroutine)
     elif (job := _find_loop_job(local)) is not None:
         waiting_tasks = _with_waiting_tasks(introspection.find_waiting_task(job)[0]) or [thread]

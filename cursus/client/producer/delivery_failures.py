@@ -11,6 +11,9 @@ The producer's queue and senders add each failure to its :class:`LossTracker`. A
 The event loop adds losses, and the thread that flushes removes them. So a flush that a signal
 interrupts leaves them to the next one. That needs no lock, because a :class:`Loss` no longer
 changes once a flush has ended.
+
+A context's *account* counts its own records in each loss. A flush *notifies* a context if
+its error certainly propagates there.
 """
 
 from __future__ import annotations
@@ -40,6 +43,9 @@ class Loss:
 
     ``unbatched`` means that they failed after their ``put()`` returned, but before they were added
     to a batch. ``warned`` is how many of them have been logged.
+
+    ``records`` is their number, and ``number`` orders the losses by age. ``is_complete`` means that
+    no more records are added, because a flush has begun or ended since.
     """
 
     __slots__ = ("__weakref__", "error", "is_complete", "number", "records", "unbatched", "warned")
@@ -83,6 +89,7 @@ class LossTracker:
         self._flushes: list[Flush] = []
         #: The losses to which more records can be added, by kind of failure.
         self._open_losses: dict[Hashable, Loss] = {}
+        #: The losses that no flush has raised, as an ordered set.
         self._unreported: dict[Loss, bool] = {}
         self._accounts: WeakKeyDictionary[object, Account] = WeakKeyDictionary()
         #: The other accounts that have the records of a context, such as that of a task's thread.
@@ -118,6 +125,7 @@ class LossTracker:
     ) -> Loss:
         """Count records of one caller that have failed."""
         flushes = [flush for flush in self._flushes if flush.generation >= generation]
+        # Failures are merged if they have the same error and the same flushes wait for them.
         kind = type(error), getattr(error, "code", ""), unbatched, len(flushes)
         loss = self._open_losses.get(kind)
         if loss is None:

@@ -29,15 +29,15 @@ async def call_override(method: Callable[[], Awaitable[object]], base: object) -
     calls = _calls.get(None) or []
     if method in calls or _needs_arguments(method):
         return False
-    loop, limit = task.get_loop(), asyncio.timeout(None)
+    # The timeout has no deadline until check_deadlock() sets one, to interrupt the call.
+    loop, interrupter = task.get_loop(), asyncio.timeout(None)
     timer: asyncio.Handle
 
     def check_deadlock() -> None:
         nonlocal timer
-        if calls[-1] is method and introspection.waits_for_own_lock(
-            task
-        ):  # interrupt only the innermost call
-            limit.reschedule(loop.time())
+        # Interrupt only the innermost call.
+        if calls[-1] is method and introspection.waits_for_own_lock(task):
+            interrupter.reschedule(loop.time())
         else:
             timer = loop.call_later(_DEADLOCK_CHECK_SECONDS, check_deadlock)
 
@@ -45,15 +45,15 @@ async def call_override(method: Callable[[], Awaitable[object]], base: object) -
     _calls.set(calls)
     timer = loop.call_soon(check_deadlock)
     try:
-        async with limit:
+        async with interrupter:
             await method()
     except TimeoutError:
-        if not limit.expired():
+        if not interrupter.expired():
             raise
     finally:
         timer.cancel()
         calls.remove(method)
-    return not limit.expired()
+    return not interrupter.expired()
 
 
 def _needs_arguments(method: Callable[[], object]) -> bool:

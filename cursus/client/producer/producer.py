@@ -12,6 +12,10 @@ senders share one connection, and the broker handles their batches in parallel.
 
 A failed record whose delivery nobody awaits is a *loss*, which ``flush()`` raises. Each batch notes
 which task or thread (*caller*) added its records, so that each caller learns of its own losses.
+
+Each flush increments a counter, the flush *generation*. Records and batches carry the value from
+when they were added, so a flush waits only for older ones. ``_affinity`` refuses calls from another
+event loop or process.
 """
 
 from __future__ import annotations
@@ -190,6 +194,7 @@ class Producer:
                 sender.batch.close()
 
     def _migrate(self, migration: Migration) -> None:
+        """Take a new producer ID in a new loop or process, and fail the old loop's records."""
         # With the old ID, sequence numbers would repeat, and the broker would drop the records.
         self._sender_context.producer = _new_producer_id(self.client)
         if migration.new_loop:
@@ -261,6 +266,7 @@ class Producer:
             and (free_bytes := batch.free_bytes - size) >= 0
             and not self._record_queue.bytes
             and batch.coroutine.cr_running  # quicker than asyncio.current_task()
+            # This is true only in the thread that added the last record.
             and batch.thread._is_owned()
             and SAME_PROCESS  # false after a fork
         ):
@@ -330,6 +336,7 @@ class Producer:
         except BaseException:
             queue.withdraw(entry)
             if entry.batch is not None:
+                # The record is in a batch already. Have it removed before the batch is sent.
                 entry.batch.withdrawn += (entry.number - 1,)
             raise
         finally:
@@ -362,6 +369,7 @@ class Producer:
         batch.values.append(entry.value)
         if key or entry.extras is not None:
             batch.add_optional_fields(key, entry.extras)
+        # An asyncio put() waits for the batch, and a blocking send() for the receipt.
         if entry.wait_for >= WAIT_BATCH:
             entry.batch, entry.number = batch, len(batch.values)
             if entry.wait_for == WAIT_BATCH:
@@ -396,6 +404,7 @@ class Producer:
         # Each record uses at least RECORD_OVERHEAD bytes, so this also limits their number.
         records_left = self._batch_records - len(batch.values)
         bytes_left = self._batch_bytes - (batch.reserved_bytes - batch.free_bytes)
+        # Reserve ahead for later records, but at most a sixteenth of the free buffer.
         free_bytes = max(
             size,
             min(
@@ -413,6 +422,7 @@ class Producer:
         return batch
 
     async def _look_up(self, topic: str) -> None:
+        """Ask the broker for the partition count of a topic, and store it."""
         names, timeout = self._sender_context.names, self._sender_context.timeout
         name = names.get(topic) or await topic_to_publish(self.client, topic, timeout)
         definition = await self.client.topic(name, timeout=timeout)
@@ -490,9 +500,8 @@ class Producer:
             async with asyncio.timeout(timeout):
                 self._record_queue.drain()
                 while (progress := self._record_queue.next_progress(flush.generation)) is not None:
-                    self._expedite_batches(
-                        self._losses.generation
-                    )  # later records may occupy the buffer space
+                    # Later records may occupy the buffer space.
+                    self._expedite_batches(self._losses.generation)
                     await asyncio.wait([progress])
                 for done in [
                     batch.completion_future() for batch in self._expedite_batches(flush.generation)
@@ -502,6 +511,7 @@ class Producer:
             self._losses.end(flush)
 
     def _expedite_batches(self, generation: int) -> list[Batch]:
+        """Stop lingering for the batches up to a generation. Return each partition's last one."""
         return [
             batch
             for sender in self._partition_senders.values()
@@ -558,9 +568,8 @@ class Producer:
             try:
                 losses.report(flush)
             finally:
-                losses.report(
-                    flush
-                )  # after a `TypeError`, this is the last chance to raise the rest
+                # After a `TypeError`, this is the last chance to raise the rest.
+                losses.report(flush)
             return
         try:
             losses.report(flush)
@@ -591,6 +600,7 @@ class Producer:
         self._warn_unsent()
 
 
+#: The implementations of the base class, which a subclass may have overridden.
 _PUT: Final = Producer.put.__code__
 _CLOSE: Final = Producer.close
 _FLUSH: Final = Producer.flush

@@ -8,6 +8,9 @@ other topic.
 The blocking producer calls the methods in the section "in any thread" from application threads. All
 other methods run in the event loop. There is no lock, because a signal handler that waits for the
 event loop could interrupt the thread that holds it.
+
+A *look-up* asks the broker for the partition count of a topic. A *loss* is a failed record that
+``flush()`` has to report, because no caller waits for its result.
 """
 
 from __future__ import annotations
@@ -210,6 +213,7 @@ class RecordQueue:
         entries, add_to_batch, loop = self._entries, self._add_to_batch, asyncio.get_running_loop()
         deadline = loop.time() + self._timeout
         # Consecutive records usually have the same topic, so its look-ups are cached.
+        # The sentinel only serves as a value that equals no topic.
         topic: object = _CLOSE_SENTINEL
         count, side_queue = 0, None
         for _ in range(_DRAIN_STEP):
@@ -229,6 +233,7 @@ class RecordQueue:
                         self._side_queues.get(entry.topic),
                     )
                     topic = entry.topic
+                # The topic is unknown, or may have gained this partition since its look-up.
                 if ((entry.partition or 0) >= count or not count) and side_queue is None:
                     side_queue = self._start_look_up(entry.topic)
                 if side_queue is not None:
@@ -252,6 +257,7 @@ class RecordQueue:
             entry.waiter.set_result(None)
 
     def _fail(self, entry: Entry, error: Exception) -> None:
+        """Remove a failed record, and count it as a loss unless its caller gets the error."""
         if not entry.done:
             entry.error = error
             self.withdraw(entry)
@@ -259,6 +265,7 @@ class RecordQueue:
                 self._count_lost(entry, error, unbatched=True)
 
     def _count_lost(self, entry: Entry, error: Exception, *, unbatched: bool) -> None:
+        """Leave the error to a flush. ``unbatched`` means that ``put()`` accepted the record."""
         accounts = self._losses.accounts_of(entry.caller)
         entry.caller = None  # the traceback of the error would keep the caller alive
         self._losses.add(1, error, entry.generation, accounts, unbatched=unbatched)
@@ -304,6 +311,7 @@ class RecordQueue:
         self.withdraw(entry)
 
     def _expire(self, entry: Entry) -> None:
+        """Fail a record that has waited too long for buffer space."""
         if entry.waiter is None or entry.waiter.done():
             return
         if entry.deadline and entry.topic in self._side_queues:
@@ -332,6 +340,7 @@ class RecordQueue:
         failure: Exception | None = None
         while side_queue:
             entries = list(side_queue)
+            # After a failed look-up, the records time out with its error during the next one.
             expiry_task = failure and asyncio.ensure_future(self._expire_entries(entries, failure))
             try:
                 await self._look_up(topic)

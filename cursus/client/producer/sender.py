@@ -9,6 +9,10 @@ sender sends the batch again, and the broker does not store it twice. Without id
 fails with :class:`OutcomeUnknown`. After a failed batch, the sender begins a new epoch, so that the
 broker refuses records of the old epoch that are still in transit.
 
+A ``Loss`` groups records that failed in the same way, and ``Accounts`` count them for each task or
+thread that sent some. The flush *generation* is the number of flushes that have begun. An error is
+``passing`` if it is transient.
+
 Source: docs/spec/wire-v2.md, section 8.2; docs/spec/broker.md, section 8.2.
 """
 
@@ -134,6 +138,7 @@ class Batch(Outgoing):
         self.reserved_bytes = self.free_bytes = self.pending_puts = 0
         self.thread = NO_THREAD
         self.withdrawn: tuple[int, ...] = ()
+        #: The position and the future of each record whose receipt is awaited.
         self.waiters: list[tuple[int, asyncio.Future[Receipt]]] = []
         self.first_offset: int | None = None
         self.error: CursusError | None = None
@@ -285,6 +290,7 @@ class PartitionSender:
     def cancel_waiter(self, batch: Batch, position: int, waiter: asyncio.Future[Receipt]) -> None:
         """Leave it to a flush to report the record, because its caller has stopped waiting."""
         waiter.cancel()
+        # The error arrived, but the caller never saw it. So the record counts as lost after all.
         if not waiter.cancelled() and isinstance(error := waiter.exception(), CursusError):
             batch.reported.discard(position)
             start, _, accounts = batch.losses_by_caller[index := batch.find_loss(position)]
@@ -307,9 +313,8 @@ class PartitionSender:
             batch = self._batches[0]
             if self._sender_context.linger and not batch.skip_linger:
                 await self._linger(batch)
-            if batch.pending_puts == len(
-                batch.values
-            ):  # the callers wake up, and may add more records
+            # If no put() of this batch has returned yet, let the callers run and add more records.
+            if batch.pending_puts == len(batch.values):
                 await asyncio.sleep(0)
             batch.close()
             while batch.pending_puts:
@@ -372,7 +377,8 @@ class PartitionSender:
             max(batch.created_at, batch.closed_at - context.timeout * _OPEN_FRACTION)
             + context.timeout
         )
-        earliest_end = batch.closed_at + context.timeout / 2
+        # Retry for at least half the timeout, even if the next pause would pass the deadline.
+        retry_until = batch.closed_at + context.timeout / 2
         unknown_outcome: CursusError | None = None
         failure: CursusError
         payload = self._encode(batch)
@@ -413,9 +419,9 @@ class PartitionSender:
             client.counters["cursus.producer.retries"] += 1
             pause = client.backoff.wait(failure)
             if (now := self.loop.time()) + pause >= deadline:
-                if now >= earliest_end:
+                if now >= retry_until:
                     raise unknown_outcome or failure
-                pause = earliest_end - now + 0.001  # a timer may be a little early
+                pause = retry_until - now + 0.001  # a timer may be a little early
             await asyncio.sleep(pause)
 
     def _encode(self, batch: Batch) -> Payload:
@@ -442,9 +448,8 @@ class PartitionSender:
             if not flush.done():
                 flush.set_result(None)
         try:
-            self._sender_context.on_batch_done(
-                batch
-            )  # calls `on_answer`, which may raise any exception
+            # This calls the application's ``on_answer``, which may raise any exception.
+            self._sender_context.on_batch_done(batch)
         finally:  # a delivery is complete when its batch has no values left
             batch.values, batch.keys, batch.waiters = [], [], []
             batch.callers, batch.caller, batch.coroutine = [], UNKNOWN_TASK, UNKNOWN_TASK

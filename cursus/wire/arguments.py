@@ -161,6 +161,7 @@ def parse_signed(value: str, bits: int = 64) -> int | None:
     if match is None:
         return None
     number = int(match[2]) if match[1] != "-" else -int(match[2])
+    # This is the range of a two's-complement integer with ``bits`` bits.
     return number if -(1 << bits - 1) <= number < 1 << bits - 1 else None
 
 

@@ -108,6 +108,7 @@ class RequestDecoder:
         errors of :func:`decode_command`.
         """
         prefix = self._prefix
+        # Fast path: only the last value differs. It follows its 4-byte length field.
         if prefix and data.startswith(prefix):
             value = data[len(prefix) + 4 :]
             if data[len(prefix) : len(prefix) + 4] == _U32.pack(len(value)):
@@ -151,6 +152,7 @@ def _decode_fields_fast(data: bytes, position: int, count: int) -> dict[str, str
             fields[name] = data[start:position].decode()
     except (struct.error, UnicodeDecodeError):
         return None
+    # A name that is not cached has become ``None``, and a repeated one lowers the count.
     is_valid = position == len(data) and len(fields) == count and None not in fields
     return cast(dict[str, str], fields) if is_valid else None
 

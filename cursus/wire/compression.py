@@ -45,6 +45,7 @@ _MAX_EXPANSION: Final = {Compression.SNAPPY: 22, Compression.LZ4: 255}
 _MAX_PARTS: Final = 65_536
 _GZIP: Final = 31  # zlib's ``wbits`` for a gzip header and trailer
 _GZIP_CHUNK_BYTES: Final = 1 << 14
+#: *Xerial* framing is the container of the Java library snappy-java, which Kafka also uses.
 _XERIAL_MAGIC: Final = bytes.fromhex("82534e4150505900")
 _XERIAL_HEADER: Final = 16
 #: Version 1, independent blocks of at most 4 MiB, and no checksums, because the Wire v2 frame has a
@@ -52,6 +53,7 @@ _XERIAL_HEADER: Final = 16
 #: Java client refuses.
 _LZ4_HEADER: Final = bytes.fromhex("04224d18607073")
 _LZ4_BLOCK: Final = 1 << 22
+#: This bit in the length of a block means that the block is not compressed.
 _LZ4_STORED: Final = 1 << 31
 _LZ4_END: Final = bytes(4)
 

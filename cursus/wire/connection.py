@@ -24,6 +24,10 @@ allocated. The server calls ``next_event`` again when it has admitted the reques
 must be decompressed, the server makes this call in another thread. While ``receiver.has_room`` is
 False, the server stops reading from the socket.
 
+An *offer* lists the protocol versions and compression methods that a client proposes. The number at
+the end of a ``WireError(...)`` call is the byte position of the offending field in the frame
+header.
+
 Source: docs/spec/wire-v2.md, sections 1, 3, 7.1 and 9.
 """
 
@@ -180,6 +184,7 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
         super().__init__()
         self._supported = supported
         self._requests = RequestDecoder()
+        #: Has the :class:`Announced` event for the current request been returned?
         self._announced = False
 
     @property
@@ -237,6 +242,7 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
         self._announced = False
         try:
             payload = self._requests.decode(header.command, data)
+            # A shorter payload cannot exceed the limit on whitespace characters.
             if len(data) > MAX_SEPARATORS and isinstance(payload, CommandPayload):
                 check_separators(payload)
         except WireError as error:

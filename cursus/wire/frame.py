@@ -19,6 +19,8 @@
 A receiver checks the whole header before it allocates memory for the payload. After an invalid
 frame, it closes the connection, because the start of the next frame is unknown.
 
+The number at the end of a ``WireError(...)`` call is the position of the invalid field.
+
 Source: docs/spec/wire-v2.md, section 2.
 """
 

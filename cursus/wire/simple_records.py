@@ -62,6 +62,7 @@ def decode_simple_records(
                 key = data[begin:position]
             if position != end:
                 return None
+            # Topic, partition and offset are left empty, because the log supplies them.
             records.append(Record(b"", 0, 0, producer, sequence, epoch, payload, key=key))
     except struct.error:
         return None
@@ -80,6 +81,8 @@ def encode_simple_batch(
     # The topic, the partition and the offset 0, which are the same in every record.
     routing = encode_string(head.topic) + _PARTITION_OFFSET.pack(head.partition, 0)
     producer_field, sequence = encode_string(producer), head.first_sequence
+    # A record's length excludes its own 4-byte field, which offsets the 4 bytes of the value's
+    # length.
     fixed_bytes = _START.size + len(routing) + len(producer_field) + _SEQUENCE_EPOCH.size
     for value, key in zip_longest(values, keys, fillvalue=b""):
         key_field = encode_string(key) if key else b""

@@ -55,6 +55,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         super().__init__()
         self._loop = asyncio.get_running_loop()
         self._protocol = protocol
+        #: Buffers for the encrypted bytes from and to the TCP transport.
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._ssl = context.wrap_bio(
             self._incoming, self._outgoing, server_hostname is None, server_hostname

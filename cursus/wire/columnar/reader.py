@@ -3,6 +3,9 @@
 The columnar decoders in this package use :class:`Cursor` to step through the fields. If all records
 have the same length, the positions of a field are evenly spaced. Then the field is read without
 copying.
+
+A NumPy *structure* is several adjacent fixed-size fields. A ``TextColumn`` is a buffer with the
+start and length of each record's value, and a ``Mask`` has one boolean for each record.
 """
 
 from __future__ import annotations
@@ -64,15 +67,17 @@ class Cursor:
 
     def _peek(self, dtype: np.dtype[Any]) -> NDArray[Any]:
         """Return the next value of each record, without advancing."""
-        last = len(self.data) - dtype.itemsize
-        if last < 0:
+        last_start = len(self.data) - dtype.itemsize
+        if last_start < 0:
             raise UnsupportedRecordError
         if isinstance(self.bytes_read, int) and self.stride is not None:
-            if int(self.position[-1]) + self.bytes_read > last:
+            if int(self.position[-1]) + self.bytes_read > last_start:
                 raise UnsupportedRecordError
             first = int(self.position[0]) + self.bytes_read
+            # A strided view: the arguments are shape, type, buffer, offset and strides.
             return np.ndarray((len(self.position),), dtype, self.data, first, (self.stride,))
-        positions = np.minimum(self.position + self.bytes_read, last)
+        positions = np.minimum(self.position + self.bytes_read, last_start)
+        # Element n of the sliding view is the ``itemsize`` bytes that begin at position n.
         values: NDArray[Any] = sliding_view(self.data, dtype.itemsize)[positions].view(dtype)
         return values
 

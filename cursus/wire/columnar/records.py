@@ -8,6 +8,10 @@ A record has 64 *presence bits*, one for each optional field that it contains.
 :func:`read_records` returns the same values as the codec in :mod:`cursus.wire.record`, which reads
 one record at a time. If it returns ``None``, that codec must read the batch and report any error.
 
+*Routing* is the encoded topic and partition, which every record repeats. A ``TextColumn`` is a
+buffer with the start and length of each record's value. Types are NumPy codes such as ``">u4"``;
+``type_code[1:]`` is the same type in native byte order.
+
 Source: docs/spec/wire-v2.md, section 5.
 """
 
@@ -94,6 +98,8 @@ def _head_dtype(routing_size: int) -> np.dtype[Any]:
     """Return the type of the first fields of a record.
 
     The last of these fields is the length of the payload.
+
+    ``head`` consists of the version (2 bytes), the presence bits (8 bytes) and the routing.
     """
     return np.dtype(
         [("size", ">u4"), ("head", f"V{10 + routing_size}"), ("offset", ">u8"), ("payload", ">u4")]
@@ -110,6 +116,8 @@ class _Reader(Cursor):
         columns: dict[str, Any] = {
             "offset": first_fields["offset"].astype(np.uint64),
             "payload": self.read_variable(first_fields["payload"]),
+            # The topic follows the size (4 bytes), version (2), presence bits (8) and its own
+            # length (4). Routing has 8 bytes besides the topic.
             "topic": TextColumn(
                 self.data, self.position + 18, constant_column(len(routing) - 8, count)
             ),
@@ -131,6 +139,7 @@ class _Reader(Cursor):
         bits_in_use = common if isinstance(common, int) else int(np.bitwise_or.reduce(bits))
 
         def present(bit: int) -> Mask | None:
+            """Return which records have this field, or ``None`` if all have the same fields."""
             return None if isinstance(common, int) else (bits & np.uint64(bit)) != 0
 
         count = len(bits)
@@ -165,6 +174,7 @@ class _Reader(Cursor):
 
 def _read_presence_bits(heads: bytes, routing: bytes, count: int) -> UInt64s:
     """Check the first fields of all records, and return the presence bits."""
+    # Each head has the version (2 bytes), the presence bits (8 bytes) and the routing.
     size = 10 + len(routing)
     first = heads[:size]
     if heads == first * count:
@@ -201,6 +211,7 @@ def write_records(columns: RecordColumns, head: BatchHead, prefix: bytes = b"") 
         else:
             optional.add_number(bit, getattr(columns, name), type_code)
     parts: list[FieldValues] = [
+        # 22 bytes: version (2), presence bits (8), offset (8) and payload length (4).
         pack_numbers(optional.size + payload_length + (22 + len(routing)), ">u4"),
         _VERSION,
         pack_numbers(optional.bits, ">u8"),
@@ -268,6 +279,7 @@ class _OptionalFields:
             return
         self.bits = self.bits | present * np.int64(bit)
         self.size = self.size + present * width
+        # Only some records have the field. Give it the length 0 in the others.
         rows = np.frombuffer(values * self.count if isinstance(values, bytes) else values, np.uint8)
         start = np.arange(0, self.count * width, width)
         self.parts.append(TextColumn(rows, start, present * width))

@@ -14,6 +14,11 @@ finished frames, because the log assigns them last::
 For fewer than :data:`MIN_COLUMNAR_RECORDS` records, it is faster to use
 :func:`cursus.wire.batch.decode_batch` and :func:`cursus.wire.batch.encode_batch`.
 
+A *frame* here is one stored record with its 4-byte length, not a network frame. Its *prefix* is
+the magic (4 bytes), the topic's length (2), the topic and the partition (4). *Presence bits* say
+which optional fields a record in a batch has. Types are NumPy codes such as ``">u2"``, whose digit
+is the size in bytes.
+
 Source: docs/spec/wire-v2.md, section 6; docs/spec/segments.md, sections 3 and 4.
 """
 
@@ -208,6 +213,7 @@ def _write_frames(
     prefix = MAGIC + len(topic).to_bytes(2, "big") + topic + partition.to_bytes(4, "big")
     start = np.empty(count + 1, np.int64)
     start[0], start[1:] = 0, size + 4
+    # The 8 zero bytes are the offset, which the log fills in later.
     data = join_rows([pack_numbers(size, ">u4"), prefix + bytes(8), *parts], count)
     return RecordFrames(data, start.cumsum())
 
@@ -237,6 +243,7 @@ def _frame_layout(presence_bits: int) -> Sequence[tuple[str, str] | bytes]:
         if name not in _PRESENCE_BITS or presence_bits & _PRESENCE_BITS[name]:
             layout.append((name, type_code))
             continue
+        # Merge adjacent absent fields into one string of zeros.
         zeros = layout.pop() if layout and isinstance(layout[-1], bytes) else b""
         assert isinstance(zeros, bytes)
         layout.append(zeros + bytes(int(type_code[2:])))
@@ -249,6 +256,8 @@ def batch_of_columns(head: BatchHead, runs: Sequence[RecordColumns]) -> Payload:
     The records are encoded with the topic and partition of ``head``. If ``first_sequence`` or
     ``last_sequence`` is 0, the sequence of the first or last record is used. Raises the same errors
     as :func:`cursus.wire.batch.encode_batch`.
+
+    Each of the ``runs`` has the columns of some consecutive records.
     """
     runs = [run for run in runs if len(run)]
     count = sum(map(len, runs))
@@ -298,6 +307,7 @@ def _first_record_prefix(frames: RecordFrames) -> bytes | None:
     first = int(frames.start[0]) + 4
     head = frames.data[first : int(frames.start[1])].tobytes()
     size = 10 + int.from_bytes(head[4:6], "big")
+    # The partition is the last 4 bytes of the prefix, and its sign bit must be clear.
     is_valid = head.startswith(MAGIC) and len(head) >= size and head[size - 4] < 128
     return head[:size] if is_valid else None
 
@@ -327,11 +337,13 @@ def _read_simple_frames(frames: RecordFrames, prefix: bytes) -> RecordColumns:
         raise UnsupportedRecordError
     zeros = constant_column(0, count)
     empty = TextColumn(frames.data, zeros, zeros)
+    # Defaults for the fields after producer ID, sequence, epoch and payload.
     absent = {
         name: empty if type_code == ">u2" else constant_column(0, count, type_code[1:])
         for name, type_code in _STORED_FIELDS[4:]
     }
     values: dict[str, Any] = {
+        # The topic follows the frame's length (4 bytes), the magic (4) and its own length (2).
         "topic": TextColumn(
             frames.data, cursor.position + 10, constant_column(len(prefix) - 10, count)
         ),

@@ -8,6 +8,8 @@ differ only in payload, sequence and key, and the distance from each record to t
 the same. So this module encodes only the first record as a frame, and copies this frame for every
 record. Then it writes the three fields of all records into the copies.
 
+The *presence bits* of a record say which optional fields it has.
+
 Source: docs/spec/wire-v2.md, section 5; docs/spec/segments.md, section 3.
 """
 
@@ -30,10 +32,13 @@ from cursus.wire.simple_records import decode_simple_records
 #: The size and the presence bits of a record in a batch.
 _SIZE_BITS: Final = struct.Struct(">I2xQ")
 #: Number of bytes before the payload of a record in a batch, not counting the topic.
+#: They are size, version, presence bits, topic length, partition, offset and payload length.
 _BYTES_BEFORE_PAYLOAD: Final = 4 + 2 + 8 + 4 + 4 + 8 + 4
 #: Number of bytes before the producer ID in a frame, not counting the topic.
+#: They are size, magic, topic length, partition, offset and the length of the producer ID.
 _BYTES_BEFORE_PRODUCER: Final = 4 + 4 + 2 + 4 + 8 + 2
 #: Number of bytes between the payload and the key in a frame.
+#: They are event type length, schema version, aggregate version, metadata length and key length.
 _PAYLOAD_TO_KEY: Final = 2 + 4 + 8 + 2 + 2
 
 
@@ -90,7 +95,7 @@ def encode_uniform_frames(
     payload_from = _BYTES_BEFORE_PAYLOAD + len(head.topic)
     sequence_from = payload_from + payload_bytes + 4 + len(record.producer_id)
     sequence_to = _BYTES_BEFORE_PRODUCER + len(head.topic) + len(record.producer_id)
-    payload_to = sequence_to + 8 + 8 + 4
+    payload_to = sequence_to + 8 + 8 + 4  # after the sequence, the epoch and the payload's length
     with_producer = bool(_SIZE_BITS.unpack_from(data, start)[1] & PRODUCER)
     # The start and end of each byte range that must be the same in all records.
     constant_ranges = [(0, payload_from), (payload_from + payload_bytes, record_bytes - key_bytes)]

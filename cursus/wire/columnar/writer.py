@@ -6,6 +6,10 @@ as one matrix. Other fields are copied one by one.
 
 A number that is the same in all rows is represented by one ``int``. This saves most of the work if
 all records of a batch have fields of the same length.
+
+A ``TextColumn`` is a buffer with the start and length of each row's value. The NumPy type ``V<n>``
+treats n bytes as one element. ``sliding_view(data, n)`` has such an element at every byte position,
+so indexing it reads or writes n bytes at many positions at once.
 """
 
 from __future__ import annotations
@@ -144,6 +148,7 @@ def _copy_values(column: TextColumn, output: Bytes, positions: Int64s) -> None:
     the first 64 bytes are copied in one step, and then the last 64 bytes. The two parts can
     overlap.
     """
+    # The bit length of each value's size.
     powers = np.frexp(column.length)[1]
     for power in range(max(int(powers.min()), 1), int(powers.max()) + 1):
         rows = np.flatnonzero(powers == power)

@@ -1,6 +1,12 @@
 """Carry out the plan of a restore: create topics and groups, send the records, and verify them.
 
 Each step is idempotent, so running the restore again continues an interrupted one.
+
+A restore sends a *salvage* (records saved from damaged storage) to a new broker. For each
+partition, ``log`` is the saved data, and ``held`` says how much of it the broker has: up to
+``held.end``, of which ``held.compared`` records were verified. ``held`` is ``None`` if the topic's
+access policy has prevented that comparison. A topic's ``wanted`` definition is the planned one.
+``plan.whole`` says that nothing is missing from the restore.
 """
 
 from __future__ import annotations
@@ -61,6 +67,8 @@ async def _register_group(client: Client, plan: Plan, group: SavedGroup) -> None
         plan.left_out.append(f"group {group.group} on {group.topic}: {error.message}")
         plan.groups.remove(group)
         plan.whole = False
+        # Drop the group from the plan's three lists of offsets: from a backup (``dated``), last
+        # readable (``unproven``) and exact (``positions``).
         plan.dated = [item for item in plan.dated if item.group != group.group]
         plan.unproven = [item for item in plan.unproven if item.group != group.group]
         if plan.positions is not None:

@@ -1,6 +1,10 @@
 """Convert saved and fetched records to one array for each field, and hash those arrays.
 
 ``records`` uses this to send and verify a partition without creating an object for each record.
+
+A ``Block`` has consecutive records from the saved JSON lines, and a *page* has those of one fetch
+response. A ``TextColumn`` is a byte buffer with the start and length of each record's value.
+``TEXTS`` and ``NUMBERS`` name the byte fields and the integer fields that a restore carries over.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ from cursus.wire.columnar.writer import join_rows
 
 #: Some fields of ``RecordColumns``. The others are zero or empty, and the texts have no gaps.
 Fields = Mapping[str, Any]
+#: The names of ``TEXTS`` in ``RecordColumns``, where ``value`` is called ``payload``.
 _TEXTS: Final = ("payload", *TEXTS[1:])
 
 
@@ -27,6 +32,7 @@ def of_block(block: Block) -> Fields:
     fields: dict[str, Any] = {}
     for name, field in zip(TEXTS, _TEXTS, strict=True):
         if field == "payload" or block.has(name):
+            # A ``plain`` block has only strings. Otherwise raw() must decode Base64.
             fields[field] = text_column(block.column(name) if block.plain else block.raw(name))
     for name in filter(block.has, NUMBERS):
         fields[name] = np.array(block.column(name), np.uint64)
@@ -62,6 +68,7 @@ class Digests:
                 self._texts[name].update(column.data[: int(numbers.sum())])
             # Zeros are left out, because a field that is absent must give the same digest.
             rows = np.flatnonzero(numbers)
+            # Hash each remaining number together with the index of its record.
             pairs = np.empty((len(rows), 2), np.uint64)
             pairs[:, 0], pairs[:, 1] = rows + self._count, numbers[rows]
             self._numbers[name].update(pairs.tobytes())

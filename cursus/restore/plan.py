@@ -2,6 +2,15 @@
 
 Planning changes nothing. It also translates the committed offsets of the groups, because restored
 records get new offsets. A translated offset is a :class:`Position`.
+
+A *salvage* is the directory that ``inspect-db salvage`` saved from damaged storage, and its
+*report* is ``salvage.json``. A ``SavedLog`` is one partition of it. *Expectations* are the topics
+and groups in the operator's ``--expect`` file. An *aggregate* is the sequence of events with one
+key.
+
+The report has three kinds of committed offsets. *Exact* ones are provably the last commits. For
+other groups, *dated* ones are earlier offsets, usually from a backup, which repeat records but skip
+none. *Unproven* ones are the last readable commits, which may predate a truncation.
 """
 
 from __future__ import annotations
@@ -119,8 +128,8 @@ async def plan(
     all reasons against a restore, or a ``CursusError``.
     """
     planner = _Planner(client, salvage, expected or Expectations(), progress)
-    if unknown := sorted(set(only) - set(planner.names)):
-        raise RestoreError(f"the salvage has no topic {', '.join(unknown)}")
+    if missing_topics := sorted(set(only) - set(planner.names)):
+        raise RestoreError(f"the salvage has no topic {', '.join(missing_topics)}")
     refusals: list[str] = []
     for name in planner.names:
         try:
@@ -159,6 +168,7 @@ def _salvage_notes(salvage: Salvage) -> Iterator[str]:
             "IDs, payload digests, append times, leader epochs or topic instances"
         )
     yield from (f"never stored: {text}" for text in report.never_stored)
+    # These are matters that the old release kept no record of.
     yield from report.unknown
     if deleted := sum(item.from_deleted for item in report.partitions):
         yield f"the salvage includes {counted(deleted, 'record')} that retention had removed"
@@ -187,6 +197,7 @@ class _Planner:
         report = salvage.report
         self.result = Plan(salvage, notes=[*_salvage_notes(salvage), *salvage.notes])
         self.result.lacks.update(_loss_notes(report) if report else ())
+        #: Does a file differ from what the salvage wrote?
         self.changed = False
         self._saved_definitions = (
             {item.topic: item.definition for item in report.topics} if report else {}
@@ -204,6 +215,8 @@ class _Planner:
             },
             **{item.group: item for item in (report.groups if report else ())},
         }
+        # The offsets of all groups, or at least of some, are exact. ``doubt`` says why those of a
+        # group are not.
         if report and (report.offsets_replayed or report.exact_groups):
             self.result.positions = []
             self.result.unknown = {item.group: item.doubt for item in report.groups if item.doubt}
@@ -216,6 +229,7 @@ class _Planner:
         # The broker registers the default group for the first topic that it creates.
         first = getattr(self._groups.get(DEFAULT_GROUP), "topic", None)
         names = {*self._saved_definitions, *self._expected_settings, *self._logs}
+        #: The topics to restore, beginning with that of the default group.
         self.names = sorted(names, key=lambda name: (name != first, name))
 
     # -- topics ----------------------------------------------------------------------------
@@ -242,6 +256,7 @@ class _Planner:
             )
         saved = {log.partition for log in self._logs[name]}
         for item in description.partitions if description else ():
+            # A log end offset (``leo``) above 0 means that the partition has records.
             if item.leo and item.id not in saved:
                 raise RestoreError(
                     f"{name} partition {item.id} holds other records: the salvage has none"
@@ -292,27 +307,28 @@ class _Planner:
 
     def _fallback_settings(self, name: str, existing: TopicDefinition | None) -> dict[str, Any]:
         """Return settings for a topic that neither the salvage nor ``--expect`` defines."""
-        start = f"{name}: the salvage lacks its settings"
+        note_prefix = f"{name}: the salvage lacks its settings"
         if existing is not None:
             # After an interruption, nothing would say which policy the topic must get back.
             if with_access_for(existing, self._client.address.principal) != existing:
                 raise RestoreError(
-                    f"{start}, and this client may not both read and write the topic; "
+                    f"{note_prefix}, and this client may not both read and write the topic; "
                     "pass the settings with --expect"
                 )
-            self._note_missing(f"{start}, so it keeps those that it has on the broker")
+            self._note_missing(f"{note_prefix}, so it keeps those that it has on the broker")
             return {}
         logs = self._logs[name]
         count = max((log.partition + 1 for log in logs), default=1)
-        events = any(log.begins_with_event() for log in logs)
+        has_events = any(log.begins_with_event() for log in logs)
         self._note_missing(
-            f"{start}, so it gets {counted(count, 'partition')}"
-            f"{', event sourcing' * events}, default retention and access for everyone; "
+            f"{note_prefix}, so it gets {counted(count, 'partition')}"
+            f"{', event sourcing' * has_events}, default retention and access for everyone; "
             "--expect gives other settings"
         )
-        return {"partitions": count, "event_sourcing": events}
+        return {"partitions": count, "event_sourcing": has_events}
 
     def _note_settings(self, topic: TopicPlan) -> None:
+        """Add notes about changes to an existing topic, and about temporary access to it."""
         wanted, principal = topic.wanted, self._client.address.principal
         if topic.existing and (
             changes := _describe_changes(*map(settings_of, (topic.existing, wanted)))
@@ -341,9 +357,9 @@ class _Planner:
         log.events = wanted.event_sourcing
         sources = (self._exact, self._dated, self._unproven)
         committed = [
-            old
+            old_offset
             for by_partition in sources
-            for old in by_partition[log.topic, log.partition].values()
+            for old_offset in by_partition[log.topic, log.partition].values()
         ]
         return await log.scan(committed, self._progress)
 
@@ -355,6 +371,7 @@ class _Planner:
         description: Description | None,
         edited: bool,
     ) -> PartitionPlan:
+        """Check a partition's files for edits, and find out how much of it the broker has."""
         existing = topic.existing
         for change in filter(None, (log.file.change, log.snapshot_file.change)):
             if not edited:
@@ -362,9 +379,11 @@ class _Planner:
             self.changed = True
             self.result.notes.append(change)
         self.result.left_out += _describe_left_out(log, snapshots)
+        # The slice is empty if the broker does not have the partition yet.
         ends = description.partitions[log.partition : log.partition + 1] if description else ()
         end = ends[0].hwm if ends else 0
         records.check_length(log, end)
+        # Existing records are compared now if the topic's policy already admits this client.
         held = None if end else BrokerProgress()
         if (
             end
@@ -456,10 +475,10 @@ class _Planner:
         """Translate the old offsets of the restored groups."""
         restored_groups = {group.group for group in self.result.groups}
         positions = (
-            Position(group, log.topic, log.partition, log.positions[old], old)
+            Position(group, log.topic, log.partition, log.positions[old_offset], old_offset)
             for topic in self.result.topics
             for log in (item.log for item in topic.partitions)
-            for group, old in committed[log.topic, log.partition].items()
+            for group, old_offset in committed[log.topic, log.partition].items()
             if group in restored_groups
         )
         return sorted(positions, key=lambda item: item.group)

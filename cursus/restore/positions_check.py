@@ -3,6 +3,9 @@
 ``cursus offset reset --from`` calls this before it commits anything. Each recovery renumbers the
 records. So the offsets of another recovery point at other records, and a group that is moved too
 far can never go back. The file has a digest of the last record of each partition for this check.
+
+``cursus restore`` writes ``positions.json``. It has the offset at which each group should continue
+in the restored logs.
 """
 
 from __future__ import annotations
@@ -32,16 +35,22 @@ async def match_last_records(
     client: Client, topics: Iterable[str], expected: Iterable[LastRecord]
 ) -> MatchResult:
     """Look for the ``expected`` records of these topics. Raises a ``CursusError``."""
-    result, logs = MatchResult(), {topic: await client.offsets(topic) for topic in topics}
-    for last in (item for item in expected if item.topic in logs):
+    result, offsets_by_topic = (
+        MatchResult(),
+        {topic: await client.offsets(topic) for topic in topics},
+    )
+    for last in (item for item in expected if item.topic in offsets_by_topic):
         name = f"{last.topic} partition {last.partition}"
-        log = logs[last.topic][last.partition : last.partition + 1]
-        if (end := log[0].latest if log else 0) <= last.offset:
+        # The slice is empty if the topic has no such partition.
+        partition_offsets = offsets_by_topic[last.topic][last.partition : last.partition + 1]
+        if (end := partition_offsets[0].latest if partition_offsets else 0) <= last.offset:
             result.differences.append(
                 f"{name} ends at offset {end}, but the file expects a record at {last.offset}"
             )
             continue
-        record = await _record_at(client, last) if log[0].earliest <= last.offset else None
+        record = (
+            await _record_at(client, last) if partition_offsets[0].earliest <= last.offset else None
+        )
         if record is None and await _may_be_removed(client, last):
             result.unchecked.append(name)
         elif record is None or digest_of(row_of(record)) != last.sha256:

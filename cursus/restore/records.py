@@ -7,6 +7,11 @@ Both then give a record the same sequence number, and the broker stores it once.
 What a restore has just sent is read back and compared by its digests, so the lines are not read
 again. In all other cases, and to locate a difference, the log is compared record by record.
 
+The *salvage* is the directory of saved records, and ``log`` is one of its partitions, with
+``log.records`` records. ``held`` is the part of it that the broker has. A ``Row`` is a tuple of the
+restored fields of one record, and ``Fields`` has the same data for a batch, as one array for each
+field.
+
 Source: docs/spec/wire-v2.md, section 8.2.
 """
 
@@ -46,9 +51,11 @@ row_of: Final = attrgetter(*Content._fields)
 class BrokerProgress:
     """The part of a saved partition that the broker has.
 
-    ``end`` is the end of its log. ``compared`` is lower if retention or compaction has removed
-    records. The sequence number 1 belongs to the offset ``epoch``, which is also the producer's
-    epoch.
+    ``end`` is the end offset of the broker's log. ``compared`` is the number of records that were
+    verified, which is lower if retention or compaction has removed some.
+
+    ``epoch`` is the producer epoch. By convention it equals the offset of the epoch's first record,
+    so the record at offset ``n`` has the sequence number ``n - epoch + 1``.
     """
 
     end: int = 0
@@ -114,6 +121,7 @@ def _other_records_error(log: SavedLog, reason: str) -> RestoreError:
 def _first_difference(page: Sequence[Record], saved: Iterator[Row], next_offset: int) -> int | None:
     """Return the first offset at which a page differs. ``saved`` continues at ``next_offset``."""
     first = page[0].offset
+    # Fast path: compare a page without gaps at once. The loop below locates a difference.
     if page[-1].offset - first + 1 == len(page):
         expected = list(islice(saved, first - next_offset, first - next_offset + len(page)))
         if list(map(row_of, page)) == expected and not any(
@@ -229,8 +237,8 @@ async def _publish(
     deadline, unknown_outcome = loop.time() + client.timeout, None
     while True:
         try:
-            link = await connection.get_connection(deadline)
-            response = await link.ask(
+            broker_connection = await connection.get_connection(deadline)
+            response = await broker_connection.ask(
                 Command.PUBLISH, encode_columns(batch, head, numbering), deadline
             )
             client.backoff.record_success()
@@ -241,6 +249,7 @@ async def _publish(
             is_unknown = isinstance(error, OutcomeUnknown)
             unknown_outcome = error if is_unknown else unknown_outcome
             pause = client.backoff.wait(error)
+            # ``passing`` means that the error is transient.
             if not (is_unknown or error.passing) or loop.time() + pause >= deadline:
                 raise (unknown_outcome or error) from None
         await asyncio.sleep(pause)

@@ -3,6 +3,10 @@
 Unlike a batch of records, the request for a snapshot carries only text, and the broker chooses the
 partition. So some snapshots cannot be sent. Their aggregates are read from the events.
 
+An *aggregate* is the sequence of events with one key, and a *snapshot* is its state at one version.
+The *salvage* is the directory of saved data that is being restored. A snapshot's *number* is its
+index in the saved file of its partition.
+
 Source: docs/spec/wire-v2.md, sections 4.2 and 8.7.
 """
 
@@ -19,6 +23,7 @@ from cursus.client.producer.producer import by_hash
 from cursus.restore.source import Content, Progress, RestoreError, SavedLog
 from cursus.wire.frame import Command
 
+#: The last version of each aggregate, by partition and key.
 _Versions = Mapping[int, Mapping[bytes, int]]
 #: Limits for the snapshots that wait for their responses at the same time.
 _MAX_BATCH_SNAPSHOTS: Final = 64
@@ -68,19 +73,20 @@ class Snapshots:
             )
 
         async def read(item: Content) -> int:
+            """Return a hash of the broker's snapshot of this key, or ``hash(None)`` without one."""
             # Only hashes are kept, because a snapshot can be large.
             current = parse_snapshot(await request(Command.READ_SNAPSHOT, item))
             return hash(current and (current.version, current.value))
 
         already_sent = {} if first_time else await self._find_served_snapshots(read)
-        last = {}
+        last_numbers = {}
         for batch in self._batches():
             await run_pipelined(
-                save, [item for n, item in batch if n > already_sent.get(item.key, -1)]
+                save, [item for index, item in batch if index > already_sent.get(item.key, -1)]
             )
-            last.update({item.key: number for number, item in batch})
+            last_numbers.update({item.key: number for number, item in batch})
             progress("snapshots", len(batch))
-        if await self._find_served_snapshots(read) != last:
+        if await self._find_served_snapshots(read) != last_numbers:
             raise RestoreError(f"{self._log}: the broker does not serve the saved snapshots")
 
     def _batches(self) -> Iterator[list[tuple[int, Content]]]:
@@ -107,18 +113,18 @@ class Snapshots:
 
         Raises :class:`RestoreError` if it serves another one, which sending would replace.
         """
-        served: dict[bytes, int] = {}
+        served_hashes: dict[bytes, int] = {}
         numbers = {}
         for batch in self._batches():
-            new = [item for _, item in batch if item.key not in served]
-            served.update(
+            new = [item for _, item in batch if item.key not in served_hashes]
+            served_hashes.update(
                 zip((item.key for item in new), await run_pipelined(read, new), strict=True)
             )
             for number, item in batch:
-                if served[item.key] == hash((item.aggregate_version, item.value)):
+                if served_hashes[item.key] == hash((item.aggregate_version, item.value)):
                     numbers[item.key] = number
-        for key, value in served.items():
-            if key not in numbers and value != hash(None):
+        for key, served_hash in served_hashes.items():
+            if key not in numbers and served_hash != hash(None):
                 raise RestoreError(
                     f"{self._log} holds a snapshot of {key.decode()} that is not in the salvage"
                 )

@@ -7,6 +7,10 @@ topic.
 Reading line by line defines the result. As a fast path, a block that is exactly as ``inspect-db
 salvage`` wrote it is decoded at once. The line-by-line reader takes over at the first block that
 somebody has edited. If a file matches the checksum in the report, the test for edits is skipped.
+
+A *salvage* is the directory that ``inspect-db salvage`` saves from damaged storage. An *aggregate*
+is the sequence of events with one key, which have consecutive versions. Restored records are
+renumbered from 0, so each has an *old* and a *new* offset.
 """
 
 from __future__ import annotations
@@ -133,6 +137,8 @@ class LinesFile:
     """The records or the snapshots of one partition.
 
     ``count`` and ``sha256`` are from the report, and ``None`` if the report does not have them.
+
+    ``key`` is the topic and partition that every line must name.
     """
 
     def __init__(
@@ -167,6 +173,7 @@ class LinesFile:
 
     def blocks(self) -> Iterator[Block]:
         """The same records as ``iter(self)``, in blocks."""
+        # ``text`` is empty at the end only if the fast path has read the whole file.
         count, text = 0, b"?"
         try:
             if self.path.is_file():
@@ -206,8 +213,8 @@ class LinesFile:
             return None
         block = Block(lines, text)
         try:
-            value, *texts = (max(map(len, block.raw(name))) for name in TEXTS)
-            _require_sizes(max(texts), value)
+            longest_value, *longest_texts = (max(map(len, block.raw(name))) for name in TEXTS)
+            _require_sizes(max(longest_texts), longest_value)
             schemas, versions = map(block.column, NUMBERS)
             for pick in (min, max):
                 _require_versions(pick(schemas), pick(versions))
@@ -279,6 +286,7 @@ def _decode_content(line: RecordLine) -> Content:
 
 
 def _require_sizes(text: int, value: int) -> None:
+    """Raise ``ValueError`` if the length of a text field or of the value is too large."""
     if text > MAX_TEXT or value > MAX_RECORD_BYTES:
         raise ValueError("a field is too long for a record")
 
@@ -290,13 +298,15 @@ def _require_versions(schema: int, aggregate: int) -> None:
 
 @dataclass
 class SavedLog:
-    """One saved partition. :meth:`scan` sets the fields after ``saved``."""
+    """One saved partition. :meth:`scan` sets the fields after ``events``."""
 
     topic: str
     partition: int
     file: LinesFile
     snapshot_file: LinesFile
+    #: The partition's entry in the report.
     saved: Salvaged | None = None
+    #: Does the topic use event sourcing? The planner sets this before the scan.
     events: bool = False
     #: The number of records to send.
     records: int = 0
@@ -329,6 +339,7 @@ class SavedLog:
         Returns the version that each aggregate will have.
         """
         order, was_verbatim = EventOrder(), self.file.verbatim
+        # The lowest offset comes last. Each maps to the first record at or after it.
         untranslated, count = sorted(set(committed), reverse=True), 0
         for block in self._sendable(self.file.checked_blocks(), order):
             offsets = block.offsets if untranslated else []
@@ -344,6 +355,7 @@ class SavedLog:
                 self.last_digest = digest_of(block.only(block.lines[-1:]).rows[0])
             progress("checking", len(block.lines))
             await asyncio.sleep(0)
+        # The checksum has revealed an edit, so scan again with all checks.
         if was_verbatim and not self.file.verbatim:
             return await self.scan(committed, no_progress)
         self.records, self.held_back = count, order.held_back
@@ -437,6 +449,7 @@ class Salvage:
             report.complete
             and report.has_all_positions
             and not (report.only_topic or self.notes)
+            # Every topic has a definition, and as many saved partitions as that declares.
             and counts == {name: item and item.partitions for name, item in declared.items()}
         )
         return logs

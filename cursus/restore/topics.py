@@ -45,14 +45,15 @@ def with_access_for(definition: TopicDefinition, principal: str) -> TopicDefinit
         return definition
     if not principal:
         return replace(definition, policy=replace(policy, auth_policy="open"))
-    lists = {
+    # The read and write lists that are equivalent to each policy.
+    acls_by_policy = {
         "acl": (policy.read_acl, policy.write_acl),
         "deny_read": ((), (_EVERYONE,)),
         "deny_write": ((_EVERYONE,), ()),
     }
     read, write = (
         names if {principal, _EVERYONE}.intersection(names) else (*names, principal)
-        for names in lists[policy.auth_policy]
+        for names in acls_by_policy[policy.auth_policy]
     )
     policy = replace(policy, auth_policy="acl", read_acl=read, write_acl=write)
     return replace(definition, policy=policy)

@@ -2,6 +2,9 @@
 
 It wraps :class:`cursus.client.Consumer` and decodes records as text. The blocking
 :mod:`cursus.consumer` also uses the conversion functions in this module.
+
+``to_official_error(..., refusals=False)`` converts an error to the official client's class, and
+makes a refused request a ``ConnectionError`` too, as that client's consumer does.
 """
 
 from __future__ import annotations
@@ -84,6 +87,7 @@ class AsyncConsumer:
         self._client: client.Client | None = None
         self._consumer: client.Consumer | None = None
         self._since_commit = 0
+        #: The group assignment when the last record was received.
         self._assignment: Assignment | None = None
 
     async def start(self) -> None:
@@ -93,14 +97,14 @@ class AsyncConsumer:
             require_same_loop(previous_client)
         seconds = attempt_seconds(config.max_retries, 100, config.max_backoff_ms)
         new_client = await connect(config.brokers, connection_options(config), seconds)
-        if (
-            self._client is not None and self._client is not previous_client
-        ):  # another call was faster
+        # A concurrent start() has finished first.
+        if self._client is not None and self._client is not previous_client:
             await new_client.close()
             require_same_loop(self._client)
             return
         self._client = new_client
         self._consumer = client.Consumer(self._client, config.topic, **self._options)
+        # Let ``auto_offset_reset`` decide where a new group begins.
         self._consumer.has_start = False
         try:
             await self._consumer.start()
@@ -119,6 +123,7 @@ class AsyncConsumer:
             await self._disconnect()
 
     async def _disconnect(self) -> None:
+        """Close the client, or only its shared connection while a record is unprocessed."""
         assert self._consumer is not None
         assert self._client is not None
         # The reader may still finish its record, and then needs to connect once more.
@@ -153,6 +158,8 @@ class AsyncConsumer:
             raise
         except CursusError as error:
             raise to_official_error(error, refusals=False) from error
+        # The tracker learns which task processes a record by watching for its first use. The
+        # application uses the message instead, so watch that.
         return consumer.cursor.commit_tracker.transfer_watch(record, message(record, consumer))
 
     async def anext(self) -> Message:
@@ -170,6 +177,7 @@ class AsyncConsumer:
         trace: TracebackType | None,
     ) -> None:
         if self._consumer is not None:
+            # Stop delivering, and decide whether the last record counts as processed.
             await self._consumer.await_askers()
             self._consumer.let_go(failed=error is not None)
         await self.close()

@@ -2,6 +2,9 @@
 
 It wraps :class:`cursus.client.EventStore`, and converts between text and bytes. The blocking
 :mod:`cursus.eventstore` also uses the conversion functions in this module.
+
+An *aggregate* is the sequence of events with one key. ``official_errors(refusals=False)`` converts
+errors to the official client's classes, and makes a refused request a ``ConnectionError`` too.
 """
 
 from __future__ import annotations
@@ -65,8 +68,10 @@ class AsyncEventStore:
         options = connection_options(
             ConnectionConfig(compression_type, tls_cert_path, tls_key_path, principal, auth_token)
         )
+        #: The arguments of ``connect()``: addresses, options and the time limit.
         self._arguments = ([addr] if isinstance(addr, str) else addr, options, CALL_SECONDS)
         self._client: Client | None = None
+        #: The lock for connecting and closing, with the event loop that it belongs to.
         self._connecting: tuple[asyncio.AbstractEventLoop | None, asyncio.Lock] = (
             None,
             asyncio.Lock(),

@@ -2,6 +2,9 @@
 
 It wraps :class:`cursus.client.Producer`. Like the official client, it chooses partitions itself and
 limits the number of queued records in each partition.
+
+``Bookkeeping`` counts the unacknowledged records of each partition in ``waiting``, and ``most`` is
+their limit. Errors are converted to the exception classes of the official client.
 """
 
 from __future__ import annotations
@@ -80,6 +83,7 @@ class AsyncProducer:
             if waiters or bookkeeping.waiting[partition] >= bookkeeping.most:
                 producer._affinity.check_call()  # otherwise put() refuses another event loop
                 await self._wait_for_space(partition)
+            # Count the record now, and undo that if put() fails.
             sequence = bookkeeping.enter(partition)
             try:
                 await producer.put(self._config.topic, payload, key=key, partition=partition)

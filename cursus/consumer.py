@@ -1,6 +1,9 @@
 """A blocking consumer with the API of the official client (``cursus-client``).
 
 It wraps :class:`cursus.client.sync.Consumer` and decodes records as text.
+
+``inner`` is the asyncio object behind a blocking one, and ``portal`` is the thread that runs its
+event loop. Errors are converted to the exception classes of the official client.
 """
 
 from __future__ import annotations
@@ -43,6 +46,7 @@ class Consumer:
         self._client = connect_sync(config.brokers, connection_options(config), seconds)
         self.metrics.watch(self._client.inner.counters)
         self._consumer = sync.Consumer(self._client, config.topic, **self._options)
+        # Let ``auto_offset_reset`` decide where a new group begins.
         self._consumer.inner.has_start = False
         self._consumer.start()
         return self._consumer
@@ -71,13 +75,17 @@ class Consumer:
         finally:
             self._active_loops -= 1
             if self._closed and not self._active_loops and self._consumer is not None:
+                # Log a warning if the last record stays uncommitted.
                 self._consumer.inner.cursor.commit_tracker.warn()
                 # A loop that exits early may not have processed its record.
                 self._consumer.inner.abandon()
                 self._disconnect()
 
     def start(self, handler: Callable[[Message], object]) -> None:
-        """Call ``handler`` with each record until the consumer is closed."""
+        """Call ``handler`` with each record until the consumer is closed.
+
+        If the handler raises an exception, its record is *abandoned*: it is not committed.
+        """
         for received in self:
             try:
                 handler(received)
@@ -120,5 +128,6 @@ class Consumer:
 
     def __exit__(self, kind: type[BaseException] | None, *_rest: object) -> None:
         if self._consumer is not None:
+            # Decide whether the last record counts as processed.
             self._consumer.let_go(failed=kind is not None)
         self.close()

@@ -50,6 +50,7 @@ class Bookkeeping:
         self.metrics = metrics or ClientMetrics()
         self.acknowledged = 0
         self._partitions = config.partitions
+        #: The maximum number of unacknowledged records in one partition.
         self.most = config.buffer_size
         self._counts_acks = str(enum_text(config.acks)) != "0"
         self._round_robin = 0
@@ -70,6 +71,7 @@ class Bookkeeping:
         partition = (fnv1a32(key) if key else self._round_robin) % self._partitions
         if self.waiting[partition] >= self.most:
             raise BufferError(f"partition {partition} has {self.most} records in its queue")
+        # Only a record without a key advances the rotation.
         self._round_robin += not key
         self.waiting[partition] += 1
         self.metrics.increment("cursus.producer.messages.sent")
@@ -134,6 +136,7 @@ class _QueueingProducer(sync.Producer):
     With large records, ``send()`` must reach ``buffer_size`` and raise, instead of waiting.
     """
 
+    #: How many records may be queued beyond the full buffer, before ``put()`` waits.
     _backlog = 20_000
 
 

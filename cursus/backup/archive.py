@@ -7,6 +7,10 @@ Each file is durable in at least one place at all times. It appears in the archi
 either of the original or of a copy that has been synced and compared. The original is deleted only
 after that. Until the archive is complete, it contains a guard: an in-progress marker that stops a
 broker from starting on it (see ``guard``).
+
+An *entry* is a file or directory; a ``Listing`` maps its relative path to its ``lstat`` result. To
+*seal* the archive is to make it read-only. ``attributes`` sets the mode, time and owner (``give``)
+of the copies, and ``advance`` is called with the number of bytes copied.
 """
 
 from __future__ import annotations
@@ -80,6 +84,7 @@ class Archive:
         if not trees.is_folder(os.lstat(self.path)):
             raise ArchiveTakenError(f"{self.path} exists, and is not a directory")
         archived, unfinished = trees.list_tree(self.path, self._is_known), self._guard.armed
+        # ``armed`` means that the guard is in force. Its record says which run has created it.
         if unfinished and archived and not self._resumed:
             record = self._guard.record()
             if record is None or (record.role, record.log_dir) != ("copy", self._origin):
@@ -103,6 +108,7 @@ class Archive:
                 raise self._conflict_error(f"{name} is not in the archive")
 
     def _require_same(self, name: str, status: os.stat_result, archived: os.stat_result) -> None:
+        """Raise :class:`ArchiveTakenError` unless the archived entry is an identical copy."""
         if os.path.samestat(status, archived):
             raise self._conflict_error(f"{name} is the same file in both, and not a copy")
         paths = os.path.join(self._origin, name), os.path.join(self.path, name)
@@ -141,6 +147,7 @@ class Archive:
         for name in self.outdated:
             trees.discard(self._disk, os.path.join(self.path, name))
         trees.sync_folders(self._disk, self.path)
+        # "copy" tells a later run that all originals still exist, so it may discard this archive.
         role: Role = "archive" if rename or self._resumed else "copy"
         self._guard.arm(ReplaceRecord(role, self._origin, self.path), attributes)
 

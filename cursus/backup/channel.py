@@ -132,6 +132,7 @@ def new_socket() -> socket.socket:
 def peer_account(connection: socket.socket) -> int:
     """Return the user ID of the other side, as the kernel knows it."""
     credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    # ``struct ucred`` is (pid, uid, gid).
     return int(_CREDENTIALS.unpack(credentials)[1])
 
 
@@ -147,6 +148,7 @@ def receive(connection: socket.socket) -> tuple[Message, OpenFile | None]:
     """Receive a message. Raises ``OSError``, also if the other side has gone or is not Cursus."""
     data, descriptors, flags, _ = socket.recv_fds(connection, _PACKET_BYTES, 1)
     file = OpenFile(descriptors[0]) if descriptors else None
+    # The kernel drops a passed descriptor if this process has too many open files.
     if flags & socket.MSG_CTRUNC and file is None:
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
     try:

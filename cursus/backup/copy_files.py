@@ -3,6 +3,9 @@
 ``staging`` runs a :class:`Copier` on a :class:`Source`, which supplies a *cut*: the files of a log
 directory as they were at one instant. Copies keep their modes and times, and sparse files stay
 sparse.
+
+The *log* of an offset index is the segment file to which it points. ``attributes`` sets the time,
+mode and owner (``give``) of a copy.
 """
 
 from __future__ import annotations
@@ -211,6 +214,7 @@ class Copier:
         with open(self._target_path(entry.path), "xb", opener=_open_private) as copy:
             sparse = layout.may_skip_holes(entry.path)
             for start, end in _data_ranges(entry.file.descriptor, size) if sparse else [(0, size)]:
+                # A hole is not written, but the checksum includes its zeros.
                 for zero_bytes in zeros(start - position):
                     count(zero_bytes)
                 for piece_start, data in read_chunks(entry.file, start, end, entry.log_bytes):
@@ -225,6 +229,7 @@ class Copier:
                 copy.fileno(), original, status.mode, status.mtime_ns, self._attributes
             )
             sync_to_disk(copy.fileno())
+        # The file has no data at all: it is empty, or one hole.
         if not position:
             self._bytes_by_worker[worker] += size
             return digest_of_hole(size)

@@ -27,6 +27,7 @@ class Reserve:
         space = DiskSpace.at(log_dir)
         self._assumed = reported_bytes is None
         self._minimum = space.reserve() if reported_bytes is None else reported_bytes
+        # The free space that must remain: the reserve, and a margin of at most 5 % of the disk.
         self._limit = self._minimum + min(_MARGIN, space.total // 20)
         # If the assumed minimum is not free even now, the broker has another setting or cannot
         # write anyway. The assumption must then not prevent the backup.

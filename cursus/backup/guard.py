@@ -12,6 +12,9 @@ The guard is a subdirectory, which also holds what a rerun needs to finish an in
 To a broker, the guard looks like a topic that the manifest does not list. So it refuses to start as
 long as the empty segment exists, with or without a manifest. The segment is created last and
 removed first. A guard without the segment has no effect, and can be deleted.
+
+The *manifest* is the file that lists a broker's topics. ``attributes.give`` makes the broker's
+account the owner of a new file.
 """
 
 from __future__ import annotations
@@ -63,6 +66,7 @@ class Guard:
 
     def old_files(self) -> set[str]:
         """Return the paths of the old directory, as they were passed to :meth:`arm`."""
+        # Each path ends with a NUL, so the last piece is empty.
         return set(os.fsdecode(self._read(layout.GUARD_OLD_FILES, DOCUMENT_BYTES)).split("\0")[:-1])
 
     def _read(self, name: str, limit: int) -> bytes:

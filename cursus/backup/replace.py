@@ -20,6 +20,10 @@ before the next begins::
 
 After an interruption, a rerun continues at 5 if it finds ``copying``, and at 7 if it finds ``new``.
 Outside the guard, only step 4 deletes anything.
+
+A ``Plan`` is the result of the broker's startup check, and its *verdict* says whether a broker
+would start. ``ownership`` sorts the paths of a directory into ``ours`` (the broker's), ``litter``
+(ignored, such as ``lost+found``) and ``foreign`` (all others, each with a reason).
 """
 
 from __future__ import annotations
@@ -57,7 +61,8 @@ from cursus.storage.disk.locks import StorageLockedError, lock_log_directory
 from cursus.storage.errors import reason
 from cursus.storage.metadata.orphan_archive import ArchiveError, broker_lock
 
-#: The step at which a run starts or continues. Only ``beginning`` and ``done`` have no armed guard.
+#: Where a run starts: steps 1, 3, 5 and 7 of the table above, or after the end. Only ``beginning``
+#: and ``done`` have no armed guard.
 Stage = Literal["beginning", "archiving", "copying", "placing", "done"]
 
 
@@ -148,6 +153,7 @@ class Replacement:
         archive_parent = (
             paths.archive if os.path.isdir(paths.archive) else os.path.dirname(paths.archive)
         )
+        #: Whether the old files are renamed into the archive instead of being copied.
         self.rename = (
             bool(self.archive)
             and not archive_only
@@ -202,6 +208,7 @@ class Replacement:
         """Check that a broker would start on the source, and list the files to copy."""
         if os.path.isfile(source):
             raise ReplaceError(f"{source} is a file. If it is an archive, unpack it first")
+        # ``mistake`` is the message for a path that is not a log directory.
         if mistake := recognise(source).mistake:
             raise ReplaceError(mistake)
         self._lock_directory(source, shared=True)
@@ -229,6 +236,7 @@ class Replacement:
             self._list_source(directory, plan)
 
     def _list_source(self, directory: LogDirectory, plan: Plan) -> None:
+        """Fill :attr:`incoming` and :attr:`left_out`. Refuse a source that cannot be copied."""
         source, owners = directory.log_dir, ownership.ownership(directory, plan)
         for path, problem in ownership.unreadable(directory, owners):
             raise ReplaceError(f"{source}/{path} {problem}")
@@ -258,6 +266,7 @@ class Replacement:
             outdated = (
                 source is not None and has_data and recovery_report.is_outdated(source, directory)
             )
+        # Signs that a later release has written the directory.
         if (later := ownership.later_formats(self.old, owners)) and not delete_later_release:
             dangers.append(ownership.later_danger(later))
         if dangers:
@@ -302,6 +311,7 @@ class Replacement:
         return {path: status for path, status in entries.items() if path in broker_paths}
 
     def _examine_archive(self, broker_paths: set[str]) -> None:
+        """Set :attr:`archive` for the old files, with what an earlier run has already archived."""
         paths, resumed = self.paths, self.stage != "beginning"
         entries = self._list_old_entries(broker_paths)
         archive = Archive(
@@ -346,9 +356,11 @@ class Replacement:
         if not access.can_write_in(log_dir):
             warning = access.directory_warning(log_dir, current)
             advice = f". If a broker is to run as {current.name}, first run as root: "
+            # ``warning`` is (message, command that fixes the problem).
             raise ReplaceError(f"{log_dir} is not writable{advice + warning[1] if warning else ''}")
 
     def _find_owner(self) -> access.Account | None:
+        """Return the account that is to own the new files, judging by the existing ones."""
         statuses = list(self.archive.entries.values()) if self.archive else []
         if not os.geteuid() and self.old is not None and self.old.holds_nothing:
             statuses += (
@@ -374,6 +386,7 @@ class Replacement:
                 if name not in renamed and status.st_nlink == 1
             )
             freed_bytes = trees.space_of(freed)
+            # The archive counts only if it is on the same disk; the last factor is a boolean.
             freed_bytes += (outdated - needed) * room.shares_free_space(archive_parent, log_dir)
         elif self.stage == "copying":
             freed_bytes = trees.space_of(trees.list_tree(self._guard.copying).values())

@@ -4,6 +4,10 @@ The plan warns about wider access to topics, lists the remaining steps, and comp
 groups and policies of the log directory with those of the source (a backup or a recovered
 directory). In this module, ``old`` and ``new`` are the results of the broker's startup check for
 these two.
+
+An *open* topic is one that anyone can read and write without a login. A partition's key is (topic,
+number), and ``manifest.by_name`` has the definitions of the declared topics. A text that is
+multiplied by a condition appears only if the condition is true.
 """
 
 from __future__ import annotations
@@ -87,6 +91,8 @@ def describe_access_risks(replacement: Replacement) -> Iterator[str]:
     """
     source = replacement.paths.source
     report = recovery_report.read_access_risks(source) if source else None
+    # ``reported`` has the report's ``Risk`` objects, and ``borrowed`` its warnings about settings
+    # that were taken from a backup.
     reported, borrowed = report or ((), ())
     if source and not recovery_report.lists_all_access_risks(source):
         reported_topics = {item.topic for item in reported}
@@ -114,10 +120,12 @@ def _find_unverified_open_topics(old: Plan | None, new: Plan | None) -> list[str
         return []
     after = policies_by_topic(new.manifest.by_name.values())
     checkpoints = (item.producers.checkpoint for item in new.partitions.values())
+    # If the restore command is the only producer, a recovery has written the whole source.
     restored = {
         name for checkpoint in checkpoints if checkpoint for name in checkpoint.producers
     } == {RESTORE_PRODUCER}
     unverified = set(after) if restored else {topic for topic, _ in old.partitions}
+    # The old manifest lacks these topics, so nothing shows their earlier settings.
     candidates = find_risks(after, {}, unverified.difference(old.manifest.by_name))
     return [item.topic for item in candidates if item.open]
 
@@ -206,6 +214,7 @@ def describe_directory_fix(replacement: Replacement) -> Iterator[str]:
     account = replacement.placed.owner
     if replacement.archive_only or account is None:
         return
+    # ``warning`` is (message, command that fixes the problem).
     if warning := access.directory_warning(replacement.paths.log_dir, account):
         yield f"WARNING: {warning[0]} Before you start the broker, run as root:"
         yield f"  {warning[1]}"
@@ -224,6 +233,8 @@ def _describe_owner_fix(replacement: Replacement) -> Iterator[str]:
         new = os.lstat(os.path.join(log_dir, layout.MANIFEST))
     except OSError:
         return
+    # ``placed.owner`` is the account to which root has given the new files. If other accounts can
+    # write the lock file, that account may not be the broker's.
     guessed = replacement.placed.owner is not None and lock.st_mode & _WRITABLE_BY_OTHERS
     if not new.st_mode & _WRITABLE_BY_OTHERS and (guessed or new.st_uid != replacement.owner.uid):
         yield (
@@ -234,6 +245,7 @@ def _describe_owner_fix(replacement: Replacement) -> Iterator[str]:
 
 
 def _count_records(plan: Plan | None) -> Counter[str]:
+    """Count the readable records of each topic, except ``__consumer_offsets``."""
     if plan is None:
         return Counter()
     keys: dict[str, list[PartitionKey]] = {topic: [] for topic in plan.manifest.by_name}
@@ -253,6 +265,7 @@ def _count_by_contents(old: Plan, new: Plan | None) -> tuple[Counter[str], dict[
     counts, copies = _count_records(old), {}
     known = {layout.INTERNAL_TOPIC, *old.manifest.by_name, *(new.manifest.by_name if new else ())}
     present = {topic for topic, _ in old.partitions}
+    # These are the folders whose records name another topic than the folder does.
     for folder, topic in sorted(find_foreign_folders(old).items()):
         if folder in known or topic not in known:
             continue
@@ -336,6 +349,7 @@ def _describe_retention(
     """Yield the records that retention would delete soon after the broker starts."""
     config = replacement.config or DEFAULTS
     expiring = retention_forecast.count_expiring(new, replacement.incoming, config, now_ns)
+    # Round up to whole seconds.
     seconds = -(-retention_forecast.first_pass_ms(config) // 1000)
     span = counted(seconds, "second") if seconds % 60 else counted(seconds // 60, "minute")
     assumed = "this configuration" if replacement.config else "default settings (see --config)"

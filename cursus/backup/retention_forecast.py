@@ -24,6 +24,7 @@ _MS: Final = 1_000_000
 def first_pass_ms(config: Config) -> int:
     """Return the time from startup to the first retention pass after old segments are rolled."""
     interval = config.log_retention_check_interval_ms
+    # The next multiple of the retention interval after the first check for segments to roll.
     return (retention_rules.roll_check_ms(_log_settings(config)) // interval + 1) * interval
 
 
@@ -33,6 +34,7 @@ def count_expiring(plan: Plan, files: Listing, config: Config, now_ns: int) -> C
     ``plan`` is the result of the startup check, and ``files`` has the status of each file.
     """
     pass_ns, defaults = now_ns + first_pass_ms(config) * _MS, _log_settings(config)
+    # ``plan.openings`` are the file changes that the broker makes at startup, in groups.
     changes = (change for opening in plan.openings for change in opening.changes)
     # The files will be new copies, so only their last write shows their age. A repair or a
     # completed commit makes its segment young again.
@@ -41,6 +43,7 @@ def count_expiring(plan: Plan, files: Listing, config: Config, now_ns: int) -> C
     }
     counts: Counter[str] = Counter()
     for key, partition in plan.partitions.items():
+        # A scan describes one segment; ``live`` means that the broker opens the partition.
         topic, scans = key[0], partition.log.segments
         if not (partition.live and scans and topic in plan.manifest.by_name):
             continue
@@ -50,6 +53,7 @@ def count_expiring(plan: Plan, files: Listing, config: Config, now_ns: int) -> C
             for ref in (scan.segment for scan in scans)
         ]
         active = segments[-1]
+        # If the active segment is rolled first, it can expire too.
         if retention_rules.has_to_close(settings, active.size, pass_ns - active.began_ns):
             segments.append(Segment(0, pass_ns))
         expired_segments = retention_rules.count_expired(settings, topic, segments, pass_ns)
@@ -57,6 +61,7 @@ def count_expiring(plan: Plan, files: Listing, config: Config, now_ns: int) -> C
             counts[topic] += readable_records(plan, [key])
         else:
             counts[topic] += count_in_oldest_segments(partition, expired_segments)
+    # Unary plus drops the topics whose count is 0.
     return +counts
 
 

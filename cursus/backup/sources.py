@@ -2,6 +2,12 @@
 
 ``staging`` calls :func:`source_of`. If a broker is running, the broker makes the cut, and passes
 open files through ``channel``. Otherwise, the files are read directly under the directory's lock.
+
+Both classes implement ``copy_files.Source``: ``take`` returns the next open file, ``confirm``
+checks that the cut is still valid, and ``copied`` lists the files that the caller has finished.
+``others`` are the entries that are not files, and ``reserve`` is the broker's minimum free space.
+An *unused backup* is one on which no broker has run, so its checksum list must still match.
+``CutLostError`` means that the backup needs a new cut.
 """
 
 from __future__ import annotations
@@ -155,6 +161,7 @@ class _StoppedBrokerSource:
     def __init__(self, log_dir: str, *, locked: bool) -> None:
         self._absent_lock = None if locked else os.path.join(log_dir, layout.LOG_DIR_LOCK)
         opener = partial(_open_below, log_dir)
+        # Nothing changes the files, so the cut needs 0 descriptors for removed ones.
         self._cut = Cut(real_file_system(), log_dir, 0, running=False, opener=opener)
         listing = self._cut.listing()
         self.size = sum(status.size for status in listing.values() if status.type == "file")
@@ -168,6 +175,7 @@ class _StoppedBrokerSource:
         self.confirm(copied)
         entry = self._cut.take()
         if entry is None:
+            # The lock is never released, so exactly one thread gets the list.
             needs_old_list = self.mismatch is not None and self._list_taken.acquire(blocking=False)
             return self._open_old_list() if needs_old_list else None
         assert isinstance(entry.content, OpenFile)
@@ -199,6 +207,7 @@ class _RunningBrokerSource:
         self._connection, self._lock = connection, lock
         self._exchange_lock = Lock()
         self._failure: Exception | None = None
+        # The broker begins unasked: with ``CutStarted``, and then the entries that are not files.
         started = _require_type(self._exchange(None)[0], CutStarted)
         self.size, self.reserve = started.size, started.reserve
         entries = (_require_type(self._exchange(None)[0], CutEntry) for _ in range(started.others))

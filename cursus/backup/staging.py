@@ -8,6 +8,10 @@ and durable::
                             copy/      renamed to the name that the user has chosen
 
 A killed command leaves the staging directory. The next backup into the same parent removes it.
+
+The *manifest* is the file that lists the broker's topics. The *checksum list* is a file of the
+backup with the SHA-256 of each other file. ``source.others`` are the entries that are not files,
+and the *reserve* is the free space that the broker needs to accept writes.
 """
 
 from __future__ import annotations
@@ -94,6 +98,7 @@ def _check_paths(log_dir: str, target: str) -> tuple[str, str]:
         raise BackupError("the name of a directory is empty")
     log_dir = os.path.realpath(log_dir)
     os.listdir(log_dir)  # raises the reason why it cannot be read
+    # ``mistake`` is the message for a path that is not a log directory.
     recognised = recognise(log_dir)
     if recognised.mistake is not None or recognised.kind == "empty":
         raise BackupError(
@@ -200,6 +205,7 @@ def _try_backup(log_dir: str, staging_dir: str, target: str, progress: Progress)
 
         before_write = reserve.require if reserve else lambda: None
         digests = Copier(source, target_path, attributes, before_write).run(progress)
+    # The source supplies its own list only if it is a backup that differs from that list.
     if digests.pop(layout.CHECKSUM_LIST, None) is None:
         _write_checksum_list(copy, digests, attributes)
     _finish_directories(log_dir, copy, directories, source, attributes)
@@ -240,6 +246,7 @@ def _write_checksum_list(
 def _finish_directories(
     log_dir: str, copy: str, paths: list[str], source: Source, attributes: Attributes[int]
 ) -> None:
+    """Give the copied directories their attributes and sync them, children first."""
     for path in reversed(paths):
         status = source.others[path]
         with _open_directory(os.path.join(copy, path)) as descriptor:

@@ -3,6 +3,10 @@
 The callers delete the originals afterwards, so each copy is synced and compared, and a file that
 changes meanwhile is an error. Every change goes through ``cursus.storage.disk.durable``, so that
 tests can simulate a crash between any two changes.
+
+``attributes`` sets the mode, time and owner (``give``) of a copy. ``copied_from(position)`` and
+``reported_from(position)`` of an open file return the next position that is not in a hole. The
+first skips holes only in the kinds of files where that is safe; the second skips them all.
 """
 
 from __future__ import annotations
@@ -55,6 +59,7 @@ def list_tree(root: str, keep: Callable[[str], bool] = lambda _: True, below: st
             continue
         if not keep(path) and layout.is_litter_path(path, directory=is_folder(status)):
             continue
+        # A directory is omitted if it has only skipped files, unless ``keep`` wants it.
         children = list_tree(root, keep, path) if is_folder(status) else {}
         if (
             children
@@ -91,6 +96,7 @@ def space_for_copies(root: str, entries: Listing) -> int:
     needed = 0
     for path, status in entries.items():
         size = space_of([status])
+        # Only the file name matters here, so any name serves for its topic directory.
         name = layout.classify(("topic", os.path.basename(path)), directory=is_folder(status))
         if size > _INDEX_CHUNK_BYTES and name.kind is FileKind.SEGMENT_INDEX:
             with suppress(OSError):  # a running broker may have deleted it
@@ -111,6 +117,7 @@ def _end_of_entries(index: str) -> int:
 
 
 def _round_to_blocks(size: int) -> int:
+    """Round ``size`` up to whole disk blocks."""
     return -(-size // _BLOCK) * _BLOCK
 
 

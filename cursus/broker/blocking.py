@@ -6,6 +6,11 @@ returns without an error. Nothing runs between two calls, so the caller also has
 maintenance operations. Threads and forked processes can share the engine, because each call holds a
 lock (``cursus.storage.blocking_lock``). Programs with an event loop use
 :class:`cursus.broker.runtime.Runtime`.
+
+``@writing`` and ``@read_only`` run a method under that lock, and ``inner`` is always the wrapped
+asyncio object. After a fork, the other process can write, and this one then *reopens* the
+directory. An *aggregate* is the series of versioned events with one key, and its *snapshot* is its
+saved state at one version.
 """
 
 from __future__ import annotations
@@ -274,6 +279,7 @@ class BlockingStorage:
     def partitions(self) -> Mapping[Key, BlockingLog]:
         """The logs of all partitions that can be used now."""
         topics = self.inner.topics
+        # A topic is *marked* while it is being deleted or truncated.
         usable = [key for key in topics.declared() if not topics.is_marked(key[0])]
         return {key: self.partition(*key) for key in usable}
 

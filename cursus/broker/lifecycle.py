@@ -19,6 +19,12 @@ Before deleting or truncating a topic, a step checks for unfinished transactions
 journal is written, and checks again. This is necessary because after a crash, the journal can
 contain any state from the last durable state to the latest state.
 
+The *manifest* is the file that *declares* all topics. The *intent* is a file that announces a
+truncation, and is renamed to the lifecycle *marker* at its end. A *tombstone* is the record that
+deletes a group in the internal topic, ``__consumer_offsets``. ``manifest.pending`` has the topics
+with an unfinished truncation, and ``manifest.leftover`` the deleted topics whose directory still
+exists.
+
 Source: docs/spec/manifest.md, section 5; docs/spec/consumer-metadata.md, sections 7.1, 7.2 and 7.5.
 """
 
@@ -210,6 +216,7 @@ class Lifecycle:
         return name in self.manifest.leftover or bool(self._groups.references(name))
 
     async def _delete(self, name: str) -> bool:
+        """Run the step of :meth:`delete_topic`, or continue an incomplete deletion."""
         self._topics.refuse_if_marked(name)
         partly_deleted = self.is_partly_deleted(name)
         if not partly_deleted:
@@ -278,6 +285,8 @@ class Lifecycle:
 
         This first checks that no unfinished transaction refers to the topic or the groups, and that
         the tombstones of the groups can be written.
+
+        The block receives the names of the groups.
         """
         self.refuse_if_referenced(name)
         groups, refusal = self._groups.references(name), lifecycle_in_progress_error(name)
@@ -311,6 +320,7 @@ class Lifecycle:
             if count:
                 text = f'consumer group "{group}" has {count} active member(s)'
                 raise StoreError("group_has_active_members", text, path=topic, group=group)
+        # The IDs of the unfinished transactions that refer to the topic.
         blockers = self._journal.blockers(topic)
         if blockers:
             raise StoreError(

@@ -18,6 +18,9 @@ If an action fails, for example because the disk is full, the runtime closes eve
 diagnostics mode, and reports an error code that identifies the cause. The next startup checks the
 directory again.
 
+A *finding* is a problem that the check has found. The *verdict* says whether a broker can start.
+``machine`` supplies the file system, the locks and the clocks, so that tests can simulate them.
+
 Source: docs/spec/runbook.md; docs/spec/broker.md, sections 2.1 to 2.4; docs/spec/README.md,
 decisions 12, 22, 32 and 33.
 """
@@ -57,7 +60,11 @@ _DISK_FULL_ADVICE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Diagnostics:
-    """Why the storage is not open: the first cause, where it was found, and what to do."""
+    """Why the storage is not open: the first cause, where it was found, and what to do.
+
+    ``step`` is the number of the startup phase, ``position`` a byte position in the file ``path``,
+    and ``action`` the advice for the operator.
+    """
 
     step: Step
     code: str
@@ -148,9 +155,11 @@ def _check_directory(
     log_dir: str, settings: Settings, machine: Machine, progress: ProgressCallback
 ) -> tuple[Plan, Diagnostics | None]:
     """Run the startup check. Return the plan, and the diagnostics if the storage cannot open."""
+    # ``evidence`` is a read-only view of the directory, and ``survey`` lists its files.
     with machine.evidence(log_dir) as evidence:
         listing = survey(evidence)
         scans = _report_progress(listing, scan(evidence, listing.segments), progress)
+        # ``moment`` is the current time. ``outline`` keeps only summaries of finished transactions.
         plan = startup.judge(
             evidence, listing, scans, settings.startup, machine.moment(), outline=True
         )
@@ -288,6 +297,7 @@ class Runtime:
         everything, and then raises the first error. In a forked process, this writes nothing, and
         the parent keeps its locks.
         """
+        # *Orphaned* means that the process was forked, or that the event loop has ended.
         if self.storage is not None and self.storage._is_orphaned:
             self._abandon_without_writing()
             if self._process != os.getpid():

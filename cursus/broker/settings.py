@@ -29,6 +29,7 @@ class UpkeepSettings:
         The default replaces any value of 0 or less.
         """
         known = {item.name for item in fields(cls)} & set(settings)
+        # ``corrected`` replaces an unusable value.
         return cls(**{name: corrected(name, settings[name]) for name in known})
 
 
@@ -40,6 +41,9 @@ class Settings:
     ``open_logs`` is the number of logs that can keep their files open. By default, it depends on
     the descriptor limit of the process. ``transaction_max_open_bytes`` limits the records and
     offsets of all unfinished transactions together.
+
+    ``startup`` has the settings of the check that precedes each start. ``background`` is the old
+    name of the argument ``upkeep``.
     """
 
     log: LogSettings = field(default_factory=LogSettings)

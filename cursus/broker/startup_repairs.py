@@ -6,6 +6,9 @@ still have the size and identity that it had during the startup check. Otherwise
 leaves the remaining files unchanged. Files are synced when they are written, and each directory is
 synced after its last change.
 
+An ``Opening`` is a group of changes with one reason. A ``Stamp`` is the size, device and inode of a
+file during the check; ``change.judged`` is that stamp, or ``None`` if the file did not exist.
+
 Source: docs/spec/segments.md, section 9; docs/spec/README.md, decision 63.
 """
 
@@ -116,6 +119,7 @@ class StartupRepairer:
         if exists:
             self._make_writable(path)
         with self._files.open(path) if exists else self._files.create(path) as file:
+            # Keep the first ``keeps`` bytes, append ``data``, and fill with zeros up to ``size``.
             if file.size != change.keeps:
                 file.truncate(change.keeps)
             if change.data:
@@ -139,6 +143,7 @@ class StartupRepairer:
         if self._checked_journal is None:
             self._checked_journal = self._files.open_read(path)
         with self._files.create(temporary) as file:
+            # ``change.copy`` yields the entries of the new journal, and reads from the old file.
             for _, frame in change.copy.frames(self._checked_journal.pread):
                 file.append(frame)
             file.fsync()

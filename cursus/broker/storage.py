@@ -10,6 +10,11 @@ plan. The files of a partition are opened on first use.
 One callback checks a request and adds its records, so no locks are needed. A call from another
 event loop or process is refused (``cursus.storage.disk.loop_affinity``).
 
+A *cut* is the state of all files at one instant, for a backup. A ``Key`` is (topic, partition). A
+topic is *marked* while it is being deleted or truncated, and a partition is *dirty* while its
+checkpoints are outdated. ``plan.openings`` are the file changes of startup, and ``plan.after`` is
+the state after them.
+
 Source: docs/spec/broker.md, section 2; docs/spec/journal.md, sections 2.2 and 4;
 docs/spec/manifest.md, section 5.
 """
@@ -207,6 +212,7 @@ class Storage:
             defaults=self.settings.topic_defaults,
             limits=self.settings.limits,
         )
+        # Make the renames of the previous process durable.
         manifest.settle()
         journal = JournalStore.open(
             files,
@@ -228,6 +234,7 @@ class Storage:
             return
         changed = {_partition_of(change.path) for item in plan.openings for change in item.changes}
         for key, partition in plan.partitions.items():
+            # ``live`` means that the broker opens this partition.
             if partition.live and key in changed:
                 take_lock(self.machine.lock_partition, self.log_dir, *key).close()
 
@@ -322,6 +329,7 @@ class Storage:
         """
 
         def begin() -> list[asyncio.Future[None] | None]:
+            # The backup omits the remaining directories of deleted topics.
             cut.leftover = self.lifecycle.manifest.leftover
             self._cuts.begin(cut)
             running = [partition.log.running_job() for partition in self.topics.used]
@@ -341,6 +349,7 @@ class Storage:
         """
         self._require_owner()
         target = self._partition(topic, partition)
+        # A backup keeps removed files open, and is running out of descriptors.
         if self._cuts.crowded:
             return RetentionResult(skipped_reason="active_readers")
         *closed, active = target.log.extent.bases
@@ -455,6 +464,7 @@ class Storage:
 
 
 def _partition_of(path: str) -> Key | None:
+    """Return the partition to which a relative path belongs, or ``None``."""
     parts = tuple(path.split("/"))
     partition = layout.classify(parts, directory=False).partition if len(parts) > 1 else None
     return (parts[0], partition) if partition is not None else None

@@ -5,6 +5,10 @@ partitions. Callers get a partition from :meth:`Topics.partition` in the same ca
 add records, and do not keep it for later callbacks. While a lifecycle step (a deletion or
 truncation) works on a topic, the topic is *marked*, and requests for it are refused.
 
+A ``Key`` is (topic, partition number). The *manifest* is the file that *declares* all topics, and a
+*callback* is a piece of code on the event loop without an ``await``. A partition's ``Visibility``
+tracks its transactions, and its ``events`` are the versioned records of event sourcing.
+
 Source: docs/spec/manifest.md, section 5.
 """
 
@@ -56,7 +60,9 @@ class Topics:
         self._definitions = dict(definitions)
         #: Every declared topic.
         self.definitions: Mapping[str, TopicDefinition] = MappingProxyType(self._definitions)
+        #: Converts a name, which may be an enum member, to the stored string.
         self.name = NameResolver("topic", self._definitions.__contains__)
+        #: These three hold the startup state of each partition until its first use takes it.
         self._log_states = dict(log_states)
         self._visibility = dict(visibility)
         self._events = {key: item for key, item in events.items() if item is not None}
@@ -249,11 +255,13 @@ def partition_of(topics: Topics, topic: str, key: bytes) -> Partition:
     """
     count = topics.definition(topic).partitions
     hashed = topics.partition(topic, fnv1a64(key) % count)
+    # ``gap`` is the error about a missing event version in the partition's log.
     if hashed.events.gap is not None:
         raise hashed.events.gap.with_traceback(None)
     if not hashed.events.is_ready or hashed.events.knows(key):
         return hashed
     for number in range(count):
+        # Skip the partitions whose next offset is 0, because they have never had a record.
         if topics.offsets((topic, number))[2]:
             other = topics.partition(topic, number)
             events = other.events

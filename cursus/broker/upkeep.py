@@ -12,6 +12,9 @@ A partition without work has no timer and no task. An error stops only the work 
 broker logs the error once, and :attr:`Upkeep.failures` contains it until the work succeeds. The
 work runs again after its interval.
 
+A ``Key`` is (topic, partition). An *outcome* is the word under which a run is counted, such as
+``"rolled"``; a method that returns ``None`` instead had nothing to do.
+
 Source: docs/spec/broker.md, sections 8.2, 8.3, 8.7 and 9; docs/spec/segments.md, sections 6, 7, 12
 and 13.
 """
@@ -43,11 +46,13 @@ from cursus.storage.errors import StoreError
 from cursus.storage.log.retention import RetentionResult
 
 Work = Literal["checkpoint", "roll", "producers", "retention", "compaction", "transactions"]
-#: The kind of work, the topic and the partition.
+#: The kind of work, the topic and the partition. Work for the whole broker has "" and 0.
 Name = tuple[Work, str, int]
 
 CHECKPOINT_SECONDS: Final = 0.25
+#: The interval between two searches for inactive producers.
 SWEEP_SECONDS: Final = 300.0
+#: A log that is unused for this long closes its files.
 REST_SECONDS: Final = 60.0
 #: Transactions are checked four times in their time-out, but within these limits in seconds.
 MONITOR_SECONDS: Final = (1.0, 30.0)
@@ -110,6 +115,7 @@ class Upkeep:
     def failures(self) -> Mapping[Name, Failure]:
         """Current failures, without those of deleted partitions."""
         definitions = self._storage.topics.definitions
+        # ``n[1]`` is the topic, which is empty for work on the whole broker.
         return {n: item for n, item in self._failures.items() if not n[1] or n[1] in definitions}
 
     def start(self) -> None:
@@ -127,6 +133,7 @@ class Upkeep:
         self._every(settings.log_compaction_check_interval_ms / 1000, self.compact)
         self._every(REST_SECONDS, self.rest)
         shortest, longest = MONITOR_SECONDS
+        # A quarter of the time-out, in seconds.
         quarter = settings.transaction_timeout_ms / 4000
         self._every(min(max(quarter, shortest), longest), self.monitor_transactions)
 
@@ -205,6 +212,7 @@ class Upkeep:
         """
         now_ns = self._storage.machine.now_ns()
         revisions = (group.revisions for group in self._storage.groups.states.values())
+        # (topic, warning) for each topic that loses records once its overdue segment is closed.
         overdue = describe_overdue(logs.values(), revisions, now_ns)
         self._warn_of_overdue([text for _, text in overdue])
         if any(log.segment.born_ns is None for log in logs.values()):
@@ -212,6 +220,8 @@ class Upkeep:
                 "this file system has no birth times, so after each start the age of an active "
                 "segment counts from its last write; frequent restarts can delay retention"
             )
+        # Each log is (topic, settings, segment), and a segment is (size, last write, creation
+        # time).
         to_roll = [
             key
             for key, (_, settings, (size, _, born_ns)) in logs.items()
@@ -360,6 +370,7 @@ class Upkeep:
             if groups.get(name) is not None:
                 committed = groups.committed(name, *key) or 0
                 start = min(max(committed, first), end)
+                # Transaction markers have offsets too, but no consumer misses them.
                 if end - start > self._storage.topics.markers_between(key, start, end):
                     behind[name] = committed
         return behind

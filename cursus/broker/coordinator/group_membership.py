@@ -10,6 +10,8 @@ refused::
 
 When a group is deleted and registered again, the new group has no members.
 
+The *epoch* of a group distinguishes it from earlier groups with the same name.
+
 Source: docs/spec/consumer-metadata.md, sections 8.1 to 8.3; docs/spec/README.md, decisions 37, 70
 and 82.
 """
@@ -64,6 +66,8 @@ class Members:
 
     ``registered`` and ``rebalanced`` are the times of the last registration request and the last
     new generation, or 0 if there was none since startup.
+
+    ``partitions`` is the number of partitions to assign.
     """
 
     epoch: int
@@ -101,6 +105,7 @@ def assign_ranges(partitions: int, members: int) -> list[range]:
     """
     ranges, start = [], 0
     for index in range(members):
+        # The first members get one each of the remaining partitions.
         end = start + partitions // members + (index < partitions % members)
         ranges.append(range(start, end))
         start = end
@@ -207,6 +212,7 @@ class Membership:
         existing = members.by_id.get(name)
         if existing is None and _UUID.fullmatch(name):
             for member in members.by_id.values():
+                # An ID is the name with a suffix of five characters, such as "-0042".
                 if member.id[:-5] == name:
                     return member
         return existing

@@ -18,6 +18,10 @@ different partition while it is unknown whether the last record of the key is on
 
 The coordinator checks members, generations and ownership before it calls this module.
 
+The *epoch* of a group distinguishes it from earlier groups with its name, and the *revision*
+numbers its snapshots for one topic. The topic of a group can be a pattern that matches several
+topics. ``INT64`` and ``UINT64`` are pairs of the lowest and the highest value.
+
 Source: docs/spec/consumer-metadata.md, sections 1, 2.5, 7 and 11; docs/spec/README.md, decisions 6
 and 7.
 """
@@ -73,7 +77,10 @@ class _AcceptedOffsets:
 
 @dataclass(slots=True)
 class LiveGroup:
-    """A group from its registration to its deletion. ``state`` is the durable state."""
+    """A group from its registration to its deletion. ``state`` is the durable state.
+
+    ``latest`` has the last accepted offsets of each topic with a commit since startup.
+    """
 
     state: GroupState
     latest: dict[str, _AcceptedOffsets] = field(default_factory=dict)
@@ -116,6 +123,7 @@ class Groups:
         self._clock = clock
         self._groups = {name: LiveGroup(_copy_state(group)) for name, group in groups.items()}
         self._epochs = dict(epochs)
+        #: Converts a name, which may be an enum member, to the stored string.
         self.name = NameResolver("group", self._groups.__contains__)
         #: Groups that cannot be used now, each with its topic and the error that requests for the
         #: group receive.
@@ -231,6 +239,7 @@ class Groups:
             log = self._log_of(fnv1a64(group_key(group).encode()))
             if not log.writable:
                 self.refuse_if_marked(group)
+                # This adds nothing, and raises the error that has made the log unwritable.
                 log.add([])
 
     async def write_lifecycle_record(self, record: ConsumerRecord) -> None:
@@ -249,6 +258,7 @@ class Groups:
             await log.until_durable(end)
         except (FormatError, StoreError) as error:
             failure = _write_error(code, f"persist group {record_kind}: ", record.group, error)
+            # ``UnwritableError`` means that nothing was written. Other failures leave it open.
             if isinstance(error, WriteFailedError) and not isinstance(error, UnwritableError):
                 outcome = "was registered" if is_registration else "was deleted"
                 text = f'whether group "{record.group}" {outcome} is known after a restart'
@@ -365,6 +375,7 @@ class Groups:
             latest = _AcceptedOffsets(writer, committed, revision, self._log_of(writer.key_hash))
         log, current = self._log_of(latest.writer.key_hash), latest.offsets
         convert_error = partial(_write_error, "append_failed", "", group.state.name)
+        # If nothing changes, the caller only waits until the last snapshot is durable.
         if offsets.items() <= current.items():
             return Accepted(latest.log, range(0), latest.end, convert_error)
         if latest.revision >= UINT64[1]:

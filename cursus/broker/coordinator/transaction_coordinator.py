@@ -16,6 +16,11 @@ because the state that they report may not be on disk yet.
 
 The caller checks permissions and the membership in groups.
 
+A *state* is a ``Transaction``; its field ``state`` is the name in the table above, ``messages`` has
+the staged records, and ``ready`` says that the epoch has not begun its transaction yet. Each state
+has the next *revision*, and is stored as one *frame* of the journal: a JSON object with its length.
+*In one callback* means without an ``await``, so that no other request can run in between.
+
 Source: docs/spec/journal.md, sections 2.4 and 3.1; docs/spec/consumer-metadata.md, section 7.7;
 docs/spec/README.md, decisions 35, 41, 50, 54, 59 and 72.
 """
@@ -53,7 +58,7 @@ MAX_RECORDS: Final = 10_000
 MAX_OFFSETS: Final = 10_000
 #: The broker chooses producer IDs with this prefix.
 PRODUCER_PREFIX: Final = "txn-"
-#: Bytes of a frame that are kept free of records and offsets. They are enough for the other members
+#: Bytes of a frame that are kept free of records and offsets. They are enough for the other fields
 #: in every later state, so a full transaction can still be committed or aborted.
 _FRAME_RESERVE: Final = 6 * MAX_ID_BYTES + 1024
 _logger = logging.getLogger("cursus.broker.coordinator")
@@ -83,6 +88,7 @@ class StageRequest(NamedTuple):
     def of(cls, item: StagedRecord) -> StageRequest:
         """Return the request that staged a record."""
         message, partition = item.message, -1 if item.any_partition else item.partition
+        # ``client_sequence`` is 0 if the client's number equals the one that the broker assigned.
         sequence = item.client_sequence or message.sequence
         return cls(sequence, item.topic, partition, message.key, message.payload)
 
@@ -133,7 +139,7 @@ class Coordinator:
         self._max_open_bytes = max_open_bytes
         #: Bytes that can be staged before the unfinished transactions must be measured again.
         self._available_bytes = 0
-        #: The epoch and the time-out of IDs that were aborted after it. The journal has no member
+        #: The epoch and the time-out of IDs that were aborted after it. The journal has no field
         #: for the reason of an abort, so a restart forgets it.
         self._timeouts: dict[str, tuple[int, int]] = {}
 
@@ -186,6 +192,7 @@ class Coordinator:
         """Return the next revision of ``state``, with ``values`` changed."""
         # The clock may have gone backwards, and `updated_at` must not be before `created_at`.
         values.setdefault("updated_at", max(self._clock(), state.updated_at))
+        # ``raised`` adds 1, and refuses an overflow.
         revision = raised(state.revision, "the revision of the transaction")
         return structs.replace(state, revision=revision, **values)
 
@@ -236,6 +243,7 @@ class Coordinator:
         commit appends the record once.
         """
         state = self._require_open(owner)
+        # ``name`` converts an enum member to the stored string.
         if (topic := self._topics.name(request.topic)) is not request.topic:
             request = request._replace(topic=topic)
         staged = self._staged_index(state)
@@ -294,6 +302,7 @@ class Coordinator:
     def _new_record(
         self, state: Transaction, request: StageRequest, partition: int, staged: _StagedIndex
     ) -> StagedRecord:
+        """Check a request, and build its record with the next sequence number of its partition."""
         if request.topic == layout.INTERNAL_TOPIC:
             raise StoreError("internal_topic_write_forbidden")
         _encode_utf8(request.key, "key", MAX_TEXT)
@@ -330,10 +339,12 @@ class Coordinator:
             raise StoreError(
                 "invalid_partition", f'topic "{topic}" has no partition {max(offsets)}'
             )
+        # A group is *marked* while it cannot be used, for example during its deletion.
         self._groups.refuse_if_marked(group_name)
         if group is None:
             raise StoreError("group_not_found", f"group '{group_name}' not found")
         _encode_utf8(member_id, "member", None)
+        # All offsets of a transaction have the same scope, so the first stands for the others.
         for item in state.offsets[:1]:
             scope = (item.topic, item.group, item.member, item.generation, item.registration_epoch)
             if scope != (topic, *member, group.epoch):
@@ -383,11 +394,13 @@ class Coordinator:
             for state in self._journal.unfinished()
             if state.state == "open" and state.created_at < begun_before
         ]
+        # Drop the entries of IDs that have moved on to another state.
         self._timeouts = {n: t for n, t in self._timeouts.items() if self.exceeded_timeout_ms(n)}
         for state in overdue:
             self.abort(Owner(state.id, state.producer, state.epoch))
             self._timeouts[state.id] = (state.epoch, timeout_ms)
         if overdue:
+            # Wait until the last abort is on disk, and with it the earlier ones.
             await self._journal.decided(overdue[-1].id)
         for state in overdue:
             _logger.warning(

@@ -7,6 +7,10 @@ partition to their logs in one step. When all of them are durable, the broker ad
 ``committed`` to the journal. If the broker crashes in between, the next startup repeats the work.
 It recognises existing records by producer, epoch and sequence, and offsets never decrease.
 
+A *state* is a ``Transaction``, whose ``messages`` are its staged records. A partition's *key* is
+(topic, number). A topic or group is *marked* while it cannot be used, as during its deletion. *In
+one callback* means without an ``await``, so that no other request can run in between.
+
 Source: docs/spec/journal.md, sections 3.1 and 4; docs/spec/consumer-metadata.md, section 7.7;
 docs/spec/README.md, decisions 7 and 32.
 """
@@ -66,6 +70,7 @@ class Transactions:
         epochs: Mapping[str, int],
     ) -> None:
         self.journal = journal
+        #: Converts an ID, which may be an enum member, to the stored string.
         self.name = NameResolver("transactional ID", lambda name: journal.latest(name) is not None)
         self._epochs = dict(epochs)
         self._topics = topics
@@ -95,6 +100,7 @@ class Transactions:
         self._require_recoverable(self._state_of(values))
 
     def _state_of(self, values: Mapping[str, Any]) -> Transaction:
+        """Build a state from the values of its fields, with the stored form of its ID."""
         state = tj.Transaction(**values)
         return structs.replace(state, id=self.name(state.id))
 
@@ -116,11 +122,13 @@ class Transactions:
         keys = {*records, *((layout.INTERNAL_TOPIC, number) for number in internal)}
         partitions = {key: self._topics.partition(*key) for key in keys}
         logs = {key: LogState(*key, next_offset=item.log.next) for key, item in partitions.items()}
+        # What each log already contains, as far as the planner needs it: the producers' sequences.
         written = {
             key: Written(TransactionIndex(*key), _producer_entries(partitions[key], staged))
             for key, staged in records.items()
         }
         storage_state = StorageState(topics, logs, groups, {}, JournalState())
+        # Planning raises an error if the commit is impossible. The planned writes are not needed.
         CommitPlanner(storage_state, written, self._clock()).writes(state)
 
     def require_possible_now(self, state: Transaction, *, checked: bool) -> None:
@@ -230,9 +238,11 @@ class Transactions:
         """Check all records and offsets of a commit, and then add them, in one callback."""
         records = staged_records(state)
         partitions = {key: self._topics.partition(*key) for key in state.partitions()}
+        # Each write is (partition, all its records, those that the log does not have yet).
         data_writes: list[tuple[Partition, Sequence[Record], list[Record]]] = []
         marker_writes = []
         for key, partition in partitions.items():
+            # The check changes only the empty overlay, and not the real state of the producers.
             idempotence = Idempotence(ChainMap({}, partition.producers.state))
             staged, marker = (
                 records.get(key, []),

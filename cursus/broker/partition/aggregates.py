@@ -23,6 +23,10 @@ withdrawn before the next event of its key: an empty snapshot of version 0 super
 
 Snapshots that arrive while others are being written share the next write and its fsync.
 
+An ``Event`` is the tuple (key, version, log offset); in ``EventBatch.events``, the third item is
+the index in the batch. A *digest* is a hash of an event's content, which shows whether a repeated
+version is a duplicate. A *file job* is a function that runs outside the event loop.
+
 Source: docs/spec/journal.md, section 7; docs/spec/README.md, decisions 36 and 62.
 """
 
@@ -71,7 +75,10 @@ class NotReadyError(Exception):
 
 
 class PrefetchedDigests(NamedTuple):
-    """The digests of the stored events that the check of a batch needs, by offset."""
+    """The digests of the stored events that the check of a batch needs, by offset.
+
+    ``source`` is the object that has read them. Any other object ignores them.
+    """
 
     source: PartitionAggregates | None = None
     contents: Mapping[int, bytes] = MappingProxyType({})
@@ -151,6 +158,7 @@ class PartitionAggregates:
         try:
             self._drop_tables_if_bypassed(end := log.next)
             await log.until_durable(end)
+            # ``columns`` has the events of startup as arrays, from which the index file is written.
             table, columns, next_offset = await log.run_concurrently(
                 partial(self._begin_table, self._startup_events)
             )
@@ -236,6 +244,7 @@ class PartitionAggregates:
         if not batch.has_events:
             return
         self._unsynced.append((offsets, batch))
+        # Fast path: every record is the next event of its key, so no check is needed.
         if self._early_table is not None and self._loading is None and batch.is_all_new:
             self._early_table.add_records(batch.records, first, batch.last_versions or {})
             return
@@ -243,6 +252,7 @@ class PartitionAggregates:
         if self._loading is not None:
             self._added_during_load += events
         try:
+            # ``last_versions`` is set only if the check of the batch has found no repeated version.
             if self._table is not None and batch.last_versions is not None:
                 self._table.add_new(events, batch.last_versions)
                 self._unwritten += events
@@ -426,6 +436,7 @@ class PartitionAggregates:
     def usable_snapshot(self, key: bytes) -> SavedSnapshot | None:
         """Return the version and the location of the latest snapshot, unless it is stale."""
         saved = self._snapshots.get(key)
+        # Version 0 with an empty payload is a withdrawn snapshot.
         if saved is None or key in self._stale or not (saved.version or saved.length):
             return None
         return saved
@@ -447,7 +458,7 @@ class PartitionAggregates:
         return bool(self._unwritten) and self._unwritten[0][2] < self._log.hwm
 
     def flush(self) -> Sequence[Event]:
-        """Return the durable events that are missing from the index. :meth:`write` adds them."""
+        """Remove and return the durable events that the index lacks. :meth:`write` adds them."""
         end = self._log.hwm
         durable = [event for event in self._unwritten if event[2] < end]
         self._unwritten = self._unwritten[len(durable) :]
@@ -475,6 +486,7 @@ def _read_digests(
     digests: dict[int, bytes] = {}
     while len(digests) < len(offsets):
         for run in read_at(fs, paths, extent, offsets[len(digests) :], end, max_bytes=_PAGE_BYTES):
+            # A run is a buffer of adjacent frames, each with 4 bytes of length before its record.
             data = run.data.tobytes()
             for start, stop in pairwise(run.start.tolist()):
                 record = decode(data, start + 4, stop)

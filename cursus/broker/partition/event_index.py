@@ -3,6 +3,9 @@
 An *event* is a record with a key and a version. The events of a key are numbered without gaps, so
 the table needs only the last version and the list of offsets for each key.
 
+An ``Event`` is the tuple (key, version, log offset). An *aggregate* is the series of events with
+one key.
+
 Source: docs/spec/journal.md, section 7.
 """
 
@@ -46,6 +49,7 @@ class EventTable:
         rows = np.frombuffer(startup_events.entries, np.uint64).reshape(-1, 3)
         order = np.argsort(rows[:, 0], kind="stable")
         hashes = rows[order, 0]
+        # The index in the sorted rows at which each hash begins. The slice handles an empty array.
         group_starts = np.flatnonzero(np.append(True, hashes[1:] != hashes[:-1])[: len(rows)])
         if len(group_starts) != len(startup_events.keys):
             return None
@@ -57,6 +61,7 @@ class EventTable:
         key_order = np.argsort(
             order[group_starts]
         )  # the keys are in the order of their first events
+        # The row of the last event of each key, in the order of ``startup_events.keys``.
         last_rows = rows[order[np.array(bounds[1:], np.intp)[key_order] - 1]]
         self.versions.update(zip(startup_events.keys, last_rows[:, 1].tolist(), strict=True))
         self._offsets.update(

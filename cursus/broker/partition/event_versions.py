@@ -12,6 +12,10 @@ it. A record with a taken version is stored, but does not join its aggregate. A 
 
 A restore is exempt from the second rule, because older logs can have such records.
 
+In an ``Event`` of a batch, the third item is the index in the batch, not a log offset. A
+``PublishedBatch`` has the records of a request in encoded form. A *restore* sends salvaged records
+to a broker, and is recognised by its producer ID.
+
 Source: docs/spec/journal.md, section 7.4.
 """
 
@@ -115,6 +119,7 @@ class EventBatch:
         offsets = [table.offset_of(key, version) for key, version, _ in taken]
         wanted = sorted({offset for offset in offsets if offset is not None})
         stored = dict(zip(wanted, read_digests(wanted), strict=True))
+        # The first event of the batch with each key and version; reversed, so that it wins.
         first_index = {(key, version): index for key, version, index in reversed(self.events)}
         for (key, version, index), offset in zip(taken, offsets, strict=True):
             original = (
@@ -137,6 +142,7 @@ def _last_versions_if_all_new(
         if version - 1 != (last_versions[key] if key in last_versions else versions.get(key, 0)):
             return None
         last_versions[key] = version
+    # A record with an empty key is not an event.
     return None if b"" in last_versions else last_versions
 
 

@@ -5,6 +5,9 @@ of adjacent frames in one buffer, and a *row* is the index of a frame in its run
 read-committed consumer, the broker decodes only the pages with transaction fields, because some of
 their records must be hidden.
 
+``run.start`` has the byte position of each frame in ``run.data``, and then the end of the last
+frame. A frame is a length of 4 bytes, followed by the record.
+
 Source: docs/spec/journal.md, section 5; docs/spec/README.md, decisions 46 and 79.
 """
 
@@ -86,6 +89,7 @@ async def fetch(
         runs = await log.run_read(job, offset)
         return Fetched(runs, _next_offset(runs, offset))
     hwm = log.hwm
+    # The last stable offset: no record from there on may be returned yet.
     last_stable = max(visibility.stable(decide, log.log_start, hwm), log.log_start)
     while True:
         decoded_runs = await log.run_read(partial(_read_and_decode, job), offset, last_stable)
@@ -124,6 +128,7 @@ def _read_and_decode(
 
 def _decode_transactional(run: RecordFrames) -> _Decoded:
     """Find the frames of a run that have transaction fields, and decode them."""
+    # The last ``_TAIL_BYTES`` of each frame, as one array element for each frame.
     tails = sliding_view(run.data, _TAIL_BYTES)[run.start[1:] - _TAIL_BYTES]
     if tails.tobytes() == bytes(_TAIL_BYTES * len(run)):
         return run, np.empty(0, np.intp), []
@@ -141,9 +146,13 @@ def _find_hidden(
 
     Most rows are classified as columns. Only the doubtful ones are decoded and checked one by one.
     """
+    # A mask over ``rows``. Markers are always hidden.
     hidden = columns.transaction_marker.present[rows]
     non_markers = np.flatnonzero(~hidden)
+    # The (ID, epoch) of the transactions whose records in this range may have to be hidden.
     unsettled = visibility.unsettled(int(columns.offset[0]), int(columns.offset[-1]) + 1)
+    # This broker writes the records of a commit with the state ``open``. Such a record is visible,
+    # unless its transaction is one of these.
     needs_check = ~columns.transaction_state.rows(rows[non_markers]).equals(b"open")
     needs_check |= columns.has_transaction_key(rows[non_markers], unsettled)
     records = columns.rows(rows[non_markers[needs_check]]).records()
@@ -159,6 +168,7 @@ def _without_rows(run: RecordFrames, hidden: list[int]) -> RecordFrames:
     if not hidden:
         return run
     rows = np.array(hidden)
+    # The byte ranges between the hidden frames, which are joined.
     starts, ends = [0, *run.start[rows + 1].tolist()], [*run.start[rows].tolist(), len(run.data)]
     data = b"".join(map(run.data.data.__getitem__, map(slice, starts, ends)))
     sizes = np.delete(np.diff(run.start), rows)

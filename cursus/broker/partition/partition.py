@@ -11,6 +11,10 @@ log, and their checkpoints reflect the durable log. Callbacks keep a reference t
 instead of looking up the topic by name. By the time a write completes, the name may belong to a new
 topic.
 
+The *checkpoints* are two files with the high watermark (``hwm``) and the producers. The parameter
+``fetched`` has hashes of stored events, read in advance so that a check does not block the event
+loop.
+
 Source: docs/spec/journal.md, sections 6 and 7; docs/spec/broker.md, sections 8.2 and 8.3.
 """
 
@@ -113,6 +117,7 @@ class Partition:
         self.producers = Producers(
             definition.name, monotonic_clock, log_state.producers, log_state.unlisted
         )
+        # *Unlisted* producers have records in the log, but are not in the checkpoint.
         if log_state.unlisted:
             self.log.before_removal = self._save_unlisted_producers
         self.visibility = visibility
@@ -180,6 +185,8 @@ class Partition:
         fetched: PrefetchedDigests | None = None,
     ) -> Accepted:
         """Add a batch whose frames are already encoded; see :meth:`accept`."""
+        # ``run`` has the producer, epoch and sequence range of the batch. ``active`` says that the
+        # topic is idempotent, and ``forced`` that this request is.
         run, active = batch.producer_info, self.idempotent
         if not (
             run.one_producer
@@ -188,6 +195,7 @@ class Partition:
             return self.accept(batch.records(), idempotent=idempotent, fetched=fetched)
         events = self._checked_events(batch, fetched)
         first, count = self.log.next, len(batch.frames)
+        # Write the offsets into the encoded frames.
         batch.frames.number(first)
         end = self.log.add_frames(batch.frames)
         self.producers.run_added(run, first, count, active=active or idempotent)
@@ -291,6 +299,7 @@ class Partition:
         closes. After an error, the old file remains, and :attr:`warning` contains the reason.
         """
         try:
+            # Sync what a killed process may have left, so that no checkpoint is ahead of the disk.
             await self.log.confirm()
         except StoreError as error:
             self.warning = f"a checkpoint could not be written: {error.message}"
@@ -333,6 +342,7 @@ class Partition:
         The producer checkpoint is written first. If it lacks a producer of a compacted segment, the
         next startup concludes that the producer was forgotten (docs/spec/README.md, decision 93).
         """
+        # The base offsets of the closed segments and of the active one.
         *closed, active = self.log.extent.bases
         if closed and self.log.is_compacted:
             is_saved = (

@@ -13,6 +13,10 @@ them while the log still has their last record.
 The cost of a batch does not depend on the number of producers, because a batch is checked with a
 small table of changes on top of the complete table.
 
+A *run* is a series of records of one producer and epoch, with the sequence numbers ``first`` to
+``last``. The sequence number 0 means that a record has none. The parameter ``active`` means that
+the rules of idempotence apply. The base class ``Idempotence`` has these rules, and ``state``.
+
 Source: docs/spec/journal.md, sections 6.2 and 6.3; docs/spec/broker.md, section 8.2;
 docs/spec/README.md, decision 96.
 """
@@ -159,6 +163,7 @@ class Producers(Idempotence):
             return
         name, offset = run.producer.decode("utf-8", "surrogateescape"), first + count - 1
         entry = ProducerEntry(run.epoch, run.last, offset)
+        # Without idempotence, only a producer that sends sequence numbers is tracked.
         if active or run.last:
             self.state[name] = entry
         if run.is_consecutive and run.first:

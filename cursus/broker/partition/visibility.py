@@ -11,6 +11,11 @@ in the log at startup are looked up, because another broker may have written the
 A transaction's *key* is its ID and epoch. ``decide`` is a function that returns the state of a key
 in the journal, and ``high`` is the high watermark.
 
+A transaction is *waiting* while it may hold back the last stable offset, so that readers stop
+before it. It is *doubtful* if it is from before startup and has records that readers may have to
+skip. In a ``TransactionIndex``, ``open`` has the records with the state ``open`` by key, and
+``markers`` has the last marker of each key.
+
 Source: docs/spec/journal.md, section 5.
 """
 
@@ -55,6 +60,7 @@ class Visibility:
         #: The ranges of offsets with records of these keys, as a flat list: first, end, first, …
         self._doubtful_bounds: list[int] = []
         for first, end, _ in sorted(doubtful):
+            # Merge a range that touches or overlaps the previous one.
             if self._doubtful_bounds and first <= self._doubtful_bounds[-1]:
                 self._doubtful_bounds[-1] = max(self._doubtful_bounds[-1], end)
             else:
@@ -90,7 +96,11 @@ class Visibility:
         del self._marker_offsets[: bisect_left(self._marker_offsets, log_start)]
 
     def stable(self, decide: Decide, log_start: int, high: int) -> int:
-        """Return the last stable offset, which read-committed consumers cannot read yet."""
+        """Return the last stable offset: the first that read-committed consumers cannot read yet.
+
+        This also changes the state: it forgets each waiting transaction whose marker is on disk,
+        follows its records and agrees with the journal.
+        """
         waiting = self._waiting
         for key, marker in list(waiting.markers.items()):
             first = waiting.open[key].first_offset if key in waiting.open else -1
@@ -99,13 +109,15 @@ class Visibility:
         return last_stable_offset(waiting, decide, first_offset=log_start, high=high)
 
     def unsettled(self, first: int, end: int) -> Collection[TransactionKey]:
-        """Return the transactions whose records may be hidden in a range of offsets.
+        """Return all doubtful keys if a range of offsets may have records of one, or else none.
 
         The range excludes ``end``, which must not be above the last stable offset.
         """
         if self._added_from is not None:
             end = min(end, self._added_from)
         index = bisect_right(self._doubtful_bounds, first)
+        # The bounds alternate between first and end, so an odd index means that ``first`` is inside
+        # a doubtful range. Otherwise, test whether the next range begins before ``end``.
         overlaps = index % 2 or index < bisect_left(self._doubtful_bounds, end)
         return self._doubtful_keys if first < end and overlaps else ()
 
@@ -132,10 +144,14 @@ def _find_doubtful_ranges(index: TransactionIndex) -> Iterator[tuple[int, int, T
 
     If a commit marker contradicts the journal, the last stable offset is before its records.
     """
+    # ``unindexed`` has the transactional records that are neither markers nor ``open`` with an ID.
+    # Only other brokers write them.
     for key, run in index.unindexed.items():
         yield run.first_offset, run.last_offset + 1, key
     for key, records in index.open.items():
         if not index.is_committed(key):
+            # ``decided`` means that a marker follows the last record. Without one, the range has no
+            # end, so 2**64 stands for infinity.
             end = index.markers[key].offset if records.decided else 1 << 64
             yield records.first_offset, max(end, records.first_offset + 1), key
 
@@ -150,6 +166,7 @@ def visibility_after_startup(plan: Plan) -> dict[Key, Visibility]:
         for key, partition in plan.partitions.items()
         if not partition.transactions.is_empty
     }
+    # Startup completes the commits that a crash has interrupted, and so appends records.
     for append in (item for commit in plan.commits for item in commit.appends):
         first = append.records[0]
         key = (first.topic.decode("utf-8", "surrogateescape"), first.partition)

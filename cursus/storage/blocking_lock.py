@@ -18,6 +18,10 @@ several workers only one writes. Reading and closing never take write access fro
 
 The record exists from the start, because a fork from C gives no notice. Its lock is taken only once
 a fork is known.
+
+The *engine* is the storage of one log directory, and a *copy* is its state in the memory of one
+process. The record's *solo* mode lasts until a child uses the engine; until then, the first process
+counts its calls without the file lock.
 """
 
 from __future__ import annotations
@@ -160,6 +164,7 @@ class EngineLock:
         return self.has_written and record is not None and record.read().calls == self._seen_calls
 
     def _acquire_fairly(self) -> None:
+        """Take the thread lock, and let no later thread overtake this one."""
         if self.is_held_by_caller():
             self._lock.acquire()
             return
@@ -181,6 +186,7 @@ class EngineLock:
         if record is None:
             raise forked_error()
         with record:
+            # If the first process has written in solo mode since the fork, this copy is outdated.
             if self._fork_depth and not record.end_solo():
                 self._seen_calls = -1
             self._holds_file_lock = True

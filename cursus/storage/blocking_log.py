@@ -3,6 +3,9 @@
 Each call returns when its work is complete. Threads can share a log, because each call holds a lock
 (``blocking_lock``). :class:`BlockingLog` wraps the asyncio class ``PartitionLog``.
 
+``@writing`` and ``@read_only`` run a method under that lock. The *startup plan* is the result of
+the check of the log directory, and a *finding* is a problem that this check reports.
+
 Source: see ``cursus.storage.log.partition_log``.
 """
 

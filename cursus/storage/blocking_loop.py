@@ -3,7 +3,7 @@
 The storage engine needs an event loop, but scripts, command-line tools and most tests have none.
 This loop runs on the caller's thread during each call. It has no sockets and no other threads. Its
 only system call is a sleep, when it has nothing to do except wait for a timer. With
-``inline_door``, a request costs a few microseconds more than its file operations.
+``inline_executor``, a request costs a few microseconds more than its file operations.
 
 Simulations supply a clock that jumps to the next timer (``tests/campaigns/simulation``).
 """
@@ -97,6 +97,7 @@ class CallersLoop(asyncio.BaseEventLoop):
         """
         engine_lock = self.engine_lock
         if engine_lock.forked and not (engine_lock.is_last_writer and self._has_work()):
+            # Advance the coroutine by hand. If it ends without waiting, the loop need not run.
             work = begin()
             try:
                 work.send(None)

@@ -23,6 +23,7 @@ from cursus.formats.metadata import checkpoints
 from cursus.formats.metadata.checkpoints import ProducerEntry
 from cursus.storage.disk.durable import FileSystem
 
+# Keep the names importable that this module had in earlier releases.
 compatibility.forward(__name__)
 
 

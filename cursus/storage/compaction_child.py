@@ -9,6 +9,10 @@ never change, so another process can copy them. The broker then replaces the seg
 The child inherits only stdin and stdout. It ends when its parent ends. Otherwise it could still
 write copies during the next startup of the broker.
 
+An ``Extent`` lists the segments by their base offsets (``bases``); ``gaps`` are those that were
+compacted before. The last record of each *known* producer is kept. In the response, the key
+``read`` stands for a ``ReadError``, and ``system`` for an ``OSError``.
+
 Source: docs/spec/segments.md, section 13.
 """
 

@@ -125,6 +125,7 @@ class Cut:
                 status = self._record_status(path)
                 if status is None or status.type != "file" or path in self._preserved:
                     return
+                # The file is about to be renamed or removed.
                 if change == "name" and path in self._taken:
                     self._taken[path] = True  # the reader has it open, and no job can reach it now
                 elif change == "name":
@@ -151,16 +152,20 @@ class Cut:
     def _is_included(self, path: str) -> bool:
         parts = tuple(path.split("/"))
         kind = layout.classify(parts, directory=False).kind
+        # A backup writes its own checksum list.
         if kind is FileKind.CHECKSUM_LIST or parts[0] in self.leftover:
             return False
         file_class = layout.file_class(kind)
-        # The temporary lifecycle marker is the intent of a truncation, which startup continues.
+        # This one temporary file announces the truncation of a topic, which startup continues.
         if file_class is FileClass.TEMPORARY and kind is not FileKind.LIFECYCLE_EPOCH_TEMP:
             return not self._running
         return file_class is not FileClass.LOCK
 
     def _preserve(self, path: str, size: int, *, in_place: bool) -> None:
-        """Preserve the content of a file in memory or with a descriptor, or else end the cut."""
+        """Preserve the content of a file in memory or with a descriptor, or else end the cut.
+
+        ``in_place`` means that the file itself will be truncated, so a descriptor would not help.
+        """
         if (
             (in_place or size <= _SMALL_FILE_BYTES)
             and size <= self._free_memory
@@ -194,6 +199,7 @@ class Cut:
             self._require_not_lost()
             statuses = {path: item for path, item in self._statuses.items() if item is not None}
         parents = {os.path.dirname(path) for path in statuses}
+        # Sort the entries, and drop the ignored directories in which nothing is listed.
         statuses = {p: statuses[p] for p in sorted(statuses) if p in parents or not _is_ignored(p)}
         self._remaining = {
             path: None for path in reversed(statuses) if statuses[path].type == "file"
@@ -211,6 +217,7 @@ class Cut:
             if isinstance(error, PermissionError) and not _is_ignored(directory):
                 raise
             names = []
+        # ``persisted_partition`` is true for the name of a segment file.
         if _is_ignored(directory) and not any(map(layout.persisted_partition, names)):
             return []  # lost+found or the snapshots of a file system, and not a topic of that name
         subdirectories = []

@@ -37,9 +37,11 @@ def shares(descriptors: int, wanted_clients: int) -> Shares:
     """Divide ``descriptors``. Clients get at most three quarters of what the reserve leaves."""
     available = descriptors - RESERVE
     clients = min(wanted_clients, max(available * 3 // 4, 8))
+    # However low the limit is, 8 clients and 4 logs are permitted.
     return Shares(clients, max((available - clients) // _DESCRIPTORS_PER_LOG, 4))
 
 
 def needed_for(clients: int) -> int:
     """Return the lowest limit that permits this number of clients."""
+    # The inverse of the three quarters in ``shares``, rounded up.
     return RESERVE + -(-clients * 4 // 3)

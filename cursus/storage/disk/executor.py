@@ -145,6 +145,7 @@ async def run_job(executor: Executor, loop: asyncio.AbstractEventLoop, job: Job)
 
 async def await_shielded(task: asyncio.Future[T]) -> T:
     """Wait for a task that continues if the caller is cancelled. Its error is then ignored."""
+    # Retrieve the exception, so that asyncio does not log it as never retrieved.
     task.add_done_callback(lambda done: done.cancelled() or done.exception())
     return await asyncio.shield(task)
 

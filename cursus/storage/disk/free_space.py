@@ -25,7 +25,10 @@ _TYPICAL_WRITE_BYTES: Final = 1 << 20
 
 
 class FreeSpaceGuard:
-    """Checks the free space for the writes to one log directory."""
+    """Checks the free space for the writes to one log directory.
+
+    The *reserve* is the space that must stay free, as set by ``min_bytes`` and ``min_percent``.
+    """
 
     def __init__(
         self,

@@ -173,6 +173,7 @@ class LastWriterRecord:
         if not solo[1]:
             solo[1] = 1
             time.sleep(0.001)  # Python has no memory barrier, and a CPU can delay a store
+        # ``solo[0]`` is the shared count of solo calls. -1 means that this process has compared it.
         seen, self._solo_calls = self._solo_calls, -1
         return seen in {-1, solo[0]}
 

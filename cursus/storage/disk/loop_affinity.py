@@ -53,6 +53,7 @@ def is_inherited(executor: object) -> bool:
 
 def is_on_loop(loop: Any, executor: object) -> bool:
     """Does this thread run ``loop`` or hold its engine lock, in the process of ``executor``?"""
+    # This flag is false in a forked child until ``detect_fork`` has run the fork handlers there.
     if not SAME_PROCESS:
         detect_fork()
     if type(executor) is ProcessBoundExecutor and executor.fork_count != _fork_count:

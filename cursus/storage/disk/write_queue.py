@@ -22,6 +22,9 @@ On a slow disk, clients would split into two groups, and each fsync would serve 
 groups. To prevent this, a write waits briefly for new requests from the clients that have just got
 their responses. It waits for at most half the duration of the last write.
 
+An *end* is a position in the log: an offset for a partition, and a count of items for the journal.
+To *linger* is to delay a write for more items, as with Kafka's ``linger.ms``.
+
 Source: docs/spec/segments.md, sections 6 and 8.
 """
 
@@ -190,6 +193,7 @@ class LogQueue(Generic[Item]):
         write = self._open_write
         if write is None or end <= write.end - len(write.items):
             return False
+        # A negative index: the item with ``end == write.end`` is the last one.
         write.items[end - write.end - 1] = item
         return True
 
@@ -214,6 +218,7 @@ class LogQueue(Generic[Item]):
         if end <= self.durable and self.stalled is not None:
             self._loop.call_soon(callback, _copy_error(self.stalled))
             return
+        # The data is from before startup, and may not be on disk. An empty write syncs it.
         if end <= self.durable and self._open_write is None:
             self._begin_write()
         if not self._waiting or self._waiting[-1][0] <= end:
@@ -327,6 +332,8 @@ class LogQueue(Generic[Item]):
             self._advance(write.end)
             next_entry = self._entries[0] if self._entries else None
             queued_items = len(next_entry.items) if isinstance(next_entry, _Write) else 0
+            # After a slow write, expect its clients to send again, besides the items already
+            # queued.
             self._expected_items = (
                 len(write.items) + queued_items if duration > _FAST_WRITE_SECONDS else 0
             )
@@ -383,6 +390,7 @@ class LogQueue(Generic[Item]):
         """
         if isinstance(error, OpenFailedError):
             error = error.__cause__ or error
+        # The lost items keep their positions, so that the log can continue after them.
         if self._recovers:
             self.durable = self.next
         else:

@@ -13,6 +13,10 @@ of the log permits these gaps. It is durable before the new log replaces the old
 payload is an ordinary value here, not a tombstone. The latest record of each producer also remains,
 because it contains the producer's last sequence, until the broker has forgotten the producer.
 
+An ``Extent`` lists the segments: ``bases`` has their base offsets, of which the last is active, and
+``gaps`` has those that were compacted before. The *marker* is a small file beside a compacted log,
+with the size of this log in its name. The *dirty ratio* is the superseded share of the bytes.
+
 Source: docs/spec/segments.md, section 13; docs/spec/README.md, decisions 93 and 97.
 """
 
@@ -89,6 +93,7 @@ def result_if_still_skipped(
 
 
 def _reason_to_skip(removable: int, size: int, settings: LogSettings) -> str:
+    """Return why removing ``removable`` of ``size`` bytes is not worthwhile, or "" if it is."""
     if not removable:
         return "no_superseded_records"
     clean = removable / size < dirty_ratio(settings.log_min_cleanable_dirty_ratio)
@@ -150,7 +155,7 @@ class CompactionScan:
             self.removable[base] = self.removable.get(base, 0) + size
 
     def finish(self) -> None:
-        """Mark superseded records as removable, except the latest one of each known producer."""
+        """Move the size of each known producer's last record from ``removable`` to ``held``."""
         for name, latest in self._producers.items():
             if latest.key is not None and self._keys[latest.key][0] != latest.offset:
                 self.removable[latest.base] -= latest.size
@@ -263,6 +268,7 @@ def _copy_live_records(
         if scan.is_removable(frame.record):
             removed += 1
             continue
+        # ``step`` is the number of log bytes between two index entries.
         if position - last_indexed >= sizes.step:
             entries.append((frame.record.offset, position))
             last_indexed = position
@@ -420,6 +426,7 @@ def remove_empty_segments(
         is_own_marker = (
             file.kind is FileKind.COMPACTION_MARKER and file.partition == paths.partition
         )
+        # ``file.number`` is the log size in the marker's name.
         if is_own_marker and file.base in compacted and sizes.get(file.base or 0) != file.number:
             outdated.append(paths.file(name))
     _remove_files(fs, paths, outdated)

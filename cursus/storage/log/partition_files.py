@@ -9,6 +9,10 @@ The first job that needs the files opens them, and :meth:`PartitionFiles.release
 again, because a broker can have more partitions than file descriptors. If a file cannot be opened
 or created, no data is in doubt. The job then raises :class:`OpenFailedError` and can be run again.
 
+A segment is identified by its *base* offset, and the last segment is *active*. A *frame* is a
+stored record with its length. ``open_logs.holding`` is the broker's set of partitions with open
+files.
+
 Source: docs/spec/segments.md, sections 6 to 9, 12, 13, 15 and 17.
 """
 
@@ -100,6 +104,7 @@ class PartitionFiles:
         self._take_lock = lock
         self._open_logs = open_logs
         self.sizes = index_sizes(settings)
+        #: Is this ``__consumer_offsets``? Its index is synced with every write.
         self._internal = paths.topic == layout.INTERNAL_TOPIC
         #: Did startup find no log, and has the log been synced since startup?
         self._is_new, self._synced_since_startup = state is None, False
@@ -110,7 +115,9 @@ class PartitionFiles:
         #: True if a new segment may exist in part. It must be completed before the next write.
         self._rolling = False
         state = state or LogState(paths.topic, paths.partition)
+        #: The base offsets of all segments, and of the compacted ones, whose offsets can have gaps.
         self._bases, self._gaps = state.bases, state.gaps
+        #: The offset of the next record, and the size of the active log in bytes.
         self._next, self._size = state.next_offset, state.size
         #: When the active segment began, or ``None`` until it is first opened. A file system may
         #: not know this time, so it is kept while the files are closed.

@@ -14,6 +14,11 @@ the next added record will get.
 
 After a failed write or fsync, the log accepts no writes until it is opened again.
 
+In an ``Extent``, ``bases`` has the base offsets of the segments, of which the last is active, and
+``gaps`` has those of the compacted ones. A *frame* is a stored record with its length. A write is
+*stalled* while it cannot open its files and is being retried. The *reserve* is the disk space that
+ordinary writes must leave free.
+
 Source: docs/spec/segments.md, sections 6 to 9, 11 to 13, 15 and 16.
 """
 
@@ -268,6 +273,7 @@ class PartitionLog:
 
     def _enqueue(self, frames: PendingFrames) -> int:
         """Reserve disk space for frames and their index entries, and add them to the queue."""
+        # The most index entries that the frames can need: one for every ``step`` bytes.
         entries = frames.size // self._files.sizes.step + 1 if frames.batch else 1
         size = frames.size + ENTRY_BYTES * entries
         self._space.grant(size)
@@ -317,6 +323,7 @@ class PartitionLog:
         unreported = [path for path in paths if path not in self._missing]
         if unreported and not (self._closing or self.closed):
             self._missing.update(unreported)
+            # The text is empty if only one file is missing.
             more = f" and {counted(len(unreported) - 1, 'later segment')}" * (len(unreported) > 1)
             _logger.error(
                 "another program has deleted %s%s, so consumers that need these records fail. "
@@ -493,12 +500,14 @@ class PartitionLog:
         """
         if not self.is_compacted:
             return CompactionResult("policy_disabled")
+        # ``active_readers`` is the general reason for "busy, try again later".
         if self._copying is not None or self._closing:
             return CompactionResult("active_readers")
         bases = tuple(base for base in self.extent.bases if below is None or base <= below)
         if len(bases) < 2:
             return CompactionResult("no_closed_segments")
         extent = replace(self.extent, bases=bases)
+        # What the result depends on. The size of the active segment does not matter.
         inputs = (replace(extent, active_bytes=0), self._settings)
         if self._last_skipped_compaction is not None:
             last_extent, last_settings, last_result = self._last_skipped_compaction

@@ -56,6 +56,7 @@ def read(
     """
     result: list[Frame] = []
     bytes_left, next_offset = max_bytes, offset
+    # Begin with the segment that contains ``offset``.
     for base in extent.bases[max(bisect_right(extent.bases, offset) - 1, 0) :]:
         if base >= end or len(result) >= max_records or bytes_left <= 0:
             break
@@ -83,6 +84,7 @@ def segment_frames(
 ) -> Iterator[Frame]:
     """Yield the frames of one segment, starting at or shortly before ``offset``."""
     with open_for_reading(fs, paths, base) as segment:
+        # A view is (base offset, valid bytes, whether offsets may have gaps, whether it is active).
         if base == extent.bases[-1]:
             view = SegmentView(base, extent.active_bytes, False, True)
         else:

@@ -5,6 +5,10 @@ only copies their bytes. A *run* is a series of adjacent frames in one buffer (`
 a segment has anything unusual, the slower :func:`read` reads the frames again, one by one, and
 reports any damage.
 
+``run.start`` has the byte position of each frame in ``run.data``, and then the end of the last
+frame. A *row* is the index of a frame in its run. In an ``Extent``, ``bases`` has the base offsets
+of the segments, of which the last is active, and ``gaps`` has those of the compacted ones.
+
 Source: docs/spec/segments.md, sections 5 and 11.
 """
 
@@ -83,6 +87,7 @@ def read_raw(
     runs: list[RecordFrames] = []
     records_left, bytes_left = max_records, max_bytes
     try:
+        # Begin with the segment that contains ``offset``.
         for base in extent.bases[max(bisect_right(extent.bases, offset) - 1, 0) :]:
             if base >= end or records_left <= 0 or bytes_left <= 0:
                 break
@@ -123,6 +128,7 @@ def read_at(
     :class:`ReadError` if the log has no record at one of the offsets.
     """
     wanted = np.array(offsets, np.uint64)
+    # A cluster is a series of nearby offsets. These are the indexes at which the clusters end.
     cluster_ends = [
         *(np.flatnonzero(np.diff(wanted) > _MAX_OFFSET_DISTANCE) + 1).tolist(),
         len(offsets),
@@ -130,6 +136,7 @@ def read_at(
     pieces: list[memoryview] = []
     index, bytes_left, record_bytes = 0, max_bytes, _TYPICAL_RECORD_BYTES
     while index < len(offsets) and bytes_left >= 0:
+        # The range of offsets from the next wanted one to the end of its cluster.
         first, stop = (
             offsets[index],
             offsets[cluster_ends[bisect_right(cluster_ends, index)] - 1] + 1,
@@ -147,6 +154,7 @@ def read_at(
         rows = (wanted[index:next_index] - np.uint64(first)).astype(np.int64)
         starts, ends = run.start[rows], run.start[rows + 1]
         sizes = np.cumsum(ends - starts)
+        # How many of the wanted frames fit into ``bytes_left``; the very first one always does.
         fitting_count = max(int(np.searchsorted(sizes, bytes_left, "right")), 0 if pieces else 1)
         data = run.data.data
         if len(rows) == len(run) == fitting_count:
@@ -172,6 +180,7 @@ def _read_run(
     with open_for_reading(fs, paths, base) as segment:
         active, gaps = base == extent.bases[-1], base in extent.gaps
         size = extent.active_bytes if active else segment.log.size
+        # The byte position of the last index entry at or before ``offset``.
         position = locate(segment, SegmentView(base, size, gaps, active), offset)
         max_length = min(size - position, max_bytes + _INDEX_SLACK_BYTES)
         length = max_records * _TYPICAL_RECORD_BYTES * 2 + _INDEX_SLACK_BYTES
@@ -180,6 +189,7 @@ def _read_run(
             frames = frames_in(data)
             if length >= max_length or _count_from(frames, offset) >= max_records:
                 break
+            # Estimate the length from the frames read so far, and at least double it.
             length = max(
                 2 * length, length * (max_records + 1) // max(len(frames), 1) + _INDEX_SLACK_BYTES
             )
@@ -191,6 +201,7 @@ def _read_run(
             raise _NeedsSlowPath(_frame_bytes(data, 0, size - position))
         return frames, True
     offsets = _checked_offsets(frames, base if position == 0 else None, gaps=gaps and not active)
+    # The rows ``first`` to ``last`` (exclusive) are within the offsets and both limits.
     first = int(np.searchsorted(offsets, np.uint64(offset)))
     end_row = max(int(np.searchsorted(offsets, np.uint64(end))), first)
     fitting_end = int(np.searchsorted(frames.start, frames.start[first] + max_bytes, "right")) - 1
@@ -223,10 +234,13 @@ def _checked_offsets(frames: RecordFrames, base: int | None, *, gaps: bool) -> U
 
     They must be consecutive unless ``gaps`` is true.
     """
+    # A frame begins with its length (4 bytes), the magic (4), the topic's length (2), the topic,
+    # the partition (4) and the offset (8). All frames of a log have the same topic.
     topic_length = int.from_bytes(frames.data[8:10], "big")
     start = frames.start
     if (np.diff(start) < 4 + MIN_RECORD_BYTES + topic_length).any():
         raise _NeedsSlowPath
+    # The 8 bytes of the offset in each frame.
     view = sliding_view(frames.data, 8)[start[:-1] + (_BYTES_BEFORE_OFFSET + topic_length)]
     offsets = view.view(">u8").astype(np.uint64)
     steps = offsets[1:] - offsets[:-1]

@@ -11,6 +11,9 @@ compacted log without its marker, and the broker could not read it.
 
 ``cursus.replay.retention_rules`` decides which segments must go.
 
+A segment consists of a *log* file and an index. A compacted one also has a *compaction marker*, a
+file that permits gaps between its offsets.
+
 Source: docs/spec/segments.md, sections 2 and 12.
 """
 
@@ -81,6 +84,7 @@ def retain(
 
     try:
         segments = read_segments(fs, paths, bases, now_ns)
+        # The name of the exceeded limit for each segment that must go, oldest first.
         limits = find_exceeded_limits(settings, paths.topic, segments, now_ns)
         for number, base in enumerate(bases[:-1]):
             _make_read_only(fs, paths, base)  # also for the closed segments that remain

@@ -5,6 +5,9 @@ with their length) are appended to the log. A record gets an index entry if it b
 interval after the record of the last entry. The index file is created at its full size. Entries are
 written one after another, beginning at byte 0.
 
+An index *entry* is (offset, byte position in the log). A segment is identified by its *base*
+offset.
+
 Source: docs/spec/segments.md, sections 2 and 5 to 7.
 """
 
@@ -91,6 +94,7 @@ class PendingFrames(msgspec.Struct, frozen=True):
     @property
     def pieces(self) -> Sequence[bytes | memoryview]:
         """The bytes to write, in order."""
+        # ``RecordFrames.data`` is a NumPy array, whose ``data`` is a memoryview of its bytes.
         return (self.data.data.data,) if isinstance(self.data, RecordFrames) else self.data
 
     def starts(self) -> list[int]:
@@ -146,6 +150,7 @@ class ActiveSegment:
             return False
         if self.end + frames.size > limit:
             return True
+        # The log has space, but the index may be too full for the entries that these frames need.
         if frames.batch:
             entries = frames.size // self._sizes.step + 1
         elif self.end - self._last_indexed_position >= self._sizes.step:
@@ -291,6 +296,7 @@ def _find_valid_entries(
     prefix = offset_index.valid_prefix(b"".join(pieces))
     positions = prefix.positions
     count = len(positions)
+    # Drop the entries that point beyond the end of the log.
     while count and positions[count - 1] >= log_bytes:
         count -= 1
     last = (prefix.offsets[count - 1], positions[count - 1]) if count else (0, 0)

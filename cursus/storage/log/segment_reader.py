@@ -101,6 +101,7 @@ def _last_entry(index: ReadableFile, offset: int) -> tuple[int, int] | None:
             if len(data) < ENTRY_BYTES:
                 return None
             entry = _ENTRY.unpack(data)
+            # An entry is (offset, position). The unused rest of the index is zeros.
             if entry != (0, 0) and entry[0] <= offset:
                 best_entry = entry
                 low = middle + 1
@@ -134,6 +135,8 @@ def frames(segment: OpenSegment, view: SegmentView, position: int = 0) -> Iterat
     log, path, size = segment.log, segment.path, view.size
     expected: int | None = view.base if position == 0 else None
     last_offset = -1
+    # ``buffer`` has the file's bytes from ``buffer_start`` on, and ``window`` is the next read
+    # size.
     buffer, buffer_start, window = b"", position, _FIRST_WINDOW
     while position < size:
         bytes_left = size - position
@@ -186,6 +189,7 @@ def _check_offset(
 ) -> None:
     """Raise :class:`ReadError` for an unexpected offset, unless the segment may have this gap."""
     gaps = view.gaps and not view.active
+    # The first frame of a read has no predecessor.
     if last_offset < 0:
         if expected is not None and (not gaps or offset < expected):
             text = f"first record has offset {offset}; the name says base {view.base}"

@@ -15,6 +15,9 @@ which is synced and renamed over the old one::
     the directory sync fails    a crash could restore the old file, so no snapshot is acknowledged
                                 until another rename is synced
 
+The index has one entry for each event: the key's hash, the version, the log offset and a field that
+is always 0, in 8 bytes each. The keys file maps the hashes to the keys.
+
 Source: docs/spec/journal.md, section 7; docs/spec/README.md, decisions 36 and 94.
 """
 
@@ -241,6 +244,7 @@ class AggregateFiles:
     def _record_snapshot(self, key: bytes, version: int, position: int, length: int) -> None:
         """Record the latest snapshot of a key, and update the size of all latest snapshots."""
         old = self._latest.get(key)
+        # A replacement changes only the payload's size. A new key also adds the rest of its record.
         self._live_bytes += length + (-old.length if old else len(af.encode_snapshot(key, 0, b"")))
         self._latest[key] = SavedSnapshot(version, position, length, self._generation)
 
@@ -267,6 +271,7 @@ class AggregateFiles:
         """
         with self._fs.open_read(path) as file:
             size, position = file.size, 0
+            # A record is: key length (2 bytes), key, version (8), payload length (4), payload.
             while position + 2 <= size:
                 key_length = int.from_bytes(file.pread(2, position), "big")
                 key_end = position + 2 + key_length

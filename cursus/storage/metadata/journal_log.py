@@ -15,6 +15,9 @@ After a crash, the journal can contain any state from the durable state to the l
 a caller deletes a topic or group, it therefore waits for :meth:`Journal.settle`. The caller then
 checks again that no unfinished transaction refers to this topic or group.
 
+An *end* is the number of states added since startup, so it names a position in the queue. A
+*tombstone* is the state that remains of an expired ID. ``UNDER_WAY`` means open or committing.
+
 Source: docs/spec/journal.md, sections 1.7, 1.8 and 2.5.
 """
 
@@ -268,6 +271,7 @@ class Journal:
         A broker that is not ready may get no request that would show it. This does nothing while
         requests keep failing, because an empty write proves less than theirs.
         """
+        # Compare the count with that of the last call, and remember it for the next one.
         no_new_failures, self._failures_at_last_retry = (
             self._failures == self._failures_at_last_retry,
             self._failures,

@@ -16,8 +16,11 @@ renames it over the journal, and syncs the directory::
 A finished transaction keeps only a summary of its records in memory, so a compaction copies its
 frame from the old file.
 
-The store writes only payload version 1 (profile A). It is not thread-safe, so the queue of
-``journal_log`` calls one method at a time.
+The store writes only payload version 1, which the specification calls profile A. It is not
+thread-safe, so the queue of ``journal_log`` calls one method at a time.
+
+An *ID* is a transactional ID, and a *frame* is one encoded state with its length and checksum. A
+*tombstone* is the state that remains of an expired ID. ``UNDER_WAY`` means open or committing.
 
 Source: docs/spec/journal.md, sections 1.7, 1.8, 1.9, 2.5 and 4.
 """
@@ -98,6 +101,7 @@ class JournalStore:
         self._positions: dict[str, int] = {}
         self._live_bytes = 0
         self._frame_count = 0
+        #: The byte position after the last valid frame.
         self._end = 0
         self._next_expiry = 0  # no transaction expires before this time
         self._file: WritableFile | None = None
@@ -246,6 +250,7 @@ class JournalStore:
         try:
             with self._files.open_read(self._path) as file:
                 stored = file.pread(self._lengths[state.id], self._positions[state.id])
+            # The slice drops the length before the payload, and the checksum after it.
             return tj.decode(tj.copy_frame(state, stored)[4:-4]).transaction
         except OSError as error:
             raise _unavailable("read", reason(error)) from error
@@ -267,6 +272,7 @@ class JournalStore:
         self._next_expiry = min(map(self._expires_at, states.values()), default=NEVER)
         if changed and self._live_bytes > SMALL_JOURNAL_BYTES:
             # IDs expire one by one, and each would cause a rewrite of the whole journal.
+            # So wait for at least 1 % of the expiration time, in nanoseconds.
             self._next_expiry = max(
                 self._next_expiry, timestamp + self._expiration_ms * 1_000_000 // 100
             )
@@ -390,6 +396,7 @@ class JournalStore:
 
 def encode_checked(state: Transaction) -> bytes:
     """Encode a state as a frame. Raises :class:`FormatError` if startup would refuse the state."""
+    # The (code, text) of the first rule that the state breaks.
     problem = import_problem(state)
     if problem is not None:
         raise FormatError(problem[0], f'transaction "{state.id}": {problem[1]}')

@@ -26,6 +26,10 @@ manifest is durable.
 The store is not thread-safe, so the broker calls one method at a time. Properties can be read at
 any time.
 
+The *revision* of a topic counts the changes of its definition. Its *lifecycle epoch* starts at 1
+and grows with each truncation; the *lifecycle marker* is the file with the epoch of the logs in its
+directory. The *internal topic* is ``__consumer_offsets``.
+
 Source: docs/spec/manifest.md, sections 2.3, 4.3, 5 and 6; docs/spec/README.md, decisions 33 and 34.
 """
 
@@ -207,6 +211,7 @@ class ManifestStore:
                 # Such a topic is never compacted, whatever the default of the broker is.
                 fields = {"cleanup_policy": "delete", **fields}
             fields = {**self._defaults, **fields}
+        # ``patch`` validates the fields, and applies them to the current definition.
         return tm.patch(current, name, fields)
 
     def _check_limits(self, definition: TopicDefinition) -> None:
@@ -421,6 +426,7 @@ def _with_internal_policy(definition: TopicDefinition) -> TopicDefinition:
 
 def _increment(counter: int, code: str) -> int:
     """Return the next value of a counter. Raises ``FormatError`` with ``code`` on overflow."""
+    # ``UINT64`` is (lowest, highest).
     if counter >= UINT64[1]:
         raise FormatError(code, "a counter of the topic cannot grow any more")
     return counter + 1

@@ -56,6 +56,9 @@ class InventoryView(Protocol):
     """The part of an inventory that is needed to archive a directory.
 
     Two inventories are compared with ``!=``.
+
+    ``manifest_topics`` are the declared topics, and ``topic_names`` the directories with topic
+    logs. ``in_use`` says whether a broker holds the directory, or is ``None`` if that is unknown.
     """
 
     @property
@@ -341,6 +344,7 @@ def _sync_parents(path: str) -> None:
 
     An interrupted run may have created any of the writable ones.
     """
+    # Move up to the parent in each round. The root is its own parent, which ends the loop.
     while path != (path := os.path.dirname(path)) and os.access(path, os.R_OK | os.W_OK):
         try:
             sync_folder(path)
@@ -401,6 +405,7 @@ def rename_exclusively(source_fd: int, source: str, target_fd: int, target: str)
         raise NotImplementedError("the platform has no exclusive rename")
     if failed:
         number = ctypes.get_errno()
+        # These two errors mean that the file system lacks the flag. A directory has a fallback.
         if number not in {errno.EINVAL, errno.EOPNOTSUPP} or not stat.S_ISDIR(
             os.lstat(source, dir_fd=source_fd).st_mode
         ):

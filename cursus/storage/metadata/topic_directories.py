@@ -10,6 +10,10 @@ handle the state after a crash::
 
 At startup, the broker does not treat a directory without logs as a topic. Links are not followed.
 
+A topic is *declared* if the manifest lists it. Its *lifecycle epoch* grows with each truncation,
+and the *lifecycle marker* is the file that stores this number. *Derived* files, such as indexes,
+can be rebuilt from the logs.
+
 Source: docs/spec/manifest.md, sections 1, 4.1, 4.3 and 5.1 to 5.4; docs/spec/README.md, decision
 33.
 """
@@ -127,6 +131,7 @@ class TopicDirectories:
             self._remove(path)
 
     def _is_leftover(self, name: str, entry: str, kind: FileKind, file_type: FileType) -> bool:
+        """Is this entry of the topic ``name`` safe to remove, because it holds no data?"""
         if kind is not FileKind.AGGREGATE_DIRECTORY:
             return is_leftover(kind, file_type)
         inside = self._files.list_directory(os.path.join(self._path(name), entry))

@@ -77,8 +77,10 @@ def _build(
     try:
         _remove_abandoned(target)
 
+        # ``looks`` counts the attempts to confirm findings while a broker may be writing.
         def attempt(looks: CheckAttempts) -> BuildResult:
             _remove_unfinished(unfinished)
+            # The source is JSON output of ``cursus-storage``, and not the files of a broker.
             if source.reports is not None:
                 return fill_from_reports(source.reports, source.name, target, unfinished, options)
             return fill(source.location, target, unfinished, options, progress, looks)
@@ -100,7 +102,11 @@ def _build(
 
 
 def _restrict_to_coverage(unfinished: str) -> None:
-    """Remove the tables and values that partial evidence cannot provide."""
+    """Remove the tables and values that partial evidence cannot provide.
+
+    Partial evidence is one topic directory or a set of reports. Its *coverage* lists the tables
+    that it can fill.
+    """
     with closing(open_for_writing(unfinished)) as connection:
         coverage = coverage_of(connection)
         assert coverage is not None
@@ -191,6 +197,7 @@ def _remove_abandoned(target: str) -> None:
         if match is None:
             continue
         try:
+            # Group 2 is the process ID. Signal 0 only tests whether the process exists.
             os.kill(int(match[2]), 0)
         except ProcessLookupError:
             _remove_unfinished(os.path.join(directory, match[1]))

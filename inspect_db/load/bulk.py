@@ -3,6 +3,10 @@ this.
 
 One SQL statement inserts 100 rows. If all of these rows have the same value in a column, the
 statement binds this value only once. This is faster than a statement for each row.
+
+The *stored form* of a name or a number is the value that SQLite holds for it. ``name`` and
+``number`` of :mod:`inspect_db.values` convert to this form, which can represent any bytes and
+unsigned 64-bit numbers.
 """
 
 from __future__ import annotations
@@ -70,11 +74,13 @@ def insert_lists(
         column for column in all_columns if column is not None and not isinstance(column, list)
     ]
     per_row = [column for column in all_columns if isinstance(column, list)]
+    # The kind of each column: "e" has a value for each row, "n" is null, "c" has a common value.
     shape = tuple(
         (name, "e" if isinstance(column, list) else "n" if column is None else "c")
         for name, column in columns.items()
     )
     width = len(per_row)
+    # Interleave the columns, so that the values of each row are adjacent.
     values: list[Any] = [None] * (width * count)
     for index, column in enumerate(per_row):
         values[index::width] = column
@@ -105,6 +111,7 @@ def _insert_statement(verb: str, table: str, shape: tuple[tuple[str, str], ...],
     """
     names, kinds = zip(*shape, strict=True)
     common, per_row = kinds.count("c"), kinds.count("e")
+    # The common values have the first parameter numbers. The values of each row follow.
     lines = []
     for row in range(rows):
         shared, own = iter(range(1, common + 1)), iter(range(1, per_row + 1))

@@ -2,6 +2,10 @@
 
 :mod:`inspect_db.load.build` calls this module. Required columns that the reports do not include get
 placeholders here, which :mod:`inspect_db.schema.partial` later sets to null.
+
+A *report* is saved output of that tool, such as its *inventory* of topics and segments. The
+consumer records in the reports are replayed as if they came from a log. A ``Judgement`` is the
+result of the startup check.
 """
 
 from __future__ import annotations
@@ -31,6 +35,7 @@ _FILE_PLACEHOLDERS: Final = dict.fromkeys(("ctime_ns", "mode", "device", "inode"
 _PARTITION_PLACEHOLDERS: Final = dict.fromkeys(
     ("next_offset", "unreachable_records", "missing_offsets", "damaged_offsets"), 0
 )
+# ``ends`` says how a segment ends, and ``seam`` how its offsets follow the previous segment.
 _SEGMENT_PLACEHOLDERS: Final = {"ends": "", "seam": ""} | dict.fromkeys(
     (
         *("compacted", "record_bytes", "reachable_bytes", "end_position", "payload_bytes"),
@@ -89,6 +94,7 @@ def _file_row(path: str, segment: Segment | None) -> Row:
 
 def _topic_rows(reports: Reports) -> Iterator[Row]:
     partitions = {topic.name: topic.partitions or () for topic in reports.topics or ()}
+    # ``declared`` has the topics of the manifest. Only an inventory can show that there is none.
     has_manifest = reports.declared is not None or not reports.has_inventory
     declared = set(reports.declared or ())
     for name in sorted({*partitions, *declared}):
@@ -142,7 +148,7 @@ def _load_consumers(writer: Writer, reports: Reports, replayed: Replayed) -> Non
     snapshots = SnapshotLoader(writer.connection)
     logs = LogOffsets()
     for batch in replayed.batches:
-        # All positions are negative, so they are before byte 0.
+        # Reported records have negative positions, so an empty readable prefix includes them.
         logs.reached[batch.segment.path] = ReadablePrefix(0, 0, 0)
         if batch.consumers is not None:
             snapshots.insert(

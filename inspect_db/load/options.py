@@ -30,6 +30,10 @@ class BuildOptions:
     reuses the existing database. ``jobs`` and ``update`` do not change the content of the new
     database. ``force`` allows the build to replace a database that was built from another
     directory.
+
+    ``records`` says which records get rows: all, only those of ``__consumer_offsets``
+    (``internal``), or none. ``payload_bytes`` is how much of each payload is stored. ``hashes``
+    adds the SHA-256 of every file.
     """
 
     as_of: int

@@ -7,6 +7,10 @@ A full build begins with an empty database. An update begins with a copy of the 
 removes outdated rows. The next steps are the same for both. All segments without a stored scan are
 scanned. Then the startup plan is computed from the scans of all segments, and its tables are
 written again.
+
+The *evidence* is the open log directory, and its *survey* lists its topics, partitions and
+segments. ``judge`` runs the startup check. A *run* is a range of consecutive offsets, producer
+sequences or snapshot revisions, stored as one item.
 """
 
 from __future__ import annotations
@@ -136,7 +140,11 @@ def fill(
 
 @dataclass(slots=True)
 class _BuildAttempt:
-    """One attempt to fill the database."""
+    """One attempt to fill the database.
+
+    The public fields are the arguments of :func:`fill`, with the log directory opened as
+    ``evidence``.
+    """
 
     evidence: DigestingDirectory
     target: str
@@ -170,10 +178,10 @@ class _BuildAttempt:
         """Scan the segments of ``work``, run the startup check, and write all tables."""
         evidence, options = self.evidence, self.options
         writer = Writer(connection, work.ids)
-        segments = ScanResults(connection)
+        segment_results = ScanResults(connection)
         self._bytes_to_scan = sum(item.bytes for item in work.items)
         for file_id, files, cached in work.cached:
-            segments.add(file_id, files, cached.report, cached.summary)
+            segment_results.add(file_id, files, cached.report, cached.summary)
         read_twice: set[str] = set()
         snapshots = SnapshotLoader(connection)
         # Close the scan after any error, so that no worker continues after the build.
@@ -186,25 +194,30 @@ class _BuildAttempt:
                 _store_scan(writer, scanned)
                 if not was_read_once(scanned.report.scan):
                     read_twice.add(item.entry.path)
-                segments.add(item.file_id, item.files, scanned.report, scanned.summary)
+                segment_results.add(item.file_id, item.files, scanned.report, scanned.summary)
+                # An update must write the transactions and producers of these records again.
                 if work.outdated is not None:
                     old_runs = len(item.resume.summary.runs) if item.resume else 0
-                    work.outdated.add(scanned.summary.runs, _new_batches(segments, item), old_runs)
+                    work.outdated.add(
+                        scanned.summary.runs, _new_batches(segment_results, item), old_runs
+                    )
+                # A segment of ``__consumer_offsets`` has the offset snapshots of groups.
                 if item.files.ref.internal:
-                    _store_snapshots(snapshots, segments, scanned)
+                    _store_snapshots(snapshots, segment_results, scanned)
                 blocks = scanned.blocks
                 if blocks is not None:
                     work.contents[item.entry.path] = FileDigests(blocks.content, blocks.whole)
         connection.execute("begin")
-        scan_results = segments.scans(file_survey.segments)
+        scan_results = segment_results.scans(file_survey.segments)
         plan = judge(evidence, file_survey, scan_results, options.config, options.as_of)
         plan = confirmed_plan(plan, evidence, self.looks)
         load_files(writer, evidence, work.contents, hashes=options.hashes)
-        consumers = replay_all(file_survey, segments, plan.consumers)
-        load_plan(writer, evidence, plan, consumers, segments, options, work.outdated)
+        consumers = replay_all(file_survey, segment_results, plan.consumers)
+        load_plan(writer, evidence, plan, consumers, segment_results, options, work.outdated)
+        # Only a whole log directory is assessed, not the directory of a single topic.
         if evidence.location.topic is None:
             assess(writer, evidence, plan, options.config)
-        inventory, inventory_error = inventory_to_store(evidence, segments)
+        inventory, inventory_error = inventory_to_store(evidence, segment_results)
         changed, appeared = _find_changed_files(evidence.location, evidence.entries)
         _invalidate_scans(writer, read_twice.intersection(changed))
         if evidence.in_use is not False:
@@ -213,6 +226,7 @@ class _BuildAttempt:
             changed, appeared = tuple(path for path in changed if not evidence.is_held(path)), ()
         load_changes(writer, changed, appeared, plan)
         load_build(writer, options, plan, inventory, inventory_error, len(changed) + len(appeared))
+        # Fill the deprecated columns, and then the totals.
         connection.execute(script("compat", "columns.sql"))
         connection.execute(script("load", "totals.sql"))
         connection.execute("commit")
@@ -220,7 +234,7 @@ class _BuildAttempt:
         return BuildResult(
             path=self.target,
             verdict=plan.verdict,
-            records=sum(summary.records for summary in segments.summaries.values()),
+            records=sum(summary.records for summary in segment_results.summaries.values()),
             bytes=os.path.getsize(self.unfinished),
             changed=(*changed, *appeared),
             scanned=self._bytes_to_scan,
@@ -328,16 +342,20 @@ def load_plan(
     options: BuildOptions,
     outdated: OutdatedRows | None,
 ) -> None:
-    """Write the tables that depend on the plan. ``consumers`` is the replay of all consumer
-    records.
+    """Write the tables that depend on the plan.
+
+    ``consumers`` is the replay of all consumer records, and ``known`` has the scan of each segment.
+    ``outdated`` has the rows that an update must replace, or is ``None`` to write all rows.
     """
     summaries = known.summaries
     load_topics(writer, plan)
     logs = compute_log_offsets(evidence, plan, summaries)
     load_partitions(writer, plan, logs, summaries)
     load_largest(writer, summaries)
-    groups, doubts = verify_group_offsets(evidence, plan, groups_after_startup(plan, consumers))
-    load_consumers(writer, groups, logs, doubts)
+    groups, unverified_reasons = verify_group_offsets(
+        evidence, plan, groups_after_startup(plan, consumers)
+    )
+    load_consumers(writer, groups, logs, unverified_reasons)
     plan = replace(plan, consumers=consumers)
     load_transactions(writer, evidence, plan, summaries, options, outdated)
     load_producers(writer, evidence, plan, known)

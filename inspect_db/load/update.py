@@ -14,6 +14,10 @@ same result as a full build. The assessment is kept if nothing has changed for i
 (``tables/assessment.py``). Of the tables that grow with each transaction, only the rows that may
 have changed are written again (``tables/stale_rows.py``).
 
+The *evidence* is the open log directory, and its *survey* lists its segments. A *run* is a range of
+consecutive offsets or snapshot revisions. A *record header* is a row with the field values that
+many records share. A stored scan is *doubtful* if its file changed while it was read.
+
 Source: docs/design.md, principle 9.
 """
 
@@ -82,6 +86,9 @@ class ScanPlan:
     """What a build starts with: the IDs of files, the known results, and the segments to scan.
 
     ``outdated`` is ``None`` if the database has no rows of transactions and producers to keep.
+
+    ``contents`` has the digests of the files that need not be read again. ``cached`` has the file
+    ID, files and stored scan of each unchanged segment. ``items`` are the segments to scan.
     """
 
     ids: dict[str, int]
@@ -245,7 +252,11 @@ def _drop_unused_headers(connection: apsw.Connection, work: ScanPlan) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _OldFile:
-    """A file in the old database."""
+    """A file in the old database.
+
+    ``stamp`` is its type, device, inode, size, modification time and change time. ``changed`` is
+    true if it changed during the old build. ``content.content`` is the digest of its blocks.
+    """
 
     file_id: int
     stamp: tuple[object, ...]
@@ -266,6 +277,7 @@ class _OldDatabase:
             int(str(file_id)): scan
             for file_id, scan in connection.execute("select file_id, scan from _scans")
         }
+        # The paths of all segments. ``plan_scans`` fills it.
         self.logs: set[str] = set()
         self._unchanged_by_path: dict[str, bool] = {}
         self._open_lock = threading.Lock()  # the evidence caches its open directories
@@ -318,21 +330,23 @@ class _OldDatabase:
     def find_outdated(self, work: ScanPlan) -> OutdatedRows | None:
         """What the old journal and the discarded scans mention, or ``None`` if that is unknown."""
         rows = self.connection.execute("select file_id, records from segments").fetchall()
-        stored = dict(cast(list[tuple[int, int]], rows))
+        record_counts = dict(cast(list[tuple[int, int]], rows))
         kept = work.kept_ids()
-        if not kept <= stored.keys():
+        if not kept <= record_counts.keys():
             return None
         outdated, segments = OutdatedRows(), ScanResults(self.connection)
-        for file_id, records in stored.items():
+        for file_id, records in record_counts.items():
             if records and file_id not in kept:
                 cached = self._load_scan(file_id)
                 if cached is None:
                     return None
                 outdated.add(cached.summary.runs, segments.rows(file_id, cached.files))
-        for owner, epoch in self.connection.execute(
+        for transactional_id, epoch in self.connection.execute(
             "select transactional_id, producer_epoch from transactions"
         ):
-            outdated.transactions.add(cast(SqlName, owner), from_number(cast(SqlNumber, epoch)))
+            outdated.transactions.add(
+                cast(SqlName, transactional_id), from_number(cast(SqlNumber, epoch))
+            )
         return outdated
 
     def _load_scan(self, file_id: int) -> CachedScan | None:
@@ -387,6 +401,7 @@ class _OldDatabase:
 
     def _index_only_grew(self, cached: CachedScan, index: Entry) -> bool:
         """Are the index entries before the end of the last scan unchanged?"""
+        # ``compared`` has the number and digest of the index entries that matched the log.
         compared, end = cached.report.compared, cached.report.scan.end_position
         prefix = index_prefix(self.evidence, index)
         if compared is None or prefix is None or len(prefix.positions) < compared.entries:
@@ -468,12 +483,12 @@ def can_resume(cached: CachedScan, files: SegmentFiles) -> bool:
         and not before.deleted
         and scan.end in {"clean", "torn", "in_progress"}
         and tail_only
-        and not scan.unreachable
-        and not scan.layouts
-        and not cached.report.index
+        and not scan.unreachable  # records after damage
+        and not scan.layouts  # record formats of older releases
+        and not cached.report.index  # findings about the offset index
         and cached.indexed == (files.index is not None)
         and (cached.aggregates or not files.aggregates)
-        and not before.gaps_allowed
+        and not before.gaps_allowed  # compacted
         and identity == (ref.topic, ref.partition, ref.base, ref.internal, ref.deleted)
     )
 

@@ -3,6 +3,9 @@
 Each round lists the directory. It updates the database only if the size, times or another attribute
 of a file has changed. It prints a line only if the content of the database has changed. If files
 change during an update, the next round updates the database again.
+
+The *verdict* says whether a broker would start, and a *finding* is one observation of that check. A
+*stamp* is the file metadata that shows a change.
 """
 
 from __future__ import annotations

@@ -8,6 +8,10 @@ The column ``_scans.scan`` contains a :class:`CachedScan`, and ``_batches.data``
 :class:`CachedRows`. ``msgspec`` checks every type when it decodes them, because a database can come
 from an untrusted source. The first byte of a stored value shows whether the other bytes are
 compressed.
+
+A *run* is a range of consecutive offsets or producer sequences. A record is *unreachable* if it
+follows damage in its file. The *internal* topic is ``__consumer_offsets``, and the *inventory* is
+the output of ``cursus-storage manifest inspect``.
 """
 
 from __future__ import annotations
@@ -79,6 +83,9 @@ class CachedScan(msgspec.Struct, frozen=True, eq=False):
     """The scan of a segment. ``indexed`` is true if the segment had an offset index.
 
     A ``doubtful`` scan is never reused, because its file changed while it was read.
+
+    ``files`` identifies the segment. ``aggregates`` is true if the scan collected the events of an
+    event-sourcing topic.
     """
 
     files: SegmentRef
@@ -90,7 +97,10 @@ class CachedScan(msgspec.Struct, frozen=True, eq=False):
 
 
 class CachedRows(msgspec.Struct, frozen=True, array_like=True, eq=False):
-    """A :class:`RowBatch` without its segment."""
+    """A :class:`RowBatch` without its segment.
+
+    ``settled`` has the completed transactions of the batch in a compact form.
+    """
 
     reachable: bool
     count: int
@@ -117,6 +127,7 @@ def _encode_deltas(value: object) -> bytes | msgspec.msgpack.Ext:
         return _to_bytes(value)
     numbers = value.astype(np.int64)  # this and the deltas may overflow, which decoding reverses
     deltas = np.diff(numbers, prepend=numbers[:1])
+    # A signed type holds ``n`` if it holds ``-1 - n``, so one negative number covers both limits.
     dtype = np.min_scalar_type(min(int(deltas.min()), -1 - int(deltas.max())))
     return msgspec.msgpack.Ext(
         dtype.itemsize, numbers[:1].tobytes() + deltas.astype(dtype).tobytes()
@@ -127,9 +138,11 @@ def _decode_array(array_type: type, value: object) -> object:
     """Decode an array of the type ``array_type``, with or without delta encoding."""
     if array_type is object:  # a value from the details of a finding
         return value
+    # ``NDArray[T]`` is ``ndarray[shape, dtype[T]]``. Extract ``T``.
     dtype = get_args(get_args(array_type)[1])[0]
     if isinstance(value, msgspec.msgpack.Ext):
         data = bytes(value.data)
+        # The extension code is the size of a delta. The first 8 bytes are the first value.
         numbers = np.frombuffer(data, f"i{value.code}", offset=8).astype(np.int64)
         numbers[:1] = np.frombuffer(data, np.int64, 1)
         return np.cumsum(numbers, out=numbers).astype(dtype, copy=False)
@@ -284,6 +297,7 @@ class ScanResults:
             file_id, files, report = entry
             clean = report.scan.end == "clean" and not report.scan.findings
             same_file = (ref.size, ref.deleted) == (files.ref.size, files.ref.deleted)
+            # A scan that allowed gaps in the offsets does not prove that there are none.
             clean &= ref.gaps_allowed or not files.ref.gaps_allowed
             if not (same_file and (clean or _has_same_damage(report.scan, ref))):
                 return evidence.scan(ref, visit)
@@ -302,6 +316,7 @@ def _has_same_damage(scan: SegmentScan, ref: SegmentRef) -> bool:
     count.
     """
     scanned_ref = scan.segment
+    # A finding has the detail "decoded" if it is about a record in another release's format.
     has_other_format = any("decoded" in item.detail for item in scan.findings)
     same_role = all(
         getattr(scanned_ref, name) == getattr(ref, name)

@@ -91,6 +91,7 @@ class BlockDigester:
     def zeros(self, length: int) -> None:
         """Add the bytes of a hole, which all have the value 0."""
         if self._whole is None:
+            # Complete the current block. Whole blocks of zeros then need no hashing.
             head = min(length, -self.position % BLOCK_BYTES)
             self.update(_ZEROS[:head])
             blocks, length = divmod(length - head, BLOCK_BYTES)
@@ -116,6 +117,7 @@ class BlockDigester:
 class DigestingDirectory(LogDirectory):
     """A log directory whose scans also compute digests."""
 
+    # Whether to compute the SHA-256 of each whole file too.
     hashes: bool = False
     #: Digests of the bytes that the next scan skips, if it continues an earlier scan.
     known: Sequence[bytes] = ()
@@ -137,6 +139,7 @@ class DigestingDirectory(LogDirectory):
         """
         self.blocks = None
         known = self.known if resume_from is not None else ()
+        # The last known digest is that of an incomplete block, which is read again.
         digester = BlockDigester(whole=self.hashes, known=known[:-1])
         prefix_matches = resume_from is None or self._hash_prefix(
             segment.path, resume_from.end_position, digester, known
@@ -152,6 +155,7 @@ class DigestingDirectory(LogDirectory):
             if on_hole is not None:
                 on_hole(position, length)
 
+        # Without a hole callback, the scan delivers holes as ordinary bytes.
         hole_callback = (
             hash_hole if (on_bytes is None or on_hole is not None) and not self.hashes else None
         )
@@ -186,6 +190,8 @@ def digest_up_to(source: EvidenceFile, end: int, digester: BlockDigester) -> boo
 
     Raises ``OSError``.
     """
+    # Both methods find the end of a hole. ``copied_from`` skips holes only in the kinds of file
+    # that may have them.
     data_from = source.copied_from if digester.is_checksum else source.data_from
     while digester.position < end:
         hole = min(data_from(digester.position), end) - digester.position

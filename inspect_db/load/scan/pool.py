@@ -4,6 +4,9 @@ The main process scans segments from the first to the last, and writes to the da
 processes scan from the last to the first, and write to separate files (*shards*). When all segments
 are scanned, the main process copies the shards to the database, in the order of the segments. So
 new rows are always at the end of ``_record_rows``.
+
+An *item* is the task of scanning one segment. ``RecordHeaders`` assigns IDs to the field values
+that many records share; each process uses other IDs.
 """
 
 from __future__ import annotations
@@ -119,6 +122,7 @@ class _Pool:
         #: This process scans the items before ``_front``. Workers scan the items from ``_back``
         #: onwards.
         self._front, self._back = 0, len(items)
+        # The finished shards and the results from the workers, by the index of their item.
         self._shards: dict[int, list[str]] = {}
         self._done: dict[int, ScanResult] = {}
         loader.on_progress = self._on_own_progress
@@ -171,6 +175,7 @@ class _Pool:
             if isinstance(message, BytesScanned):
                 self.on_progress(message.bytes)
             elif isinstance(message, ShardReady):
+                # A worker scans its items in order, so the shard belongs to its first one.
                 self._shards.setdefault(self.workers[worker][0], []).append(message.path)
             elif isinstance(message, ScanDone):
                 self._done[self.workers[worker].popleft()] = message.scanned

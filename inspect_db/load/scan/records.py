@@ -5,6 +5,9 @@
 Many records have the same values in fields such as the producer. Each combination of these values
 (a *header*) is written once, to ``_record_headers``. Each transaction has combinations of its own,
 because its epoch is one of the values.
+
+A *code* is the index of a value among the distinct values of its column. The *stored form* of a
+value is what SQLite holds for it (:mod:`inspect_db.values`).
 """
 
 from __future__ import annotations
@@ -93,6 +96,7 @@ class RecordHeaders:
                 new.append((header_id, *header))
             ids.append(header_id)
         if new:
+            # Turn the new rows into columns. A column with only one value becomes a scalar.
             lists = zip(("header_id", *_HEADER), map(list, zip(*new, strict=True)), strict=True)
             columns: dict[str, Column] = {
                 column: values[0] if values.count(values[0]) == len(new) else values
@@ -144,6 +148,7 @@ def _insert_later_fields(
     connection: apsw.Connection, file_id: int, columns: ExtendedColumns
 ) -> None:
     """Write the additional fields of the records that later releases wrote."""
+    # ``generation`` identifies the record format. Those above 2 are newer than this broker.
     later = columns.rows(columns.generation > 2)
     values: dict[str, Column] = {
         "file_id": file_id,
@@ -271,6 +276,7 @@ def _number_combinations(fields: Iterable[_Codes]) -> tuple[NDArray[np.intp] | N
         if bound > 2**62 // distinct:  # renumber the codes to avoid an overflow
             values, combined = np.unique(combined, return_inverse=True)
             bound = len(values)
+        # Each field is one digit of a mixed-radix number, which is below ``bound``.
         combined = combined * distinct + codes
         bound *= distinct
     if combined is None:
@@ -297,7 +303,10 @@ def _field_codes(columns: RecordColumns) -> Iterator[_Codes]:
 def _header_values(
     columns: RecordColumns, segment: SegmentRef, *, with_keys: bool
 ) -> Iterator[tuple[Any, ...]]:
-    """The values of each row for the columns in :data:`_HEADER`."""
+    """The values of each row for the columns in :data:`_HEADER`.
+
+    The topic and the partition are null unless they differ from those of the segment.
+    """
     return zip(
         _repeated_names(columns.topic, segment.topic.encode("utf-8", "surrogateescape")),
         [

@@ -4,6 +4,10 @@ The main process and the workers of :mod:`inspect_db.load.scan.pool` each use a
 :class:`SegmentLoader`. One scan produces the rows of the records, the digests of the blocks, a
 summary, and the data for the startup check (:mod:`inspect_db.load.scan.cache`). That check runs
 later, possibly in another process.
+
+A *run* is a range of consecutive offsets or producer sequences. A batch is *reachable* if no damage
+precedes it in its file. Its offsets are *estimated* if its old record format stores none and
+earlier records are lost.
 """
 
 from __future__ import annotations
@@ -37,6 +41,8 @@ class ResumePoint:
 
     ``known`` has the digests of all bytes that the scan skips (``BlockDigester.so_far``). These
     bytes are the same as in the earlier scan.
+
+    ``batches`` is the number of rows that the segment already has in ``_batches``.
     """
 
     scan: SegmentScan
@@ -96,6 +102,7 @@ class _Summariser:
         control = columns.control_type.length + columns.transaction_marker.length
         summary.control += int(np.count_nonzero(control))
         self._track_largest(columns, estimated=batch.estimated)
+        # Brokers of older releases wrote records out of order.
         self._runs.add_batch(
             columns.by_offset() if batch.older else columns, reachable=batch.reachable
         )

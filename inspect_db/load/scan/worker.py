@@ -97,6 +97,8 @@ class _Worker:
         entries = [item.entry, *([item.files.index] if item.files.index is not None else [])]
         options = self.setup.options
         with DigestingDirectory.at(self.setup.log_dir, walk=False) as evidence:
+            # Use the parent's directory entries, so that a file that was replaced since is
+            # detected.
             evidence.know(entries, self.setup.handles)
             evidence.hashes = options.hashes
             loader = SegmentLoader(self._new_shard(), evidence, options, self.headers)

@@ -4,6 +4,9 @@
 again, so an update repeats it only if its *basis* has changed. That is a digest of what the
 assessment depends on. :mod:`inspect_db.load.update` has already compared the version of the
 program, the path of the directory, the options and the configuration.
+
+The *plan* is the result of the startup check. An *orphan* is a topic directory that the manifest
+does not declare. The table ``_assessed`` stores the basis.
 """
 
 from __future__ import annotations
@@ -103,11 +106,11 @@ def _host_facts(evidence: LogDirectory) -> Iterator[object]:
         with suppress(OSError):
             # Free space changes all the time, but matters only while some recovery procedure does
             # not fit.
-            room = DiskSpace.at(folder)
+            disk_space = DiskSpace.at(folder)
             yield (
                 folder,
                 output_folder.why_unsuitable(folder, log_dir),
-                min(room.free, needed_bytes + room.reserve()),
+                min(disk_space.free, needed_bytes + disk_space.reserve()),
             )
             yield output_folder.can_rename(log_dir, folder)
             prefix = os.path.basename(new_paths(log_dir, folder, [""])[0])

@@ -2,6 +2,10 @@
 
 :mod:`inspect_db.load.pipeline` calls this module with the plan, the result of the startup check. An
 *aggregate* is the stream of events of one key in an event-sourcing topic.
+
+A partition is *live* if a broker opens it at startup. ``hwm`` is its high watermark: ``written`` in
+the checkpoint, and ``effective`` after startup. The *lifecycle epoch* of a topic changes when it is
+truncated; ``marker_epoch`` is the value in the topic's own file.
 """
 
 from __future__ import annotations

@@ -7,6 +7,10 @@ different offsets.
 
 Unlike the startup check, a summary covers every snapshot outside deleted segments, even if a broker
 rejects or ignores it.
+
+A *loss* is a committed offset that a lower commit or a new epoch has replaced. A *tombstone* is the
+record that deletes a group. ``located`` is a run together with its position in the log, and a run
+has the offsets of its ``first`` and ``last`` snapshot and their times, ``began`` and ``ended``.
 """
 
 from __future__ import annotations
@@ -70,8 +74,10 @@ def summarise_commits(snapshots: Snapshots, registered: dict[str, Registration])
     ``registered`` has the last registration of each group.
     """
     summaries = Summaries()
-    for group_and_topic, names in groupby(sorted(snapshots.histories), key=lambda name: name[:2]):
-        runs = (run for name in names for run in _count_runs(snapshots, name, summaries))
+    for group_and_topic, history_keys in groupby(
+        sorted(snapshots.histories), key=lambda name: name[:2]
+    ):
+        runs = (run for name in history_keys for run in _count_runs(snapshots, name, summaries))
         losses = list(
             _find_losses(runs, registered.get(group_and_topic[0], Registration(0, False)))
         )

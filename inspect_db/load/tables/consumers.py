@@ -4,6 +4,11 @@
 or tombstone of a group, each of which starts an epoch) and *snapshots* (commits). The *disposition*
 of a record is what a starting broker does with it. The snapshots themselves are already in the
 database (:mod:`inspect_db.load.tables.snapshots`).
+
+A *history* is all snapshots of one group, topic and epoch. A revision is *disputed* if two
+snapshots give it different offsets. A record's state is ``live``, ``deleted`` (in a deleted
+segment) or ``unreachable`` (after damage in its file). *Later* records are those in the formats of
+later upstream releases.
 """
 
 from __future__ import annotations
@@ -51,10 +56,12 @@ def replay_all(
     if all(item.live for item in partitions) and not any(r.scan.unreachable for r in reports):
         return broker_result
     replay = LaterReplay(max((item.partition for item in partitions), default=0) + 1)
+    # ``refused`` means that this broker refuses the directory because of a later format.
     replay.refused = isinstance(broker_result, LaterResult)
     for scanned in segments.scans(files for item in partitions for files in item.segments):
         for batch in scanned.rows:
             replay.visit(replace(batch, reachable=True))
+    # Add the lifecycle records from the migration file of an older release.
     replay.adopt(broker_result.adopted)
     return replace(replay.finish(), status=broker_result.status, failure=broker_result.failure)
 
@@ -79,6 +86,7 @@ def load_consumers(
 
     ``doubts`` says, by group, why its offsets are unverified.
     """
+    # ``others`` are the records that are not snapshots.
     lifecycle_records = [
         _LifecycleRecord(row, row.decoded, _record_state(row, logs.reached), _digest(row.decoded))
         for row in result.others
@@ -111,6 +119,10 @@ def load_consumers(
 
 
 def _record_state(row: ConsumerRow, reached: Mapping[str, ReadablePrefix]) -> str:
+    """Return ``deleted``, ``live`` or ``unreachable``.
+
+    ``reached`` has the part of each segment that a broker can read, by path.
+    """
     if row.state == "deleted":
         return "deleted"
     return "live" if row.position < reached[row.path].bytes else "unreachable"
@@ -123,6 +135,7 @@ def _digest(record: ConsumerRecord) -> int:
 
 
 def _load_recovery(writer: Writer, result: ConsumerResult) -> None:
+    """Write the status that a broker would report after replaying the log."""
     status, failure = result.status, result.failure
     status_columns = {name: value for name, value in status.as_dict().items() if name != "failure"}
     writer.insert(
@@ -158,6 +171,7 @@ def _consumer_row(row: ConsumerRow, state: str) -> Row:
         "type": kind or None,
         "generation": f"version {row.later.version}" if row.later else row.form,
         "key": row.key or None,
+        # The raw payload is stored only if it could not be decoded.
         "payload": row.payload or None if decoded is None else None,
     }
 
@@ -201,6 +215,7 @@ def _load_dispositions(writer: Writer, snapshots: Snapshots, summaries: Summarie
     connection.executemany(
         "update _consumer_records set disposition = ?, code = ? where file_id = ? and position = ?",
         (
+            # ``snapshots.own`` has the disposition and finding code of each exception.
             (*exception, ids[segment], position)
             for (segment, position), exception in snapshots.own.items()
         ),
@@ -212,6 +227,7 @@ def _load_dispositions(writer: Writer, snapshots: Snapshots, summaries: Summarie
 
 
 def _initial_offset_rows(item: _LifecycleRecord) -> Iterator[Row]:
+    """Yield the offsets that a registration starts with. A topic with none gets partition -1."""
     for topic_offsets in item.record.initial_offsets:
         common = _position_columns(item.row) | {
             "topic": topic_offsets.topic,
@@ -255,12 +271,19 @@ def _load_groups(
     contradicted: set[tuple[str, int]],
     doubts: Mapping[str, str],
 ) -> None:
+    """Write the live and the deleted groups.
+
+    ``disputed`` are the groups with a disputed revision. ``contradicted`` are the groups and epochs
+    with two different lifecycle records.
+    """
+
     def common(group: str, epoch: int, state: str) -> dict[str, object]:
         return {
             "group_name": group,
             "epoch": epoch,
             "state": "conflict" if (group, epoch) in contradicted else state,
             "disputed": group in disputed,
+            # The lowest epoch that a new registration of the group may have.
             "next_epoch": result.floors.get(group),
             "doubt": doubts.get(group),
         }
@@ -307,6 +330,7 @@ def _offset_columns(
         "topic": topic,
         "partition": partition,
         "committed_offset": offset,
+        # Whether the offset is below the log start, in the log or beyond its end.
         "place": log.place(offset),
         "unread": log.unread(offset),
         "unreachable": log.unreachable(offset),

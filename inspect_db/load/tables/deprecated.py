@@ -2,6 +2,10 @@
 
 :mod:`inspect_db.load.pipeline` calls this module, so that SQL written for schema 2 keeps working.
 Other deprecated tables are views. These two cannot be, because a build may omit the records.
+
+``unreachable_runs`` has the ranges of records that follow damage in a segment. ``producer_runs``
+summarises the sequence numbers of each producer and epoch. ``outdated`` has, for each producer, the
+epoch from which an update must replace its rows.
 """
 
 from __future__ import annotations

@@ -21,6 +21,8 @@ class FileDigests:
     """Digests of a file.
 
     ``sha256`` is the digest of the whole file. It is computed only with ``--hash``.
+
+    ``content`` is computed from the digests of the file's blocks, and is what updates compare.
     """
 
     content: bytes | None = None
@@ -70,6 +72,7 @@ def _file_rows(evidence: LogDirectory, contents: Mapping[str, FileDigests]) -> I
 
 
 def _digest_file(writer: Writer, evidence: LogDirectory, entry: Entry, hashes: bool) -> FileDigests:
+    """Read a file and return its digests. If later reads need them, store those of its blocks."""
     needs_digest = file_class(entry.kind) in _HASHED_CLASSES
     if not (needs_digest or hashes):
         return FileDigests()

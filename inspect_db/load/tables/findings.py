@@ -1,6 +1,10 @@
 """Write the tables of findings, startup steps and actions, and the description of the build.
 
 :mod:`inspect_db.load.pipeline` calls this module with the plan, the result of the startup check.
+
+A *finding* is one observation of that check, and the *catalogue* describes every finding code. An
+*action* is a change that a broker makes at startup. The *inventory* is the output of
+``cursus-storage manifest inspect``.
 """
 
 from __future__ import annotations
@@ -57,8 +61,10 @@ def load_findings(writer: Writer, plan: Judged) -> None:
 
 def load_assessment(writer: Writer, assessment: Assessment) -> None:
     """Write the incidents, their impact and the recovery steps."""
+    # The fields whose columns have other names, because SQL reserves these words.
     columns = {"group": "group_name", "without": "without_it"}
     for table, items in assessment_json(assessment).items():
+        # The table ``way_out`` has the recovery steps.
         order_column = "step" if table == "way_out" else "number"
         writer.insert(
             table,
@@ -121,6 +127,7 @@ def load_build(
         "as_of": options.as_of,
         "in_use": plan.in_use,
         "verdict": plan.verdict,
+        # The ID of the first finding that causes the verdict, or null.
         "first_cause": cause
         and next(number for number, item in enumerate(plan.findings, 1) if item is cause),
         "records": options.records,

@@ -9,6 +9,9 @@ read from the file again. Every frame repeats the records that were staged befor
 frame of a transaction is usually the only one to decode, and one transaction is in memory at a
 time.
 
+A transaction *stages* its records in the journal until it commits. A frame has ``salvage`` set if
+it follows damage, so that no broker reads it.
+
 Source: docs/spec/journal.md, sections 1.3, 1.5 and 3.1.
 """
 
@@ -55,10 +58,12 @@ class JournalTransaction:
 def read_frame(source: ByteSource, frame: JournalFrame) -> Envelope | None:
     """Decode a frame again. The result is ``None`` if the journal has changed since its scan."""
     try:
+        # A frame is a 4-byte length, the payload and a 4-byte checksum.
         data = source.pread(frame.length - 4, frame.position + 4)
         payload = data[:-4]
         if int.from_bytes(data[-4:], "big") != tj.checksum(payload):
             return None
+        # Profile "B" accepts every payload version, also those of later releases.
         return tj.decode(payload, versions=VERSIONS["B"])
     except (OSError, FormatError):
         return None
@@ -78,6 +83,7 @@ def read_transactions(
             return read_frame(source, frame)
         return Envelope(frame.version, "snapshot", state)
 
+    # The position of each frame that follows damaged bytes.
     damage = [b.position for a, b in pairwise(frames) if a.position + a.length != b.position]
     by_id: dict[str, list[JournalFrame]] = {}
     for frame in frames:
@@ -123,6 +129,7 @@ def _split_into_transactions(
     finished = False
     for frame, next_frame in zip(frames, [*frames[1:], None], strict=True):
         # Only an initialised producer can begin, so most of these frames need no decoding.
+        # An initialisation has the state "aborted" and the flag ``ready``.
         initialises = frame.state == "aborted" and (
             (
                 next_frame is not None
@@ -147,6 +154,8 @@ def _read_contents(read: _FrameReader, transaction: JournalTransaction) -> None:
     """Find the records and topics of a transaction, and its own frame that ends it."""
     seen: set[tuple[str, int, Message]] = set()
     covered_length = 0
+    # Skip the initialisation, if there is one (``True`` counts as 1). A snapshot that is no longer
+    # than a later one has no other records.
     for frame in reversed(transaction.frames[transaction.initialised :]):
         finished = frame.state in tj.FINISHED
         if not finished and frame.kind == "snapshot" and frame.length <= covered_length:

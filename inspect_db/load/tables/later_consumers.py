@@ -2,6 +2,10 @@
 
 :mod:`inspect_db.load.tables.consumers` calls this module for the records of version 2 and higher in
 ``__consumer_offsets``.
+
+An *item* is one entry in a list of such a record, such as an offset. ``current`` marks the records
+that make up a group's present state, and ``problem`` says why a later release would reject a
+record.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 :mod:`inspect_db.load.pipeline` calls this module with the plan, the result of the startup check. A
 record is *reachable* if a broker can read it, because no error precedes it in its segment.
+
+A segment is *live* unless it is marked as deleted, and a partition is live if a broker opens it at
+startup. ``gaps_allowed`` marks a compacted segment. The column ``seam`` says how the offsets of a
+segment follow those of the previous one. ``hwm`` is the high watermark.
 """
 
 from __future__ import annotations
@@ -45,7 +49,8 @@ def load_topics(writer: Writer, plan: Plan) -> None:
     """Write the topics that are in the manifest or have a directory."""
     definitions, storage = plan.manifest.by_name, plan.topics.topics
     has_manifest = plan.manifest.definitions is not None
-    later = plan.manifest.later.topics if plan.manifest.later else {}
+    # A manifest of a later upstream release has additional topic settings.
+    later_definitions = plan.manifest.later.topics if plan.manifest.later else {}
     has_retention_time = bool(plan.manifest.later and plan.manifest.later.retention_time)
     writer.insert(
         "topics",
@@ -54,8 +59,10 @@ def load_topics(writer: Writer, plan: Plan) -> None:
                 **_topic_row(
                     topic, definitions.get(topic), storage.get(topic), has_manifest=has_manifest
                 ),
-                **(later[topic].additions() if topic in later else {}),
-                "retention_time": True if has_retention_time and topic in later else None,
+                **(later_definitions[topic].additions() if topic in later_definitions else {}),
+                "retention_time": True
+                if has_retention_time and topic in later_definitions
+                else None,
             }
             for topic in sorted({*definitions, *storage})
         ),
@@ -72,14 +79,14 @@ def _topic_row(
     partitions = storage.partitions if storage is not None else {}
     on_disk = {number for number, files in partitions.items() if files.logs}
     declared = definition.partitions if definition is not None else 0
-    expected = sum(1 for number in on_disk if number < declared)
+    declared_on_disk = sum(1 for number in on_disk if number < declared)
     row: dict[str, object] = {
         "topic": topic,
         "declared": definition is not None if has_manifest else None,
         "state": _topic_state(storage, has_manifest=has_manifest, declared=definition is not None),
         "partitions_on_disk": len(on_disk),
-        "missing_partitions": declared - expected if has_manifest else None,
-        "undeclared_partitions": len(on_disk) - expected if has_manifest else None,
+        "missing_partitions": declared - declared_on_disk if has_manifest else None,
+        "undeclared_partitions": len(on_disk) - declared_on_disk if has_manifest else None,
         "segments": sum(len(files.logs) + len(files.deleted) for files in partitions.values()),
         "marker_epoch": storage.marker_epoch if storage is not None else None,
     }
@@ -218,8 +225,10 @@ def _partition_row(
         "unreachable_records": sum(summaries[path].records for path in paths) - reachable,
         "missing_offsets": offsets.count("missing"),
         "damaged_offsets": offsets.count("damaged"),
+        # The byte at which a starting broker truncates a torn tail.
         "cut_position": log.cut[1] if log.cut else None,
         "readable": log.readable,
+        # Counted from offset 0, and without control records.
         "data_records": offsets.unread(0),
         "unreachable_data_records": offsets.unreachable(0),
     }
@@ -291,6 +300,7 @@ def _classify_boundary(
     if previous is None or previous.last_offset is None:
         return "unknown" if previous_unknown else "first"
     # The records of older releases are not in order, so only a finding shows a gap.
+    # ``layouts`` lists the record formats of older releases in the segment.
     unordered = scan.layouts and previous.end == "clean" and not previous.segment.gaps_allowed
     continues = scan.first_offset == previous.last_offset + 1
     if continues or (unordered and not scan.segment.gaps_allowed):
@@ -300,6 +310,7 @@ def _classify_boundary(
 
 def load_largest(writer: Writer, summaries: Mapping[str, Summary]) -> None:
     """Write the largest records. Records of equal size are sorted by path and position."""
+    # The first three items are the sort key.
     largest = heapq.nsmallest(
         MAX_LARGEST_RECORDS,
         (

@@ -2,6 +2,9 @@
 
 An *orphan* is a topic directory that the manifest does not declare.
 :mod:`inspect_db.load.tables.assessment` calls this module.
+
+``answer`` is the outcome of the comparison, and ``only_here`` counts the records that the live log
+lacks. ``copy`` is set if the orphan is recognised as a copy of a topic.
 """
 
 from __future__ import annotations
@@ -30,13 +33,15 @@ def load_orphans(writer: Writer, evidence: LogDirectory, plan: Plan) -> bool:
         "join segments as s using (topic) where t.declared = 0 group by topic"
     )
     # Without a manifest, no topic can be called an orphan.
-    folders = {
+    record_counts = {
         str(topic): n for topic, n in writer.connection.execute(sql) if plan.manifest.present
     }
-    copies = {copy.folder: copy for copy in find_copied_topics(evidence, plan)} if folders else {}
+    copies = (
+        {copy.folder: copy for copy in find_copied_topics(evidence, plan)} if record_counts else {}
+    )
     rows = [
         _orphan_row(evidence, plan, folder, copies.get(folder), listed)
-        for folder, listed in folders.items()
+        for folder, listed in record_counts.items()
     ]
     writer.insert("orphan_contents", rows)
     return all("records" in row for row in rows)

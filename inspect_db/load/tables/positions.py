@@ -3,6 +3,10 @@
 Replaying ``__consumer_offsets`` alone is not enough. A starting broker also finishes decided
 transactions and topic truncations. And if that log is damaged, the salvage code knows which
 committed offsets can still be verified.
+
+A transaction is *decided* if the journal has its decision to commit. ``plan.after`` is the state
+after startup, or ``None`` if the broker refuses to start. A *doubt* is the reason why a group's
+offsets cannot be verified. A ``LaterResult`` is the replay of a later upstream release's log.
 """
 
 from __future__ import annotations

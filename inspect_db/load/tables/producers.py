@@ -1,6 +1,9 @@
 """Write the producers of each partition, with their last and missing sequence numbers.
 
 :mod:`inspect_db.load.pipeline` calls this module with the plan, the result of the startup check.
+
+A *run* is a range of consecutive sequences of one producer and epoch. The ``effective`` state of a
+producer is the one after startup. ``gaps_allowed`` marks a compacted segment.
 """
 
 from __future__ import annotations
@@ -98,6 +101,7 @@ def _find_gaps(
             "offset_after": offset_after,
         }
 
+    # A range is the last of its producer and epoch if the next row is the first of another.
     is_last_range = np.roll(mark_heads(ranges), -1)
     for row in map(int, np.flatnonzero(~is_last_range)):
         yield gap(

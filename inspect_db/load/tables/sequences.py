@@ -65,6 +65,7 @@ def _reduce(
     pieces: list[Table] = []
     pending = 0
     for runs in batches:
+        # As an index, ``...`` selects every row.
         selected = wanted.covers(runs.producers, runs.producer, runs.epoch) if wanted else ...
         codes = np.array([names.setdefault(name, len(names)) for name in runs.producers], np.int32)
         piece = {column: getattr(runs, column)[selected].copy() for column in _COPIED}
@@ -119,6 +120,7 @@ def _count(table: Table) -> None:
         return
     first, last = table["first_sequence"], table["last_sequence"]
     highest = _find_highest(last, heads)
+    # The highest earlier sequence. For a head, use one that causes no gap and no duplicate.
     highest_before = np.where(heads, first - _ONE, np.roll(highest, 1))
     is_duplicate = first <= highest_before
     table["gaps"] += ~is_duplicate & (first - highest_before != _ONE)
@@ -140,7 +142,9 @@ def _unite(table: Table) -> None:
     first, last = table["first_sequence"], table["last_sequence"]
     highest = _find_highest(last, heads)
     begins = heads | (first - _ONE > np.roll(highest, 1))  # sequences are above 0
+    # The last sequence of each merged range.
     ends = highest[np.roll(begins, -1)]
+    # Of the runs that reach that sequence, take the lowest offset. Others get the maximum value.
     offsets = np.where(last == ends[np.cumsum(begins) - 1], table["last_offset"], ~np.uint64(0))
     lowest = np.minimum.reduceat(offsets, np.flatnonzero(begins))
     _keep_first(table, begins, {"last_sequence": ends, "last_offset": lowest})

@@ -13,6 +13,9 @@ offset. So a view finds any offset with one ``substr``::
 
     _base_offsets       partition 0: 500, partition 1: 70 (digits 1-2), partition 2: 9 (digit 3)
     moves = '034'       partition 0: 500, partition 1: 73,              partition 2: 13
+
+``content`` is a digest of a snapshot, by which two snapshots of one revision are compared.
+``name``, ``number`` and ``time_text`` convert values to the form in which the database stores them.
 """
 
 from __future__ import annotations
@@ -66,30 +69,44 @@ class SnapshotLoader:
 
     def __init__(self, connection: apsw.Connection) -> None:
         self.connection = connection
+        # The row ID of each history in ``_histories``.
         self._ids: dict[HistoryKey, int] = {}
 
     def insert(
         self, file_id: int, segment: SegmentRef, runs: Iterable[Run], readable_end: int
     ) -> None:
-        """Write the runs of one batch. A broker reads the segment up to byte ``readable_end``."""
+        """Write the runs of one batch. A broker reads the segment up to byte ``readable_end``.
+
+        Of a run, ``first`` and ``last`` are the offsets in its first and last snapshot, and
+        ``address`` says where the first snapshot is in the log.
+        """
         rows: list[tuple[Any, ...]] = []
         for full_run in runs:
-            history = self._history_id((full_run.group, full_run.topic, full_run.epoch))
+            history_id = self._history_id((full_run.group, full_run.topic, full_run.epoch))
             digits = _count_digits(full_run)
             fits = sum(digits.values()) <= MAX_DIGITS
+            # If ``moves`` would be too long, store each snapshot as a run of its own.
             for run in (full_run,) if fits else full_run.singles():
-                moving = digits if fits else {}
+                run_digits = digits if fits else {}
                 self.connection.executemany(
-                    _INSERT_OFFSETS, _base_offset_rows(file_id, run, moving)
+                    _INSERT_OFFSETS, _base_offset_rows(file_id, run, run_digits)
                 )
-                positions, *columns = _snapshot_columns(run, moving)
+                positions, *columns = _snapshot_columns(run, run_digits)
                 states = _snapshot_states(segment, positions, readable_end)
-                common = (repeat(history), states, repeat(file_id), repeat(segment.partition))
-                rows += zip(positions, *columns, *common, strict=False)
+                # The last four columns: history_id, state, file_id and log_partition.
+                last_columns = (
+                    repeat(history_id),
+                    states,
+                    repeat(file_id),
+                    repeat(segment.partition),
+                )
+                rows += zip(positions, *columns, *last_columns, strict=False)
+        # Sort by position.
         rows.sort(key=itemgetter(0))  # appended rows fill the pages of the table completely
         self.connection.executemany(_INSERT, rows)
 
     def _history_id(self, history: HistoryKey) -> int:
+        """Return the row ID of a history, and insert its row if it is new."""
         history_id = self._ids.get(history)
         if history_id is None:
             ((stored,),) = self.connection.execute(
@@ -110,51 +127,68 @@ def _count_digits(run: Run) -> dict[int, int]:
 
 
 def _base_offset_rows(file_id: int, run: Run, digits: dict[int, int]) -> Iterator[tuple[Any, ...]]:
-    """Yield the rows of ``_base_offset_rows`` for the first snapshot of a run."""
+    """Yield the rows of ``_base_offsets`` for the first snapshot of a run.
+
+    ``digits`` is the result of :func:`_count_digits`.
+    """
     position, first_digit = run.address.position, 1
     for index, (partition, offset) in enumerate(zip(run.partitions, run.first, strict=True)):
         width = digits.get(index)
+        # If the offset never moves, ``width`` is None, and both digit columns are null.
         yield file_id, position, partition, number(offset), width and first_digit, width
         first_digit += width or 0
 
 
 def _snapshot_columns(run: Run, digits: dict[int, int]) -> tuple[Sequence[Any], ...]:
-    """The first nine columns of :data:`_INSERT`, with one value for each snapshot."""
-    start, following = run.address, run.count - 1
-    if not following:
+    """Return the first nine columns of :data:`_INSERT`, with one value for each snapshot.
+
+    Only the first snapshot has ``last_revision``. Only the later ones have ``moves`` and ``base``,
+    which is the position of the first snapshot.
+    """
+    start, later_count = run.address, run.count - 1
+    if not later_count:
         revision, time = number(run.revision), _stored_time(run.time)
         row = (start.position, start.length, number(start.offset), revision, time)
         (content,) = _content_digests(run, [list(map(OffsetEntry, run.partitions, run.first))])
+        # A single snapshot has no base and no moves, and its revision is the last one.
         return tuple([value] for value in (*row, content, None, None, revision))
-    steps, width = run.steps(), len(run.first)
-    items = (
-        map(OffsetEntry, repeat(partition), accumulate(steps.moves[index::width], initial=first))
+    # ``steps`` has the differences between consecutive snapshots. ``steps.moves`` lists them
+    # snapshot by snapshot, so the slice with the step ``stride`` belongs to one partition.
+    steps, stride = run.steps(), len(run.first)
+    # For each partition, its committed offset in every snapshot.
+    entries = (
+        map(OffsetEntry, repeat(partition), accumulate(steps.moves[index::stride], initial=first))
         if index in digits
         else repeat(OffsetEntry(partition, first), run.count)
         for index, (partition, first) in enumerate(zip(run.partitions, run.first, strict=True))
     )
+    # One zero-padded field for each moving partition, such as b"%02d%01d".
     moves_format = b"".join(b"%%0%dd" % count for count in digits.values())
-    distances = zip(*(accumulate(steps.moves[index::width]) for index in digits), strict=True)
+    distances = zip(*(accumulate(steps.moves[index::stride]) for index in digits), strict=True)
     return (
-        list(accumulate(steps.positions, initial=start.position)),
-        [start.length, *steps.lengths],
-        list(map(number, accumulate(steps.offsets, initial=start.offset))),
-        range(run.revision, run.revision + run.count),
-        list(map(_stored_time, [run.time, *steps.times])),
-        _content_digests(run, zip(*items, strict=True)),
-        [None, *[start.position] * following],
-        [None, *(map(moves_format.__mod__, distances) if digits else [None] * following)],
-        [run.last_revision, *[None] * following],
+        list(accumulate(steps.positions, initial=start.position)),  # position
+        [start.length, *steps.lengths],  # length
+        list(map(number, accumulate(steps.offsets, initial=start.offset))),  # log_offset
+        range(run.revision, run.revision + run.count),  # revision
+        list(map(_stored_time, [run.time, *steps.times])),  # committed_at
+        _content_digests(run, zip(*entries, strict=True)),  # content
+        [None, *[start.position] * later_count],  # base
+        # moves
+        [None, *(map(moves_format.__mod__, distances) if digits else [None] * later_count)],
+        [run.last_revision, *[None] * later_count],  # last_revision
     )
 
 
 def _content_digests(run: Run, snapshots: Iterable[Sequence[OffsetEntry]]) -> list[int]:
+    """Return the digest of each snapshot. A snapshot has no partition count or initial offsets."""
     return [content_digest((SNAPSHOT, run.topic, 0, items, ())) for items in snapshots]
 
 
 def _stored_time(text: str) -> str | None:
-    """The stored form of a valid timestamp. One in UTC only needs its nine digits."""
+    """Convert a valid RFC 3339 timestamp to the stored form: UTC with nine decimal places."""
+    # Fast path for a UTC time with a fraction, which follows 19 characters of date and time.
     if text[19:20] == "." and text[-1] == "Z":
+        # Pad with zeros or truncate to 29 characters, which leaves nine decimal places.
         return f"{text[:-1]:0<29.29}Z"
     return time_text(timestamps.parse(text) if text else timestamps.ZERO)
 

@@ -1,6 +1,10 @@
 """Write the records that transactions have staged in the journal, and whether a log has them.
 
 :mod:`inspect_db.load.tables.transactions` passes each transaction to :class:`StagedRecords`.
+
+A *staged* record is one that a transaction holds in the journal until it commits. ``in_log`` is 1
+if the partition's log has the record too, and 0 if not. ``frame.salvage`` is true for a journal
+frame that follows damage.
 """
 
 from __future__ import annotations
@@ -53,14 +57,16 @@ class StagedRecords:
         # No transaction can write to the internal topic.
         if self._options.records != "all" or not transaction.records:
             return
-        owner = name(transaction.frames[0].transactional_id), transaction.frames[0].epoch
+        id_and_epoch = name(transaction.frames[0].transactional_id), transaction.frames[0].epoch
         staged_counts: dict[tuple[str, int], int] = {}
         for _, _, record in transaction.records:
             key = record.topic, record.partition
             staged_counts[key] = staged_counts.get(key, 0) + 1
         in_log = {}
         for (topic, partition), staged in staged_counts.items():
-            ((written,),) = self._cursor.execute(_COUNT_WRITTEN, (*owner, name(topic), partition))
+            ((written,),) = self._cursor.execute(
+                _COUNT_WRITTEN, (*id_and_epoch, name(topic), partition)
+            )
             is_complete = written == staged and transaction.outcome == "committed"
             in_log[topic, partition] = 1 if is_complete else _IN_DOUBT if written else 0
         self._in_doubt |= _IN_DOUBT in in_log.values()
@@ -69,7 +75,7 @@ class StagedRecords:
             message = record.message
             payload = message.payload.encode("utf-8", "surrogatepass")
             row = (
-                *owner,
+                *id_and_epoch,
                 name(record.topic),
                 record.partition,
                 number(message.sequence),

@@ -7,6 +7,9 @@ transactional ID or a producer ID) and epoch.
 A row is *outdated* if a discarded scan, a new scan, the old journal or the new journal mentions
 that name with this epoch or a lower one. Epochs usually rise, so few rows are outdated, and the
 primary keys find them. If epochs fall, more rows are written again than necessary.
+
+A *run* is a range of consecutive offsets or producer sequences. The *stored form* of a name is the
+value that SQLite holds for it.
 """
 
 from __future__ import annotations

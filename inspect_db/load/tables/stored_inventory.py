@@ -48,6 +48,7 @@ def inventory_to_store(
         return None, str(error)
     document = inventory_document(inventory)
     if not with_records:
+        # Remove the problems and add them again, so that they stay the last member.
         problems = document.pop("problems", None)
         document[_RECORDS] = None
         if problems:
@@ -56,7 +57,10 @@ def inventory_to_store(
 
 
 def add_consumer_records(rows: Rows, stored: bytes) -> bytes:
-    """Add the consumer records to a stored document that lacks them. Raises ``ValueError``."""
+    """Add the consumer records to a stored document that lacks them. Raises ``ValueError``.
+
+    ``rows`` is a connection to the database.
+    """
     document = msgspec.json.decode(stored, type=dict[str, Any])
     document[_RECORDS] = [
         msgspec.Raw(canonical_json.compact(consumer_entry(entry)))

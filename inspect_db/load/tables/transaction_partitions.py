@@ -10,6 +10,9 @@ the records have different epochs, the next marker in the partition determines t
 Nearly all transactions of an old log are *simple*: the journal no longer mentions them, no offset
 occurs twice, and one marker follows their records. Their rows are written by column.
 
+*Staged* records and offsets are those that a transaction holds in the journal. *Written* records
+are in a partition's log. ``owner`` is a transactional ID, or its index in a list of IDs.
+
 Source: docs/spec/journal.md, section 5.
 """
 
@@ -99,6 +102,7 @@ def _gather_runs(segments: Iterable[OffsetRuns], changed: LowestEpochs | None) -
     pieces = []
     for runs in segments:
         names = [kind.transactional_id for kind in runs.kinds]
+        # Only the runs that have a transactional ID.
         selected = np.array([bool(transactional_id) for transactional_id in names])[runs.kind]
         if changed is not None:
             selected &= changed.covers(names, runs.kind, runs.epoch)
@@ -132,9 +136,12 @@ def _insert_simple(
     same_transaction = (owner[1:] == owner[:-1]) & (epoch[1:] == epoch[:-1])
     heads = np.flatnonzero(np.append(True, ~same_transaction))
     tails = np.append(heads[1:], len(order)) - 1
+    # A run is irregular if its transaction continues after a marker, or repeats an offset.
     irregular = np.append(same_transaction & (control[:-1] | (first[1:] <= last[:-1])), False)
+    # A simple transaction has no irregular run, ends with a marker, and has a run before it.
     simple = ~np.logical_or.reduceat(irregular, heads) & control[tails] & (heads < tails)
     simple &= ~_is_in_journal(runs.ids, owner[heads], epoch[heads], states)
+    # The number of records of each transaction, without its markers.
     counts = np.add.reduceat((last - first + np.uint64(1)) * ~control, heads)
     remaining = np.ones(len(heads), np.bool_)
     for marker in ("commit", "abort"):

@@ -6,6 +6,9 @@ is the frame in which a producer gets a new epoch.
 Frames that follow a damaged part of the journal (``salvage``) are also used, although no broker
 reads them.
 
+*Staged* records and offsets are those that a transaction holds in the journal until it commits. The
+columns that end in ``_written`` keep the original text of a time that is out of range.
+
 Source: docs/spec/journal.md, section 1.
 """
 
@@ -99,6 +102,7 @@ def _load_history(
                 roles.setdefault(
                     own_frames[0].position, _INITIALISATION
                 )  # or it ended a transaction
+            # Skip the initialisation, if there is one (``True`` counts as 1).
             for frame in own_frames[transaction.initialised :]:
                 roles[frame.position] = role
             if end := transaction.end:
@@ -143,6 +147,7 @@ def _read_state(evidence: Evidence, frame: JournalFrame) -> Transaction | None:
     """The transaction in a frame that the replay did not read."""
     try:
         payload = _read_payload(evidence, frame)
+        # Profile "B" accepts every payload version, also those of later releases.
         state = transaction_journal.decode(payload, versions=VERSIONS["B"]).transaction
     except (OSError, FormatError):
         return None  # the journal has changed since it was scanned
@@ -169,6 +174,7 @@ def _out_of_range_time(
 
 def _read_payload(evidence: Evidence, frame: JournalFrame) -> bytes:
     with evidence.open(layout.JOURNAL) as source:
+        # The payload follows the 4-byte length field.
         return source.pread(frame.length - transaction_journal.OVERHEAD, frame.position + 4)
 
 

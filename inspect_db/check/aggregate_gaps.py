@@ -3,6 +3,10 @@
 The startup check stops at damage, as a broker does, so it misses the gaps that damage causes. This
 module reads such partitions again, including the records after the damage. The stream index and the
 snapshots also prove versions, so they show a loss at the end of an aggregate.
+
+An *aggregate* is the stream of events of one key, whose versions count up from 1. The *stream
+index* is the file that lists each event by key hash and version. The *impact* is the part of a
+verdict that counts losses.
 """
 
 from __future__ import annotations
@@ -122,19 +126,19 @@ def _read_proven_versions(
     for row in partition.aggregates.snapshots:
         if row.current and row.key:
             highest[row.key] = row.version
-    names = {fnv1a64(key): key for key in (*keys, *highest)}
+    keys_by_hash = {fnv1a64(key): key for key in (*keys, *highest)}
     path = layout.aggregate_path(log.topic, log.partition, FileKind.AGGREGATE_KEYS)
     with suppress(UnreadableError):
         if (entry := evidence.get(path)) and entry.type == "file" and entry.size <= _MOST_KEY_BYTES:
             listed, _ = aggregate_files.decode_keys(evidence.read(path, _MOST_KEY_BYTES))
-            names |= {fnv1a64(item.key): item.key for item in listed if item.key}
+            keys_by_hash |= {fnv1a64(item.key): item.key for item in listed if item.key}
     last: dict[int, int] = {}
     for key_hash, version in _read_stream_index(evidence, log.topic, log.partition):
         # The index lists every version, so an entry that skips one is damaged and proves nothing.
-        if key_hash in names and version == last.get(key_hash, 0) + 1:
+        if key_hash in keys_by_hash and version == last.get(key_hash, 0) + 1:
             last[key_hash] = version
     for key_hash, version in last.items():
-        highest[names[key_hash]] = max(version, highest.get(names[key_hash], 0))
+        highest[keys_by_hash[key_hash]] = max(version, highest.get(keys_by_hash[key_hash], 0))
     return highest
 
 

@@ -1,6 +1,9 @@
 """The types that explain a verdict: incidents, impact, recovery steps and optional steps.
 
 :mod:`inspect_db.incident` computes them. The verdict's JSON and the database have the same fields.
+
+The *verdict* says whether a broker would start. An *incident* is what happened to the directory,
+and the *impact* counts the affected records.
 """
 
 from __future__ import annotations

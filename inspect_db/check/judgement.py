@@ -2,6 +2,14 @@
 
 The result has the startup steps, findings and actions. A directory is checked when the command
 runs. A database contains the result that was computed when the database was built.
+
+The *verdict* says whether a broker would start, a *finding* is one observation of the check, and an
+*action* is a change that a broker makes at startup. A *plan* is the full result for a directory; a
+:class:`Judgement` is the part that a database also stores. *JSON reports* are saved output of
+``cursus-storage``, which can stand in for the files.
+
+The parameter ``rows`` is always a connection to a database. ``from_name`` and
+``from_number_or_none`` convert stored values back to text and integers.
 """
 
 from __future__ import annotations
@@ -44,6 +52,8 @@ class Judgement:
     true if the directory has neither a manifest nor a partition. ``built_at`` is the build time of
     the database that contains the result, or ``None`` if a directory was checked. ``assessment``
     has the incidents, impact and recovery steps, or is ``None`` if they were not computed.
+
+    ``in_use`` says whether a broker was using the directory, and is ``None`` if that is unknown.
     """
 
     log_dir: str
@@ -56,6 +66,7 @@ class Judgement:
     holds_nothing: bool
     built_at: str | None = None
     assessment: Assessment | None = None
+    #: Optional steps: commands that may help, and that only a person can decide to run.
     offers: tuple[Offer, ...] = ()
     #: A backup has something that the directory lacks, and no deliberate removal explains it.
     behind_copy: bool = False
@@ -157,12 +168,14 @@ def stored_judgement(rows: Rows) -> Judgement:
         "select log_dir, in_use, as_of, verdict, built_at from build"
     ).fetchone()
     findings = tuple(_stored_findings(rows))
+    # A finding shows that a later upstream release wrote the directory.
     if any(map(release.later_format, findings)):
-        # Earlier releases stored the advice to empty the directory.
+        # Earlier inspectors stored the advice to empty such a directory, so replace it.
         findings = tuple(map(release.with_later_advice, findings))
     steps = rows.execute("select step, name, outcome from recovery_steps order by step")
     actions: Iterable[Any] = ()
     holds_something = True
+    # Only partial evidence has a coverage, so ``None`` means a whole log directory.
     if coverage_of(rows) is None:
         actions = rows.execute(
             "select step, kind, path, position, message, detail from recovery_actions "
@@ -205,6 +218,8 @@ def stored_assessment(rows: Rows) -> Assessment | None:
         "select topic, partition, group_name, aggregate, measure, records, precision "
         "from impact order by number"
     ).fetchall()
+    # ``way_out`` has the recovery steps. ``owner`` marks the step that restores the
+    # consumer offsets, and ``without_it`` says what happens if that step is skipped.
     steps = rows.execute("select text, command, owner, without_it from way_out order by step")
     return Assessment(
         tuple(Incident(kind, from_name(text)) for kind, text in incidents),
@@ -213,16 +228,16 @@ def stored_assessment(rows: Rows) -> Assessment | None:
                 topic=name(topic),
                 partition=partition,
                 group=name(group),
-                aggregate=name(key),
+                aggregate=name(aggregate),
                 measure=measure,
                 records=from_number_or_none(records),
                 precision=precision,
             )
-            for topic, partition, group, key, measure, records, precision in impact
+            for topic, partition, group, aggregate, measure, records, precision in impact
         ),
         tuple(
-            Step(from_name(text), command, bool(owner), name(without))
-            for text, command, owner, without in steps
+            Step(from_name(text), command, bool(restores_offsets), name(if_skipped))
+            for text, command, restores_offsets, if_skipped in steps
         ),
     )
 
@@ -232,25 +247,28 @@ def stored_headline(rows: Rows, verdict: str) -> tuple[str, str]:
     codes = ", ".join(f"'{code}'" for code in sorted(verdict_text.HEADLINE_CODES))
     findings = list(_stored_findings(rows, f"code in ({codes})"))
     impact = _is_assessed(rows) and rows.execute("select 1 from impact limit 1").fetchall()
+    # ``may_lack``: the assessment has an impact, so data may be missing.
     return verdict_text.headline(verdict, findings, may_lack=bool(impact))
 
 
 def _is_assessed(rows: Rows) -> bool:
+    """Does the database have an assessment? It needs schema 6 and a whole log directory."""
     (version,) = rows.execute("select schema_version from build").fetchone()
     return version >= 6 and coverage_of(rows) is None
 
 
 def stored_release(rows: Rows) -> release.Release:
     """Which release wrote the directory of a database."""
-    marked = (
+    names_other_release = (
         """instr(detail, '"older_release"') or instr(detail, '"later_release"') """
         "or code = 'unsupported_record_format'"
     )
-    return release.Release.of(list(_stored_findings(rows, marked)))
+    return release.Release.of(list(_stored_findings(rows, names_other_release)))
 
 
 def _require_stored_log_directory(rows: Rows, log_dir: str) -> None:
     """Reject a database that was not built from a log directory, as earlier releases allowed."""
+    # For each directory, the names in it and whether each is a directory.
     tree: dict[str, dict[str, bool]] = {}
     for path, type_ in rows.execute("select path, type from files"):
         parent, name = os.path.split(os.path.join(log_dir, from_name(path)))
@@ -273,6 +291,7 @@ def _stored_findings(rows: Rows, condition: str = "true") -> Iterator[Finding]:
         "detail, lost_bytes, lost_records, lost_first_offset, lost_last_offset "
         f"from findings where {condition} order by finding_id"
     )
+    # ``lost`` has the four ``lost_`` columns: what the finding says was lost.
     for (
         code,
         path,

@@ -5,6 +5,11 @@ The verdict, ``salvage`` and ``bootstrap-plan`` read such a view; nothing on dis
 A name is only a hint. A log is recognised by the topic, partition and offset in its first record,
 and then the startup check reads all of it under its old name. Nothing replaces a file with content,
 and a segment that retention has removed never comes back.
+
+The *plan* is the result of the startup check, and a *fault* is one of its findings that shows a
+problem. ``names(find_involved_parts(faults, plan))`` are the topics and top-level files that the
+faults concern. A *stray* file has a name that a broker does not read. ``plan.release.age`` is
+``current`` unless another release wrote the directory.
 """
 
 from __future__ import annotations
@@ -109,18 +114,20 @@ def with_rotated_logs(evidence: Evidence, plan: Plan) -> Iterator[list[tuple[str
     continues in the original. So neither is the whole log, and no rename helps.
     """
     faulty_topics = names(find_involved_parts(select_faults(plan.findings), plan))
-    endings: dict[str, list[Rename]] = {}
+    renames_by_suffix: dict[str, list[Rename]] = {}
     for entry in evidence.entries if faulty_topics and not evidence.in_use else ():
         folder, _, name = entry.path.rpartition("/")
-        hint = _LOG_NAME.match(name) if entry.kind in _STRAY and folder in faulty_topics else None
-        if not (hint and entry.type == "file" and entry.size) or _REMOVED.search(name):
+        name_match = (
+            _LOG_NAME.match(name) if entry.kind in _STRAY and folder in faulty_topics else None
+        )
+        if not (name_match and entry.type == "file" and entry.size) or _REMOVED.search(name):
             continue
-        if evidence.get(original := f"{folder}/{hint[0]}") is not None:
+        if evidence.get(original := f"{folder}/{name_match[0]}") is not None:
             rename = Rename(entry.path, original, _compression_of(name))
-            endings.setdefault(name[hint.end() :], []).append(rename)
+            renames_by_suffix.setdefault(name[name_match.end() :], []).append(rename)
     with ExitStack() as stack:
         views: list[tuple[str, Evidence, Plan]] = []
-        for renames in islice(endings.values(), _MAX_ROTATIONS):
+        for renames in islice(renames_by_suffix.values(), _MAX_ROTATIONS):
             unpacked = {
                 item: path
                 for item in renames
@@ -151,11 +158,11 @@ def view_of_one_folder(evidence: Evidence, rename: Rename) -> Evidence:
 
 def _is_confirmed(rename: Rename, after: Plan) -> bool:
     """Does the content fit its old name? Damage in the file does not speak against that."""
-    foreign = {"record_identity_mismatch", "segment_first_offset_mismatch"}
+    mismatch_codes = {"record_identity_mismatch", "segment_first_offset_mismatch"}
     # If the name is valid, a damaged offset is as likely as a rename. So nothing may stay wrong.
-    valid = layout.classify(tuple(rename.found.split("/")), directory=False)
+    found_name = layout.classify(tuple(rename.found.split("/")), directory=False)
     for item in select_faults(after.findings):
-        if valid.kind is FileKind.SEGMENT_LOG and valid.topic in names(
+        if found_name.kind is FileKind.SEGMENT_LOG and found_name.topic in names(
             find_involved_parts([item], after)
         ):
             return False
@@ -167,7 +174,7 @@ def _is_confirmed(rename: Rename, after: Plan) -> bool:
                 return False
             at_top = rename.original in {layout.MANIFEST, layout.JOURNAL}
             if (at_top and item.effect == "refuses") or (
-                item.code in foreign and not item.position
+                item.code in mismatch_codes and not item.position
             ):
                 return False
     return True
@@ -203,23 +210,23 @@ def _find_renamed_topics(
     evidence: Evidence, plan: Plan, faults: Sequence[Finding]
 ) -> Iterator[Rename]:
     """Yield a rename for each directory that holds the logs of another topic."""
-    foreign = names(
+    mismatched_topics = names(
         collect_suspects((item for item in faults if item.code == "record_identity_mismatch"), plan)
     )
     declared = plan.manifest.by_name
     missing_topics = {name for name in declared if evidence.get(name) is None}
     for entry in evidence.entries:
         # Without a manifest, only the records tell which topics there are.
-        nameless = not declared and entry.path in foreign
+        undeclared_mismatch = not declared and entry.path in mismatched_topics
         if (
             entry.type == "directory"
-            and (missing_topics or nameless)
+            and (missing_topics or undeclared_mismatch)
             and entry.path not in declared
         ):
             is_ignored = layout.is_litter(entry.path.partition("/")[0], directory=True)
             topic = "" if is_ignored else topic_in(evidence, entry.path) or ""
             differs = layout.is_topic_name(topic) and topic != os.path.basename(entry.path)
-            if topic in missing_topics or (nameless and differs):
+            if topic in missing_topics or (undeclared_mismatch and differs):
                 yield Rename(entry.path, topic)
 
 
@@ -239,16 +246,20 @@ def _find_renamed_log(
     """
     topic, _, name = entry.path.rpartition("/")
     position, first = first_record(evidence, entry.path) or (0, None)
-    hint = _LOG_NAME.match(name) if entry.kind is not FileKind.SEGMENT_LOG else None
-    if first is None and hint and _is_empty_log(evidence, entry.path, f"{topic}/{hint[0]}"):
-        yield Rename(entry.path, f"{topic}/{hint[0]}", _compression_of(name))
+    name_match = _LOG_NAME.match(name) if entry.kind is not FileKind.SEGMENT_LOG else None
+    if (
+        first is None
+        and name_match
+        and _is_empty_log(evidence, entry.path, f"{topic}/{name_match[0]}")
+    ):
+        yield Rename(entry.path, f"{topic}/{name_match[0]}", _compression_of(name))
     if first is None or os.fsdecode(first.topic) != topic:
         return
-    named = layout.classify((topic, hint[0]), directory=False) if hint else None
+    hinted_name = layout.classify((topic, name_match[0]), directory=False) if name_match else None
     base = first.offset
-    if named and named.partition == first.partition:
+    if hinted_name and hinted_name.partition == first.partition:
         # Compaction or damage can have removed the first records of the segment.
-        base = min(base, named.base or 0)
+        base = min(base, hinted_name.base or 0)
     elif position:
         return
     log, index = (
@@ -258,9 +269,9 @@ def _find_renamed_log(
     if log == entry.path or not _is_missed(evidence, topic, first.partition, base, headless):
         return
     yield Rename(entry.path, log, _compression_of(name))
-    own = entry.path.removesuffix(".log") + ".index"
-    if entry.path.endswith(".log") and evidence.get(own) is not None:
-        yield Rename(own, index)
+    own_index = entry.path.removesuffix(".log") + ".index"
+    if entry.path.endswith(".log") and evidence.get(own_index) is not None:
+        yield Rename(own_index, index)
 
 
 def _is_empty_log(evidence: Evidence, path: str, original: str) -> bool:
@@ -306,6 +317,7 @@ def _keep_unambiguous(candidates: Iterable[Rename], evidence: Evidence) -> list[
 
 def _is_target_free(evidence: Evidence, rename: Rename, leaving: set[str]) -> bool:
     """Can the rename be reverted without overwriting data? Paths in ``leaving`` move away."""
+    # Unpacking in place also needs the name without the compression suffix.
     paths = {rename.original, os.path.splitext(rename.found)[0]} if rename.packed else None
     targets = map(evidence.get, paths or {rename.original} - leaving)
     return all(item is None or (item.type == "file" and not item.size) for item in targets)
@@ -375,10 +387,12 @@ class _RevertedView:
         self._real = evidence
         self.log_dir, self.in_use = evidence.log_dir, evidence.in_use
         self._unpacked = {item.original: path for item, path in unpacked.items()}
+        # The real path of each entry that the view shows under another path.
         self._sources: dict[str, str] = {}
         originals = {item.found: item.original for item in renames}
         kept, moved = {}, {}
         for entry in evidence.entries if entries is None else entries:
+            # Find the renamed path that is this entry or contains it. It is empty if there is none.
             top = entry.path
             while top and top not in originals:
                 top = os.path.dirname(top)

@@ -2,6 +2,9 @@
 
 A scrub compares every record of a directory with the backups that the user has passed. Records have
 no checksum, so only a scrub finds changed payloads and keys that are missing from a compacted log.
+
+``copy`` is the path of a backup. A *salvage* saves the readable records for a recovery. A
+difference is ``replaced`` if the salvage takes the backup's record instead of the directory's.
 """
 
 from __future__ import annotations

@@ -70,6 +70,7 @@ class Intervals:
         if not len(self) or not len(other):
             return self
         pairs: list[tuple[int, int]] = []
+        # The intervals ``begins[i]`` up to ``ends[i]`` of ``other`` overlap our interval ``i``.
         begins = np.searchsorted(other.last, self.first)
         ends = np.searchsorted(other.first, self.last, side="right")
         overlaps = begins < ends

@@ -67,6 +67,7 @@ class RunCollector:
         self._kinds.setdefault(RecordKind(), ORDINARY)
         self._pieces: list[_Piece] = []
         if previous is not None and len(previous):
+            # All fields except ``kinds`` and ``end`` are columns.
             self._pieces.append(msgspec.structs.astuple(previous)[1:-1])
         self._end = previous.end if previous is not None else 0
         self._reachable = True
@@ -80,6 +81,8 @@ class RunCollector:
         begins[1:] = (offset[1:] != offset[:-1] + _ONE) | (offset[1:] == 0)
         for column in kinds or ():
             begins[1:] |= column[1:] != column[:-1]
+        # A batch is not ``reachable`` if it follows damage. Then a record that does not begin where
+        # the previous one ends follows damaged bytes, as does the first unreachable record.
         damaged = None
         if not reachable:
             ends = np.append(self._end, position[:-1] + columns.length[:-1])
@@ -114,6 +117,7 @@ class RunCollector:
             return None
         names, codes = ids.rows(special_rows).distinct()
         markers, marks = columns.transaction_marker.rows(special_rows).distinct()
+        # One number for each combination of transactional ID, marker and control flag.
         combined = (codes * len(markers) + marks) * 2 + control[special_rows]
         _, rows, numbers = np.unique(combined, return_index=True, return_inverse=True)
         examples = (

@@ -9,6 +9,9 @@ after it count as damaged. If no record follows in the file, the damaged offsets
 offset of the next segment. If there is no next segment, only one offset counts as damaged, because
 the number of records is unknown.
 
+A *live* segment is one that is not marked as deleted. ``gaps_allowed`` marks a compacted segment,
+and ``layouts`` lists the record formats of older releases in a segment.
+
 Source: docs/spec/segments.md, sections 11 and 18.
 """
 
@@ -45,6 +48,7 @@ class ReadablePrefix:
 def find_readable_prefix(scan: SegmentScan, runs: OffsetRuns) -> ReadablePrefix:
     """Find the part of a segment before the first error."""
     index = _first_error(scan, runs)
+    # Each run has ``last - first + 1`` records, so add 1 for each of the ``index`` runs.
     records = int((runs.last[:index] - runs.first[:index]).sum()) + index
     if index == len(runs):
         return ReadablePrefix(runs.end, records, index)

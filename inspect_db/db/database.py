@@ -59,6 +59,7 @@ def database_version(path: str) -> int | None:
         return None
     if len(head) < 100 or head[:16] != _MAGIC:
         return None
+    # SQLite's header has ``application_id`` at byte 68 and ``user_version`` at byte 60.
     if int.from_bytes(head[68:72], "big") != APPLICATION_ID:
         return None
     return int.from_bytes(head[60:64], "big")

@@ -33,7 +33,7 @@ from inspect_db.values import SqlValue
 #: Tables that describe the build or draw conclusions, instead of describing the log directory.
 _EXCLUDED_TABLES: Final = {
     *("build", "finding_codes", "record_shapes", "kept_scans", "kept_batches"),
-    *("incidents", "impact", "way_out", "orphan_contents"),
+    *("incidents", "impact", "way_out", "orphan_contents"),  # ``way_out``: the recovery steps
 }
 #: Row IDs, which can differ between databases. They are used only for sorting.
 _ROW_NUMBERS: Final = {"finding_id", "action_id", "gap_id", "index_finding_id"}
@@ -61,6 +61,7 @@ def _covered_tables(connection: apsw.Connection) -> dict[str, list[str]]:
     rows = connection.execute(
         "select type, name, sql from sqlite_schema where name not like 'sqlite_%'"
     )
+    # ``records`` and the ``PACKED_TABLES`` are views of compactly stored rows.
     statements = {
         str(name): str(sql)
         for kind, name, sql in rows
@@ -72,6 +73,7 @@ def _covered_tables(connection: apsw.Connection) -> dict[str, list[str]]:
             table: [str(column) for (column,) in connection.execute(names, (table,))]
             for table in statements
         }
+        # Schema 2 hashed the records under this name.
         columns["record_rows"] = columns.pop("records", [])
         return columns
     columns = {

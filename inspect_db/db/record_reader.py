@@ -17,6 +17,9 @@ The checks are done in this order:
    row in the database.
 
 If a check fails, :class:`ReadRefused` is raised.
+
+The parameter ``rows`` is a connection to the database. ``from_name`` and ``from_number`` convert
+stored values back to text and integers. A *frame* is a record with its 4-byte length prefix.
 """
 
 from __future__ import annotations
@@ -306,9 +309,11 @@ def _check_against_row(rows: Rows, excerpt: Excerpt) -> None:
     try:
         record = codec.decode(excerpt.data[4:])
     except FormatError:
+        # Try the formats of older releases. The result is (layout, record), or ``None``.
         older = older_records.decode_alone(excerpt.data[4:])
         record = older[1] if older else codec.Record(offset=-1)
         if older and older[0] == older_records.A:  # this layout does not store the offset
+            # Expect 0 as the offset, which is the second column.
             row = (row[0], 0, *row[2:])
     actual = (len(excerpt.data), record.offset, name_or_none(record.key), len(record.payload))
     length, offset, key, size = row

@@ -1,6 +1,8 @@
 """Find the files that differ between the two sides of ``inspect-db diff``, by their digests.
 
 Times, owners, modes, lock files and checksum lists are ignored.
+
+A *side* is one input, A or B. A *note* records what could not be compared.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ class _File(NamedTuple):
 
 def changes(pair: Pair) -> Iterator[Change]:
     """Yield a change for each file or directory that differs."""
+    # Saved JSON reports of ``cursus-storage`` have no file contents.
     if any(side.reports is not None for side in pair.sides):
         return
     first, second = (_read_files(pair, side) for side in pair.sides)

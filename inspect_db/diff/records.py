@@ -5,6 +5,9 @@ damage makes it unreachable, because a salvage still saves it.
 
 Segments with the same digest are not read. The others are read from their files if both sides have
 them, so every byte counts. Otherwise, the rows of both databases are compared.
+
+A *side* is one input, A or B. A *fingerprint* is a 64-bit hash of a record, and a *note* records
+what could not be compared.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ class _UnknownOffsetsError(Exception):
 
 def changes(pair: Pair) -> Iterator[Change]:
     """Yield, for each partition, the offsets that only A has, that only B has, and that differ."""
+    # Saved JSON reports of ``cursus-storage`` have no records.
     if any(side.reports is not None for side in pair.sides):
         return
     first, second = _read_segments(pair.a), _read_segments(pair.b)
@@ -84,6 +88,8 @@ def changes(pair: Pair) -> Iterator[Change]:
 def _read_segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
     """Read the live segments of one side, by topic and partition."""
     segments = defaultdict(list)
+    # ``seam`` says how a segment's offsets follow the previous segment. ``more`` has the last three
+    # columns: undecoded bytes, whether the segment is regular, and whether a loss precedes it.
     for path, topic, partition, base, active, gaps, content, file_id, size, *more in side.rows(
         "select f.path, s.topic, s.partition, s.base_offset, s.active, s.compacted, f.content, "
         "    file_id, s.size, s.size - s.record_bytes, s.records = s.reachable_records "
@@ -96,6 +102,7 @@ def _read_segments(side: Side) -> dict[tuple[str, int], list[_Segment]]:
         ref = SegmentRef(
             path, topic, partition, int(base), size, active, False, gaps, topic == INTERNAL_TOPIC
         )
+        # Older releases named a segment by its number, and not by its base offset.
         numbered = numbered_segment(path)
         undecoded, regular, after_loss = more
         ref = replace(ref, later_formats=True)
@@ -176,6 +183,7 @@ def _read_rows(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) ->
     has_schema_2 = any(each.schema == 2 for each in pair.sides)
     excluded = {"payload", *_LOCATION_COLUMNS, *(_NOT_IN_SCHEMA_2 if has_schema_2 else ())}
     fields = ", ".join(name for name in schema_objects()["records"].columns if name not in excluded)
+    # ?1 is the payload length that both databases store, and ?2 is true if one has schema 2.
     # A build drops an incomplete character, of up to three bytes, from a shortened payload.
     rows = side.rows(
         "select record_offset, payload_bytes > ?1 or ?2, "
@@ -190,6 +198,7 @@ def _read_rows(pair: Pair, side: Side, segment: _Segment, into: Fingerprints) ->
     sql = "select count(*) from _record_rows where file_id = ? and record_offset is null"
     if segment.ref.number is not None and next(iter(side.rows(sql, segment.file_id)))[0]:
         raise _UnknownOffsetsError
+    # The arguments of ``Fingerprints.add``: offset, fingerprint, partial and marker.
     fingerprints = (
         (from_number(row[0]), hash(repr(row)), bool(row[1]), bool(row[2])) for row in rows
     )

@@ -2,6 +2,10 @@
 
 A *side* is one input, A or B. An input that is not a database is built into a temporary one. The
 other modules of this package receive both sides as a :class:`Pair`.
+
+*JSON reports* are saved output of ``cursus-storage``. A side's ``coverage`` lists the tables that
+partial evidence can fill, and is ``None`` for a whole log directory. Its ``judgement`` is the
+result of the startup check.
 """
 
 from __future__ import annotations
@@ -40,6 +44,7 @@ class Side:
         self.label, self.name, self.database, self.directory = label, name, database, directory
         self.judgement = stored_judgement(database)
         self.coverage = coverage_of(database)
+        # For partial evidence, the first finding says which kind it is.
         details = {item.code: item.detail for item in self.judgement.findings[:1]}
         self.reports = details.get(REPORTS)
         self.topic = str(details[ONE_TOPIC]["topic"]) if ONE_TOPIC in details else None
@@ -78,6 +83,7 @@ class Pair:
 
     def __init__(self, a: Side, b: Side) -> None:
         self.a, self.b = self.sides = a, b
+        # An ordered set.
         self.notes: dict[str, None] = {}
         self._unknown_paths = {*a.unknown_paths, *b.unknown_paths}
         for side in self.sides:

@@ -3,6 +3,10 @@
 This covers topics, partitions, groups, committed offsets, transactions, the verdict and the
 findings. Most of it is done by reading the same table from both databases and comparing the rows by
 key. Lists of columns are written as strings with spaces between the names.
+
+A *side* is one input, A or B, and a *note* records what could not be compared. ``side.reports`` is
+set if the side is saved JSON output of ``cursus-storage``. ``side.coverage`` is ``None`` for a
+whole log directory.
 """
 
 from __future__ import annotations
@@ -172,10 +176,11 @@ def _compare_topics(pair: Pair) -> Iterator[Change]:
     ]
     for side in without_manifest:
         pair.note(f"topic settings: {side.label} has no readable manifest")
-    settings = pair.both_complete and not without_manifest and pair.can_read(layout.MANIFEST)
-    columns = _TOPIC_COLUMNS * settings
+    has_settings = pair.both_complete and not without_manifest and pair.can_read(layout.MANIFEST)
+    # Without comparable settings, the string is empty, and only the topic names are compared.
+    columns = _TOPIC_COLUMNS * has_settings
     digest = f"select content from files where path = '{layout.MANIFEST}'"
-    if settings and list(pair.a.rows(digest)) != list(pair.b.rows(digest)):
+    if has_settings and list(pair.a.rows(digest)) != list(pair.b.rows(digest)):
         if older := [side.label for side in pair.sides if side.schema < 9]:
             pair.note(f"the access lists of topics: an earlier release built {older[0]}")
         else:

@@ -15,6 +15,10 @@ such paths, and never the private directory into which the archive is unpacked.
 ``archives`` reads archives, ``extract`` writes their members, ``folders`` finds the evidence in a
 directory, ``archive_origin`` says how it was archived, and ``reports`` decodes reports.
 docs/database.md describes the rules for users.
+
+*Evidence* is whatever a command inspects. A ``place`` is a path that may hold evidence, with the
+archives that were unpacked to reach it. Its ``location`` has the ``path`` to read and the ``name``
+to show.
 """
 
 from __future__ import annotations

@@ -38,6 +38,7 @@ def describe_archiving(location: Location, archive: Unpacked) -> Archived:
         if path.startswith(f"{location.path}/")
         and _is_relevant(relative_parts(path), directory=directory)
     )
+    # ``newest`` is the modification time and the path of the most recently written file.
     proof, newest = "", (0, "")
     for folder, files in _walk_mtimes(location.path):
         times = {
@@ -46,9 +47,11 @@ def describe_archiving(location: Location, archive: Unpacked) -> Archived:
             if _is_relevant(parts := relative_parts(path), directory=False)
         }
         newest = max([newest, *((mtime_ns, path) for path, (_, mtime_ns) in times.items())])
+        # Only a directory with its own member in the archive has its original time.
         if folder in archive.folders and not proof:
             proof = _find_concurrent_write(times, os.lstat(folder).st_mtime_ns)
     hint = ""
+    # ``archive.ended`` is the modification time of the archive file.
     if newest[1] and abs(archive.ended - newest[0]) <= _JUST_BEFORE:
         hint = f"{newest[1]} was written within 2 seconds of the end of the archiving"
     return Archived(tuple(omitted), proof or hint, bool(proof))

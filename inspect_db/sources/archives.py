@@ -4,6 +4,9 @@
 
 An archive is read to its very end. Otherwise, an interrupted download would look like a log
 directory that has lost its last files.
+
+A *member* is one entry of an archive. A *pax header* is an extra tar header with records of the
+form ``LENGTH key=value``. ``Refused`` is the error for an archive that is not unpacked.
 """
 
 from __future__ import annotations
@@ -58,7 +61,9 @@ _END_BYTES: Final = 2 * tarfile.BLOCKSIZE
 #: The member types of GNU tar that ``tarfile`` does not know.
 _DUMPDIR, _LABEL, _CONTINUED = b"D", b"V", b"M"
 _PAX_RECORD: Final = re.compile(rb"([1-9][0-9]{0,9}) (GNU\.dumpdir=)?")
+# The zip code for "created on Unix".
 _UNIX: Final = 3
+# 1970-01-01 as an NTFS time, which counts units of 100 ns since 1601.
 _NTFS_1970: Final = 116_444_736_000_000_000
 
 
@@ -124,6 +129,7 @@ class _TarStream:
         self._stream = stream
         self._position = 0
         self._header_bytes = 0
+        # The records of a pax header, which the next ``read`` returns.
         self._records: bytes | None = None
         self.listing = b""
 
@@ -162,6 +168,7 @@ class _TarStream:
         data, position = self.take_listing(size + -size % tarfile.BLOCKSIZE), 0
         while position < _HEADER_PART_BYTES and (record := _PAX_RECORD.match(data, position)):
             end = position + int(record[1])
+            # This record is the listing.
             if record[2]:
                 self.listing, data = data[record.end() : end - 1], data[:position] + data[end:]
                 break
@@ -199,6 +206,7 @@ class _TarStream:
                 raise tarfile.ReadError(f"no valid header at byte {start:,}")
             zeros += len(rest)
             rest = self._stream.read(CHUNK_BYTES)
+        # The largest accepted record size of which the archive's length is a multiple.
         record = max(math.gcd(start + zeros, size) for size in _RECORD_SIZES)
         if zeros >= _END_BYTES + max(tarfile.RECORDSIZE, record):
             raise Refused(
@@ -326,6 +334,7 @@ def _zip_members(archive: zipfile.ZipFile) -> Iterator[Member]:
 def _zip_name(info: zipfile.ZipInfo) -> str:
     if info.create_system != _UNIX:
         return info.filename.replace("\\", "/")  # Compress-Archive of PowerShell 5
+    # Bit 11 says that the name is UTF-8.
     if info.flag_bits & 0x800 or info.filename != info.orig_filename:
         return info.filename
     return os.fsdecode(info.filename.encode("cp437"))  # zip stores the bytes of the name
@@ -340,6 +349,7 @@ def _zip_time(info: zipfile.ZipInfo) -> int:
     while len(extra) >= 4:
         tag, size = struct.unpack_from("<HH", extra)
         field, extra = extra[4 : 4 + size], extra[4 + size :]
+        # 0x5455 is the Unix timestamp field, and 0x000A the NTFS field.
         if tag == 0x5455 and len(field) >= 5 and field[0] & 1:
             return int.from_bytes(field[1:5], "little") * 10**9
         if tag == 0x000A and len(field) >= 16 and field[4:6] == b"\1\0":

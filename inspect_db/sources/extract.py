@@ -142,7 +142,10 @@ def _remove_abandoned() -> None:
 
 
 def unpack(members: Iterable[Member], root: str, ended: int) -> Unpacked:
-    """Create the directory ``root`` with all members. Raises :class:`Refused` and ``OSError``."""
+    """Create the directory ``root`` with all members. Raises :class:`Refused` and ``OSError``.
+
+    ``ended`` is the modification time of the archive, in nanoseconds.
+    """
     os.mkdir(root, 0o700)
     tree = _TreeWriter(root)
     for member in members:
@@ -230,6 +233,7 @@ class _TreeWriter:
             self._listed[os.path.join(path, os.fsdecode(match[2]))] = match[1] == b"D"
 
     def omitted(self) -> Iterator[tuple[str, bool]]:
+        """Yield each path that is listed but has no member, and whether it is a directory."""
         return (item for item in self._listed.items() if item[0] not in self._types)
 
     def _make_parents(self, path: str) -> None:
@@ -265,6 +269,7 @@ class _TreeWriter:
         """Create the symbolic links that stay inside ``root``, and set the remaining attributes."""
         for path, member in list(self._links.items()):
             target = os.path.normpath(os.path.join(os.path.dirname(path), member.target))
+            # The target is absolute, or is above the root.
             if target.partition("/")[0] in {"", ".."}:
                 self.left_out[path] = _describe_escaping_link(self._links.pop(path))
             else:

@@ -3,6 +3,11 @@
 ``sources`` calls this for a directory on disk or in an unpacked archive. A directory on disk is
 used as it is, because a broker would do the same. In an archive, the directories above the log
 directory only show where somebody ran ``tar``, so they are skipped.
+
+A ``place`` is the directory to examine; its ``location`` has the ``path`` to read and the ``name``
+to show. ``detected`` says what the directory looks like. Its kind is ``above`` if log directories
+are below it, and ``mistake`` explains why it is not a log directory. *Reports* are saved JSON
+output of ``cursus-storage``.
 """
 
 from __future__ import annotations
@@ -154,6 +159,7 @@ def _warn_of_unread(place: Candidate, read: Sequence[Location]) -> None:
 
 
 def _locate(place: Candidate, name: str) -> Candidate:
+    """Return the place below ``place`` that has the displayed path ``name``."""
     return place.below(os.path.relpath(name, place.location.name))
 
 
@@ -179,6 +185,7 @@ def _first_topic(path: str) -> str:
         with open_file(path) as file:
             length = int.from_bytes(file.pread(4, 0), "big")
             data = file.pread(min(length, record.MAX_RECORD_BYTES), 4)
+        # Try the formats of older releases first. The result is (layout, record), or ``None``.
         older = older_records.decode_alone(data)
         return os.fsdecode((older[1] if older else later_records.decode(data)).topic)
     except (OSError, FormatError):

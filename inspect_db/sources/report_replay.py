@@ -4,6 +4,10 @@ The verdict and the database build call :func:`replay` when the evidence consist
 consumer record is encoded again and passed to the broker's startup check, so both follow the same
 rules. A report has no byte positions, so its records get negative positions, which only give their
 order.
+
+A *report* is saved output of that tool, and the *inventory* is the report that lists all topics and
+segments. A finding's ``step`` is the startup step that it belongs to: 1 for the manifest, 2 for the
+topics' files, and 3 for the consumer metadata.
 """
 
 from __future__ import annotations
@@ -128,6 +132,7 @@ def _build_batches(records: Sequence[reports.Record]) -> Iterator[RowBatch]:
         name = layout.segment_log(partition, base)
         deleted = state == "deleted"
         path = layout.topic_file(layout.INTERNAL_TOPIC, layout.deleted(name) if deleted else name)
+        # The size is 0, the segment is not active, and gaps in its offsets are allowed.
         segment = SegmentRef(
             path, layout.INTERNAL_TOPIC, partition, base, 0, False, deleted, True, internal=True
         )

@@ -230,6 +230,7 @@ def read_reports(files: Sequence[Location]) -> Reports:
     first_seen: dict[str, tuple[str, object]] = {}
 
     def require_same(subject: str, name: str, value: _T) -> _T:
+        """Return ``value``, or raise if an earlier report had another value for ``subject``."""
         first, known = first_seen.setdefault(subject, (name, value))
         if known != value:
             raise Failure(
@@ -299,6 +300,7 @@ def _read_document(file: Location) -> _Document:
             if source.size > MAX_BYTES:
                 raise ValueError(f"a report can have at most {MAX_BYTES >> 20} MiB")
             data = source.pread(source.size, 0)
+        # Ignore byte order marks and whitespace in any Unicode encoding.
         if not data.strip(b"\xef\xbb\xbf\xff\xfe\0 \r\n"):
             raise ValueError(
                 "the file is empty. `cursus-storage` prints no report if it fails; ask for its "

@@ -104,10 +104,13 @@ def _first_gap(counters: list[str], digits: str, width: int | None) -> str | Non
     if width is not None:
         all_counters = map("".join, product(digits, repeat=width))
     else:
+        # The choices for each position: ``n`` times the last digit, any other digit, and ``n + 1``
+        # free digits.
         digit_choices = ([*digits[-1] * n, digits[:-1], *[digits] * (n + 1)] for n in count())
         all_counters = map(
             "".join, (counter for choices in digit_choices for counter in product(*choices))
         )
+    # Skip the counter 0 if the parts are numbered from 1.
     expected = islice(all_counters, int(counters[0].endswith("1")), None)
     return next(
         (counter for actual, counter in zip(counters, expected, strict=False) if actual != counter),

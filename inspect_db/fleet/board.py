@@ -4,6 +4,9 @@ A *source* is one broker's evidence or database. ``processes`` and ``cluster`` c
 with a :class:`Task` for each. A line has the status ``starts_clean`` only if a broker would start
 without repairs, nothing points to a loss, and the evidence is complete and recent. A clean verdict
 with doubts has the status ``unconfirmed``.
+
+A ``Judgement`` is the result of the startup check, and its *first cause* is the first finding that
+leads to the verdict.
 """
 
 from __future__ import annotations
@@ -108,6 +111,8 @@ def _build_line(
     """Build the line from the verdict, and list the reasons to doubt it."""
     cause = judgement.first_cause
     doubts = []
+    # ``changed`` is the finding that a backup differs from its checksums, if there is one.
+    # ``signs`` are the findings that point to lost data.
     changed, signs = changed_backup(judgement.findings), signs_of_loss(judgement.findings)
     if cause is None and judgement.data_may_be_missing and signs != [changed]:
         first = [f": {sign.code} in {sign.path}" for sign in signs if sign is not changed][:1]

@@ -30,6 +30,7 @@ def on_cluster(tasks: Sequence[Task], address: str, timeout: float) -> Generator
     Raises :class:`Failure` before the first line if the scheduler cannot be reached.
     """
     logging.getLogger("distributed").setLevel(logging.CRITICAL)  # the lines report all failures
+    # Each task runs ``attempt``, which checks one source in a child process of the worker.
     connect: Any = distributed.Client
     try:
         client = connect(address, timeout=CONNECT, set_as_default=False)

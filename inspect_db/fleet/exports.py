@@ -97,6 +97,7 @@ def export(
         os.mkdir(staging)
         stack.callback(shutil.rmtree, staging, ignore_errors=True)
         with read_connection(database) as connection:
+            # A gap is data that the database lacks, for example because a file was unreadable.
             gaps = gaps_of(connection)
             table_summaries = tables.write(
                 connection, name, gaps, lambda table: os.path.join(staging, table)

@@ -3,6 +3,9 @@
 Each exported table becomes a view over the files of all brokers. The result comes with *notes*,
 which warn that data is missing for some brokers. DuckDB can read only the export directory. It
 loads no extensions, so it never downloads anything.
+
+The table ``exports`` lists each exported table of each broker, with its number of rows. Its column
+``lacks`` says what is missing from that table.
 """
 
 from __future__ import annotations
@@ -42,17 +45,22 @@ class QueryResult:
 def run_query(folder: str, sql: str) -> Iterator[QueryResult]:
     """Run ``sql``. The rows can be read until the block ends. Raises :class:`Failure`."""
     folder = os.path.realpath(folder)
-    with published(folder) as tables, private_folder() as spill, _glob_safe_path(folder) as folder:
+    with (
+        published(folder) as tables,
+        private_folder() as temp_directory,
+        _glob_safe_path(folder) as folder,
+    ):
         config: dict[str, Any] = {
             "autoinstall_known_extensions": False,
             "autoload_known_extensions": False,
-            "temp_directory": spill,
+            "temp_directory": temp_directory,
         }
         # Each view opens the files of all brokers, so only those that the query names are made.
         words = set(re.findall(r"\w+", sql.lower()))
         mentioned = [table for table in tables if table in words]
         try:
-            (spill + sql).encode()
+            # Raises ``UnicodeEncodeError`` unless both are valid UTF-8.
+            (temp_directory + sql).encode()
             with closing(duckdb.connect(config=config)) as connection:
                 connection.execute("set enable_progress_bar = false; set timezone = 'UTC'")
                 connection.execute("set allowed_directories = ?", [[folder, glob.escape(folder)]])

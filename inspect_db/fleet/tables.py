@@ -4,6 +4,10 @@ The types come from the schema and never from the rows, so the files of all brok
 
 Parquet text must be UTF-8, but a name can contain any bytes. Such a byte is written as ``\\xff``,
 and the column ``NAME_raw`` then has the exact name. In all other rows, that column is null.
+
+``kind(name)`` says which values a column holds; ``wide`` numbers do not fit a 64-bit type. A
+database of partial evidence has a *coverage*, which lists what is known. A *gap* is data that the
+database lacks. ``lacks`` is the text that tells users of both.
 """
 
 from __future__ import annotations

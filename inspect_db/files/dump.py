@@ -9,6 +9,10 @@ Each line of ``--jsonl`` is an object with ``position``, ``length``, ``type``, `
 the fields of that type. Bytes that are not UTF-8 are written as ``{"hex": "…"}``. Each problem is
 reported as a line of type ``finding``, with the same fields as in ``verdict --json``. The
 ``offset`` of a record is null if it is unknown, as in release 0.1.0 after a loss.
+
+A ``SegmentRef`` describes a segment for the scan. A *numbered* segment is one of an older release,
+whose name has a number instead of a base offset. *Later* formats are those of later upstream
+releases. An *aggregate* is the stream of events of one key.
 """
 
 from __future__ import annotations
@@ -266,16 +270,20 @@ def _build_segment_ref(path: Path, name: layout.Name, size: int) -> SegmentRef:
 def _adapt_to_older_format(source: EvidenceFile, path: Path, ref: SegmentRef) -> SegmentRef:
     """Complete the description of a segment if an older release wrote it."""
     head = source.pread(8, 0)
+    # Current records begin with this magic, after their 4-byte length.
     if head[4:7] == b"CDM":
         return ref
     length = min(int.from_bytes(head[:4], "big"), OLDER_MAX_RECORD_BYTES)
+    # The layout and the content of the first record, or ``None``.
     first = older_records.decode_alone(read_fully(source, length, 4))
+    # The partition and the segment number, or ``None``.
     numbered = layout.numbered_segment(path.name)
     if first is not None:
         # Older records are recognised by their topic and partition, and the directory may have been
         # renamed.
         ref = replace(ref, topic=first[1].topic.decode(), partition=first[1].partition)
     if numbered is None:
+        # Layout A stores no offsets, so they are unknown without the segment's number.
         renamed = first is not None and first[0] == older_records.A
         return replace(ref, number=0, estimated=True) if renamed else ref
     ref = replace(ref, partition=numbered[0], number=numbered[1], gaps_allowed=False)
@@ -355,11 +363,13 @@ def _consumer_values(stored: Record) -> dict[str, Any]:
 
 
 def _dump_journal(source: EvidenceFile, path: Path, emit: Emit) -> None:
+    # Profile "A" reads what this broker reads. "B" also accepts the versions of later releases.
     scan = scan_journal(source, source.size, "A")
     if scan.problem is not None and scan.problem.code == "journal_version_unsupported":
         emit(replace(problem_finding(scan), path=path.name))
         scan = scan_journal(source, source.size, "B")
     last = {position: scan.latest[name] for name, position in scan.positions.items()}
+    # ``salvage`` has the frames after damage, which no broker reads.
     for frame in (*scan.frames, *scan.salvage):
         emit(_frame_row(frame, last.get(frame.position)))
     if scan.problem is not None:
@@ -501,6 +511,7 @@ def _dump_aggregate_keys(data: bytes, path: Path, emit: Emit) -> None:
     keys, end = aggregate_files.decode_keys(data)
     for key in keys:
         values = {"key_hash": f"{key.key_hash:016x}", "key": key.key}
+        # An 8-byte hash and a 2-byte length precede the key.
         emit(Row(key.at, 10 + len(key.key), "aggregate_key", values))
     _emit_unfinished_tail(data, end, emit)
 

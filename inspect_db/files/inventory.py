@@ -3,6 +3,9 @@
 The rows come from the directory, from a database or from JSON reports. The *reference inventory* is
 a different document, the JSON that ``cursus-storage manifest inspect`` prints; the web interface
 serves it from a database.
+
+*JSON reports* are saved output of ``cursus-storage``. The parameter ``rows`` is a connection to a
+database, and the ``from_`` functions convert its stored values back to text and integers.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ COLUMNS: Final = (
     *("path", "type", "kind", "class", "size", "mtime_ns", "mode"),
     *("topic", "partition", "base_offset"),
 )
+# For a large ``__consumer_offsets``, a build stores the inventory with this placeholder.
 _WITHOUT_RECORDS: Final = b'\n  "consumer_metadata_records": null'
 
 

@@ -4,6 +4,11 @@ This module deletes nothing. The plan lists the files that belong to the old sto
 files, and has the commands that save the data, empty the directory and restore the data. It marks
 the directory as safe to empty only if all checks pass.
 
+A *salvage* saves the readable records, and takes (*borrows*) lost ones from backups. The
+*expectations* are the topics and groups to create again. A *danger* is a reason not to empty the
+directory. ``owners`` says which entries belong to the broker (``ours``) and which do not.
+*Positions* are the committed offsets of consumer groups.
+
 Source: docs/spec/runbook.md, "Clean bootstrap".
 """
 
@@ -191,7 +196,7 @@ def _build_plan(
     doubts += _describe_access_risks(access)
     doubts += salvage.about_borrowed()
     groups = salvage.positions.groups
-    if later := ownership.later_formats(reverted_plan, owners):
+    if later_formats := ownership.later_formats(reverted_plan, owners):
         doubts.append(
             "a later release of upstream Cursus wrote the directory, so groups and settings may "
             "be missing"
@@ -202,7 +207,7 @@ def _build_plan(
         expect,
         settings or {},
         has_records=any(topic != layout.INTERNAL_TOPIC for topic, _ in reverted_plan.partitions),
-        later_release=bool(later),
+        later_release=bool(later_formats),
         fill_from=[item.copy.name for item in salvage.named],
         has_positions=any(any(group.offsets.values()) for group in groups),
     )

@@ -3,6 +3,9 @@
 Both ``inspect-db verdict`` and ``inspect-db recover`` print these steps, so they agree in text and
 numbering. The step that restores the consumer offsets has ``owner`` set, because the team that runs
 the consumers must agree to it.
+
+A *salvage* saves the readable records of the old directory, from which the new one is built.
+*Positions* are the committed offsets of consumer groups.
 """
 
 from __future__ import annotations
@@ -250,8 +253,9 @@ def _describe_origin(offsets: Offsets) -> str:
     """Say where the inexact offsets come from, or return ``""`` if all are exact."""
     if not (offsets.earlier and (dated := offsets.dated)):
         return ""
-    copied = any(item.group not in dated.last_readable for item in dated.groups)
-    sources = [f"the {dated.date} backup"] * copied
+    # A group that does not continue from its last readable commit gets its offsets from a backup.
+    from_backup = any(item.group not in dated.last_readable for item in dated.groups)
+    sources = [f"the {dated.date} backup"] * from_backup
     sources += ["the last readable commits"] * bool(dated.last_readable)
     return (
         f"{'Some' if offsets.exact else 'The'} offsets come from {' and '.join(sources)}, so they "

@@ -2,6 +2,9 @@
 
 The result is the content of ``expected.json``, which ``bootstrap-plan`` and ``recover`` write. A
 "doubt" is a sentence that tells the operator which settings to check in that file.
+
+A *salvage* saves the readable data of a directory, with help from backups. A *snapshot* is a record
+with a group's committed offsets, and a *tombstone* deletes a group.
 """
 
 from __future__ import annotations
@@ -137,6 +140,7 @@ def _list_topics_from_file_names(evidence: Evidence) -> tuple[ExpectedTopic, ...
 
 def _list_groups(evidence: Evidence) -> Iterator[ExpectedGroup]:
     """The groups in the records of the internal topic. Deleted groups and offsets are omitted."""
+    # For each group: (epoch, rank), the topic (``None`` if deleted) and the partition count.
     latest: dict[str, tuple[tuple[int, int], str | None, object]] = {}
 
     def visit(batch: RecordBatch) -> None:
@@ -165,5 +169,6 @@ def _list_groups(evidence: Evidence) -> Iterator[ExpectedGroup]:
 
 
 def _make_group(name: str, topic: str, partitions: object) -> ExpectedGroup:
+    # Only a group that subscribes to a pattern needs its own partition count.
     known = partitions if is_pattern(topic) and isinstance(partitions, int) else msgspec.UNSET
     return ExpectedGroup(name, topic, known)

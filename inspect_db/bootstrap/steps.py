@@ -2,6 +2,10 @@
 
 People paste commands one by one, or all at once, and a shell continues after an error. So the
 archive is begun only after the salvage has succeeded, and the deletion requires the archive.
+
+A *clean bootstrap* empties a log directory and refills it through a new broker. The *salvage* saves
+the readable records first, and ``fill_from`` are the backups from which it takes lost ones.
+*Positions* are the committed offsets of consumer groups.
 """
 
 from __future__ import annotations
@@ -77,7 +81,7 @@ def _build_commands(target: Target) -> _Commands:
     replace = f"cursus replace --log-dir {log_dir} --archive {archive}{later}"
     save.append(f"{replace} --archive-only --execute")
     remove = [f"test -d {archive}", f"{replace} --execute"]
-    broker, pages = addresses(target.settings)
+    broker, url_options = addresses(target.settings)
     fill = [f"cursus {noun}{broker} --from {expect}" for noun in ("topic create", "group register")]
     if target.has_records:
         fill = [f"cursus restore {saved}{broker} --expect {expect} --execute"]
@@ -87,21 +91,21 @@ def _build_commands(target: Target) -> _Commands:
         save,
         remove,
         fill,
-        f"inspect-db bootstrap-check{broker}{pages} --expect {expect}",
+        f"inspect-db bootstrap-check{broker}{url_options} --expect {expect}",
         apply if target.has_records and target.has_positions else None,
     )
 
 
 def route(target: Target) -> tuple[Step, ...]:
     """Return only the steps that change something, for scripts. They need no terminal."""
-    lines = _build_commands(target)
+    commands = _build_commands(target)
     # Exit code 3 means that the restore has left something out, and has named it.
-    fill = " && ".join(lines.fill) + " || [ $? -eq 3 ]" * target.has_records
+    fill = " && ".join(commands.fill) + " || [ $? -eq 3 ]" * target.has_records
     copies = " and fill their gaps" * bool(target.fill_from)
     return (
         Step("Stop the applications and the broker.", "systemctl stop cursus"),
-        Step(f"Save the records{copies}, and archive the directory.", " && ".join(lines.save)),
-        Step("Empty the directory. All data in it will be gone.", " && ".join(lines.remove)),
+        Step(f"Save the records{copies}, and archive the directory.", " && ".join(commands.save)),
+        Step("Empty the directory. All data in it will be gone.", " && ".join(commands.remove)),
         Step("Start the broker.", "systemctl start cursus"),
         Step(f"Restore the topics, groups and records.{_advise_on_access(target)}", fill),
         *filter(None, [owner_step(target)]),
@@ -128,7 +132,7 @@ def advise_on_client_access(settings: Mapping[str, Any]) -> str:
 
 def steps(target: Target, *, safe: bool) -> Steps:
     """Return the text and the commands of each step."""
-    log_dir, lines = quote(target.log_dir), _build_commands(target)
+    log_dir, commands = quote(target.log_dir), _build_commands(target)
     withheld = ("# this command is shown only if all checks pass",)
     return (
         ("Stop the broker and every application that can write here.", ("systemctl stop cursus",)),
@@ -141,16 +145,16 @@ def steps(target: Target, *, safe: bool) -> Steps:
             "Save the records, and archive the directory. Read the report of `salvage`, because "
             "anything that it cannot save remains only in the archive. If a command fails, run "
             "`bootstrap-plan` again.",
-            (" &&\n       ".join(lines.save),) if safe else withheld,
+            (" &&\n       ".join(commands.save),) if safe else withheld,
         ),
         (
             "Empty the directory. All data in the directory will be gone. The command "
             "deletes only if the checks still pass and the archive is identical. Only the lock "
             "file and unrelated files remain.",
-            (" && ".join(lines.remove), f"ls -A {log_dir}") if safe else withheld,
+            (" && ".join(commands.remove), f"ls -A {log_dir}") if safe else withheld,
         ),
-        (_describe_restore_step(target), ("systemctl start cursus", *lines.fill)),
-        ("Check the new broker.", (lines.check,)),
+        (_describe_restore_step(target), ("systemctl start cursus", *commands.fill)),
+        ("Check the new broker.", (commands.check,)),
         (
             "Restart the broker when the check asks for it. The check then verifies a test commit.",
             ("systemctl restart cursus",),
@@ -172,7 +176,7 @@ def addresses(settings: Mapping[str, Any]) -> tuple[str, str]:
     # Without a configuration, the operator's profile or CURSUS_BROKER knows the address best.
     broker = f" --broker {quote(address)}" if settings else ""
     broker += " --tls" if settings.get("use_tls") else ""
-    pages = "".join(
+    url_options = "".join(
         f" {flag} {quote(f'http://{host}:{settings[key]}/{page}')}"
         for flag, key, page in (
             ("--health", "health_check_port", "ready"),
@@ -180,7 +184,7 @@ def addresses(settings: Mapping[str, Any]) -> tuple[str, str]:
         )
         if key in settings
     )
-    return broker, pages
+    return broker, url_options
 
 
 def warn_of_address(settings: Mapping[str, Any]) -> str:

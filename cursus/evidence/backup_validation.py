@@ -7,6 +7,10 @@ A backup is *ready* if all of this is true:
   no other directory has logs, and every frame of the transaction journal is readable.
 * A broker would start on it, and nothing suggests that data is missing.
 
+``evidence`` gives read-only access to the log directory. The *inventory* lists its topics,
+partitions and segments. A *plan* is the result of the startup check: its findings (reported
+problems), its verdict, and the repairs that a broker would make.
+
 Source: docs/spec/manifest.md, section 8.8; docs/spec/README.md, decision 18.
 """
 
@@ -82,6 +86,8 @@ def _reuse_scans(plan: Plan, evidence: Evidence) -> ScanSegment:
     }
 
     def scan(ref: SegmentRef, visit: Visit | None) -> SegmentScan:
+        # Scan again if the caller wants the records (``visit``), or if the earlier scan found
+        # damage or record ``layouts`` of an older release.
         earlier = scans_by_path.get(ref.path)
         if (
             visit
@@ -126,6 +132,7 @@ def _startup_problem(plan: Plan) -> tuple[str, str] | None:
     """Return a problem if a broker would not start, or if data may be missing."""
     if plan.verdict not in {"starts_clean", "starts_with_repairs"}:
         code, text = _as_problem(plan.first_cause) or (plan.verdict, "see `inspect-db verdict`")
+        # A headline is a pair of title and explaining sentence.
         return code, f"{HEADLINES[plan.verdict][1].rstrip('.')}: {text}"
     return _as_problem(next(iter(signs_of_loss(plan.findings)), None))
 

@@ -2,6 +2,9 @@
 
 The list says whether a backup is unchanged. It never decides whether a broker starts, and a broker
 does not read it.
+
+``evidence`` gives read-only access to the log directory. Each difference becomes a *finding*, which
+is a reported problem.
 """
 
 from __future__ import annotations
@@ -79,6 +82,7 @@ def is_verified(evidence: Evidence, path: str) -> bool:
 
 def _mismatches(evidence: Evidence) -> Generator[Finding]:
     """Yield a finding for each difference, beginning with those that are cheap to detect."""
+    # For each path in the list: its directory entry and its expected digest.
     listed: dict[str, tuple[Entry, bytes]] = {}
     try:
         for number, line in enumerate(_read_list_lines(evidence), 1):
@@ -91,6 +95,7 @@ def _mismatches(evidence: Evidence) -> Generator[Finding]:
                 continue
             entry = evidence.get(path := _entry_path(evidence, name_and_digest[0]))
             if entry is not None and entry.type == "file":
+                # Remember the file, and compare the digest with that of any earlier line for it.
                 if listed.setdefault(path, (entry, name_and_digest[1]))[1] != name_and_digest[1]:
                     yield _mismatch(path, "the checksum list has two checksums for this file")
             elif line.endswith(b"\n"):

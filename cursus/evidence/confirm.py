@@ -13,6 +13,10 @@ A concern is confirmed only in one of these cases:
 Growing logs and new segments do not count as changes, because earlier records stay the same. After
 :data:`MAX_ATTEMPTS` checks without a confirmed result, the verdict is "undetermined".
 
+A *plan* is the result of the startup check: its findings (reported problems), its verdict, and the
+repairs that a broker would make. ``evidence`` is the open directory. *Authoritative* files are
+those that a broker cannot rebuild.
+
 Source: docs/spec/README.md, decision 38.
 """
 
@@ -72,6 +76,7 @@ class CheckAttempts:
 
     def __init__(self) -> None:
         self._attempts_left = MAX_ATTEMPTS
+        # For each concern: when it was first seen, and the latest stamps of its relevant files.
         self._first_seen: dict[Concern, tuple[float, dict[str, Stamp]]] = {}
 
     def doubtful(self, evidence: LogDirectory, concerns: Iterable[Concern]) -> Collection[Concern]:
@@ -180,6 +185,7 @@ def confirmed_plan(startup_plan: Plan, evidence: LogDirectory, attempts: CheckAt
         return finding(_CHANGED, item.path, message=text, step=item.step)
 
     # Some of these findings may be wrong, so it is unknown what the broker would do.
+    # So drop the planned changes (``openings``) and commits.
     return replace(replace_findings(startup_plan, mark_if_unconfirmed), openings=(), commits=())
 
 
@@ -190,6 +196,7 @@ def _adjust_for_archive(startup_plan: Plan, archived: Archived) -> Plan:
     """
     if archived.omitted:
         startup_plan = partial.restrict_to_incremental(startup_plan, archived.omitted)
+    # One warning if the times in the archive prove that a broker was writing, otherwise none.
     warnings = [finding("archived_while_written", "", message=archived.written)] * archived.proven
     return replace(startup_plan, in_use=None, findings=(*startup_plan.findings, *warnings))
 
@@ -286,6 +293,7 @@ def _relevant_stamps(evidence: LogDirectory, path: str) -> dict[str, Stamp]:
 
 
 def _stamp(entry: Entry) -> Stamp:
+    """Return what must stay the same about a file, and the size that may grow (or 0)."""
     identity: tuple[object, ...] = (entry.type, entry.dev, entry.ino)
     if entry.kind in {FileKind.SEGMENT_LOG, FileKind.JOURNAL}:
         return identity, entry.size

@@ -34,9 +34,13 @@ Lister = Callable[[str], Mapping[str, bool] | None]
 class Folder:
     """The kind of the directory at ``path``.
 
-    ``log_dirs`` are the log directories below it (``above``), or the one that contains it
-    (``inside``, ``topic``). ``names`` are its own entries (``other``). ``searched_all`` is false if
-    the search ended at :data:`SEARCHED` directories.
+    ``above`` means that log directories are below it. ``inside`` means that it is within a log
+    directory, and ``topic`` that it is the directory of one topic. ``other`` has only unrelated
+    files.
+
+    ``log_dirs`` are the log directories below it, or the one that contains it. ``names`` are its
+    own entries, for ``other``. ``searched_all`` is false if the search ended at :data:`SEARCHED`
+    directories.
     """
 
     path: str
@@ -171,11 +175,13 @@ def _is_log_directory(path: str, lister: Lister) -> bool:
 
 
 def _has_root_names(entries: Mapping[str, bool]) -> bool:
+    """Is one of these names used by a broker at the top level of a log directory?"""
     names = (layout.MANIFEST, layout.MANIFEST_TEMP, layout.JOURNAL, layout.INTERNAL_TOPIC)
     return any(name in entries for name in names)
 
 
 def _has_topic_files(entries: Mapping[str, bool]) -> bool:
+    """Is one of these names used by a broker only in the directory of a topic?"""
     # The snapshot file of later releases can also be in a directory below the topic.
     ambiguous = {FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG, FileKind.AGGREGATE_SNAPSHOTS_V2}
     return any(

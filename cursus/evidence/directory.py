@@ -7,6 +7,9 @@ keeps the files open (*held*), so that retention cannot remove their data.
 Directories are opened component by component with ``openat`` and ``O_NOFOLLOW``. This package never
 follows a link, and never creates, locks, renames or changes a file.
 
+A *finding* is a reported problem or fact. An *entry* is a listed file or directory.
+``location.topic`` is set if the user gave only the directory of that topic.
+
 Source: docs/spec/README.md, decisions 15, 24 and 38.
 """
 
@@ -106,6 +109,7 @@ class LogDirectory:
         self._caller_holds_lock = held
         self._listing = Listing(children={"": []})
         self._open_directory: tuple[str, int] | None = None
+        # Files below this size are scanned in groups.
         self._small_segments = SmallSegments(DEFAULT.plain_below)
         self.in_use: bool | None = None
         self.entries: Sequence[Entry] = ()
@@ -113,6 +117,10 @@ class LogDirectory:
             self._walk(held)
 
     def _walk(self, held: bool) -> None:
+        """List the tree, and set ``entries`` and ``in_use`` (whether a broker is running).
+
+        The parameter ``held`` is about the lock: it means that the caller holds it.
+        """
         topic = self.location.topic
         self.in_use = False if held else self._is_in_use()
         listing = take_listing(self._fd, hold=self.in_use is not False, topic=topic)
@@ -238,6 +246,7 @@ class LogDirectory:
         if self._open_directory is not None and self._open_directory[0] == path:
             return self._open_directory[1]
         fd = self._fd
+        # If the root is the directory of a topic, skip the first component, which names it.
         for part in path.split("/")[topic is not None :]:
             try:
                 inner = open_untouched(part, DIRECTORY_FLAGS, fd)
@@ -393,6 +402,7 @@ class LogDirectory:
                 last_offset=None,
                 record_count=0,
                 expected_next=segment.base,
+                # Startup step 3 reads ``__consumer_offsets``, and step 2 reads other topics.
                 findings=(replace(error.finding, step=3 if segment.internal else 2),),
             )
         with source:

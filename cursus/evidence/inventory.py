@@ -17,6 +17,11 @@ There is one difference from upstream Cursus (docs/spec/README.md, decision 2): 
 can be up to 64 MiB long. For an unfinished frame larger than 16 MiB, the message is still "invalid
 record length".
 
+``evidence`` gives read-only access to the log directory. A *frame* is a length field and its
+record. A *finding* is a problem as the scan reports it, and the *catalogue* lists the codes of
+findings. *Live* segments are those that retention has not renamed for deletion. A *compaction
+marker* is a file that permits offset gaps in a segment. HWM is the high watermark.
+
 Source: docs/spec/manifest.md, sections 3.2 and 8.2 to 8.8.
 """
 
@@ -362,6 +367,7 @@ class _Collector:
             gaps |= ref.gaps_allowed
             if last is None:
                 start = ref.base if first is None else first
+            # Is there a gap or an overlap between this segment and the previous one?
             elif first is not None and (code := seam_problem(last, first, gaps=gaps)):
                 self.add_problem(ref.path, code)
             if first is not None:
@@ -371,7 +377,8 @@ class _Collector:
     def _has_valid_marker(self, log: Entry, markers: Sequence[Entry]) -> bool:
         """Does this log have a valid compaction marker for its current size?
 
-        If it does, the log can have gaps.
+        If it does, the log can have gaps. An invalid marker is recorded as a problem; the number in
+        each call selects its message.
         """
         for entry in markers:
             if layout.is_misspelt_marker(entry.path):
@@ -397,6 +404,7 @@ class _Collector:
         """Scan a segment, and report its problems."""
         is_compacted = self._has_valid_marker(entry, markers.get(entry.path, ()))
         ref = segment_ref(self.evidence, entry, active=active, gaps=is_compacted and not active)
+        # Stop at the first record of an older release, without reading the rest of the file.
         ref = replace(ref, skips_older=True)
         scan = self._scan(ref, self._decode_consumer_records if ref.internal else None)
         if scan.end == "unreadable":
@@ -445,12 +453,14 @@ class _Collector:
         except OSError as error:
             raise InventoryError("segment_unreadable", f"{ref.path}: {error}") from None
         tail = _decoder_text(data) if data else ""
+        # Variant 0 is the general message, and variant 1 the one for consumer metadata.
         for variant in range(2 if ref.internal else 1):
             self.add_problem(ref.path, code, variant, length=length, position=position, tail=tail)
 
     def _decode_consumer_records(self, batch: RecordBatch) -> None:
         """Decode the payloads of ``__consumer_offsets`` (docs/spec/manifest.md, section 8.6)."""
         ref = batch.segment
+        # Records that follow damage are not ``reachable``, and are not listed.
         records = batch.to_rows(aggregates=False).consumers if batch.reachable else None
         if records is None:
             return
@@ -484,7 +494,11 @@ class _Collector:
 def decoded_records(
     records: ConsumerBatch, *, snapshots: bool = True
 ) -> Iterator[tuple[int, ConsumerRecord | FormatError]]:
-    """Yield each record's offset and content. ``snapshots=False`` omits the valid snapshots."""
+    """Yield each record's offset and content, or the error from decoding it.
+
+    A *snapshot* is a record with the committed offsets of a group. The batch stores valid ones in
+    compressed *runs*, and ``snapshots=False`` omits them.
+    """
     for item in records.in_file_order(records.runs() if snapshots else ()):
         try:
             record = (

@@ -1,5 +1,8 @@
 """Create the JSON documents of ``cursus-storage`` from an inventory.
 
+An *inventory* lists the topics, partitions, segments, consumer records and problems of a log
+directory. An *orphan* is a topic directory that the manifest does not declare.
+
 Source: docs/spec/manifest.md, sections 8.2, 8.6 and 8.7.
 """
 

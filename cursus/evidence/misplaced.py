@@ -3,6 +3,9 @@
 ``ownership`` uses this to decide whether a file with an unknown name belongs to the broker, for
 example a log that logrotate has renamed. A file counts as renamed only if nothing is left under its
 proper name. Otherwise it is a spare copy, which belongs to whoever made it.
+
+``evidence`` gives read-only access to the log directory. logrotate's ``copytruncate`` copies a log
+and empties the original. A broker that keeps writing then leaves zeros at its start.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ def was_renamed(evidence: Evidence, entry: Entry) -> bool:
         return topic is not None and layout.is_topic_name(topic) and evidence.get(topic) is None
     if entry.type != "file":
         return False
+    # The name that the broker gave the file, if this name is derived from one.
     former_name = layout.former_name(name)
     if not directory:
         is_top_level_name = former_name in {layout.MANIFEST, layout.JOURNAL}
@@ -102,6 +106,7 @@ def _read_head(evidence: Evidence, path: str) -> bytes | None:
         suffix = path.rpartition(".")[2]
         unpacked = OPENERS[suffix](stream) if suffix in OPENERS else stream
         data: bytes = unpacked.read(_HEAD_BYTES)
+        # If a record begins the file, read all of it: a 4-byte length, then that many bytes.
         if data[4:8] == record.MAGIC:
             length = min(int.from_bytes(data[:4], "big"), record.MAX_RECORD_BYTES)
             data += unpacked.read(max(0, 4 + length - len(data)))
@@ -115,6 +120,7 @@ def first_record(evidence: Evidence, path: str) -> tuple[int, record.Record] | N
 
 
 def _find_first_record(data: bytes) -> tuple[int, record.Record] | None:
+    """Search for the magic bytes of a record. Return its length field's position and the record."""
     for match in islice(re.compile(record.MAGIC).finditer(data, 4), _MAX_CANDIDATES):
         start = match.start()
         end = start + int.from_bytes(data[start - 4 : start], "big")

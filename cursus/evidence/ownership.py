@@ -6,6 +6,11 @@ in place) or *foreign* (anything else, which prevents the deletion).
 
 ``layout.classify`` is not enough for this, because it looks only at names, and takes almost every
 directory for a topic.
+
+``evidence`` gives read-only access to the log directory. A *plan* is the result of the startup
+check: its findings (reported problems), its verdict, and the repairs that a broker would make.
+``declared`` has the topic names in the manifest. *Numbered* segments are those of the first
+upstream releases, whose names have a serial number instead of a base offset.
 """
 
 from __future__ import annotations
@@ -66,6 +71,7 @@ def ownership(evidence: Evidence, plan: Plan) -> Ownership:
     """
     owners = Ownership()
     device = os.lstat(evidence.log_dir).st_dev
+    # Include the names that could be read from a damaged manifest.
     declared = {*plan.manifest.by_name, *plan.manifest.names_as_evidence}
     numbered = _numbered_segments(plan)
 
@@ -97,6 +103,7 @@ def ownership(evidence: Evidence, plan: Plan) -> Ownership:
                 owners.later.append(entry.path)
             for child in evidence.children(entry.path):
                 if renamed or as_classified is not entry:
+                    # Any valid topic name will do in place of the real one.
                     parents = ("topic",) if renamed else ("topic", os.path.basename(entry.path))
                     visit(child, _reclassify(parents, child))
                 else:
@@ -130,6 +137,7 @@ def _reclassify(parents: tuple[str, ...], entry: Entry) -> Entry:
 
 
 def _is_replace_marker(evidence: Evidence, entry: Entry, declared: Collection[str]) -> bool:
+    """Is this the directory that marks an unfinished ``cursus replace``, and nothing more?"""
     if entry.path != layout.GUARD or entry.type != "directory" or entry.path in declared:
         return False
     return {
@@ -155,6 +163,7 @@ def _has_only_ignored_files(evidence: Evidence, entry: Entry, declared: Collecti
 def _is_ours(
     evidence: Evidence, entry: Entry, declared: Collection[str], numbered: Collection[str]
 ) -> bool:
+    """Does the name, or for an undeclared directory the content, prove that a broker wrote it?"""
     if entry.type == "file":
         if entry.path in numbered:
             return True
@@ -265,11 +274,13 @@ def later_danger(formats: Sequence[str]) -> str:
 
 def dangers(evidence: Evidence, owners: Ownership) -> Iterator[str]:
     """Yield each reason why the entries of this directory forbid emptying it."""
+    # An unfinished ``cursus replace`` is reason enough.
     if unfinished := guard.interrupted_replace(evidence):
         yield guard.refusal(unfinished)
         return
     folder = detect.recognise(evidence.log_dir)
     # A new volume may have snapshots of log directories among its ignored files.
+    # ``mistake`` explains why this is not a log directory.
     if folder.mistake and (owners.foreign or folder.kind in {"inside", "topic"}):
         yield folder.mistake
     obstacles = owners.foreign | dict(unreadable(evidence, owners))

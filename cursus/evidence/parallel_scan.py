@@ -7,6 +7,10 @@ never depends on the children.
 
 A spawned process would spend most of the saved time on imports. But a fork is safe only in a
 process with one thread, so all other processes scan alone. The broker does not use this module.
+
+``evidence`` gives read-only access to the log directory. The *plan* is the result of the check. The
+*survey* is its first phase, which lists the segments. A *share* is the list of segments of one
+process, and the *owner* of a segment is the number of that process, with 0 for the parent.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@
 time of the recovery. It prevents the result of an old trial run from replacing records that the
 broker has accepted since. The second is the list of topics that may have lost their access
 restrictions, which the damaged directory cannot show if its manifest is lost.
+
+A *risk* names a topic whose recovered settings may permit more access than before. ``evidence``
+gives read-only access to the log directory.
 """
 
 from __future__ import annotations
@@ -63,7 +66,11 @@ def is_outdated(new_dir: str, evidence: Evidence) -> bool:
 
 
 def read_access_risks(new_dir: str) -> tuple[tuple[Risk, ...], tuple[str, ...]] | None:
-    """Return the fields ``access`` and ``borrowed`` of the report, or ``None`` without a report."""
+    """Return the fields ``access`` and ``borrowed`` of the report, or ``None`` without a report.
+
+    ``access`` lists the risks. ``borrowed`` has warnings about topic settings that were taken from
+    a backup.
+    """
     with suppress(*_REPORT_ERRORS):
         report = _read_report(new_dir)
         risks = report["access"] if "access" in report else _derive_risks(report)

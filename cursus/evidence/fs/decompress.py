@@ -23,6 +23,7 @@ else:
 _WINDOW: Final[dict[int, int]] = {zstd.DecompressionParameter.window_log_max: 31}
 _READ_BYTES: Final = 128 << 10
 _MAGIC_BYTES: Final = 6
+# The first bytes of a zstd frame, and of the 16 kinds of skippable frames.
 _ZSTD_MAGIC: Final = (
     b"\x28\xb5\x2f\xfd",
     *(bytes([0x50 + n]) + b"\x2a\x4d\x18" for n in range(16)),

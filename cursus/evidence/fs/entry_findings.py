@@ -1,5 +1,10 @@
 """Findings that are based on the names and types of the entries in a log directory.
 
+A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
+startup. Its ``step`` is the startup step that meets it: 1 manifest, 2 topics, 3
+``__consumer_offsets``, 4 transaction journal, 5 checkpoints. *Later* releases are newer releases of
+upstream Cursus.
+
 Source: docs/spec/README.md, decision 24; docs/spec/journal.md, section 8.
 """
 
@@ -123,6 +128,7 @@ class _EntryFindings:
             self.items.append(finding(code, path, message=message, **detail))
 
     def check_entry(self, entry: Entry, parent: FileKind | None) -> None:
+        """Add a finding if the entry is unusual. ``parent`` is the kind of its directory."""
         code_and_message = _NOTEWORTHY.get(entry.kind)
         if code_and_message is not None:
             code, message = code_and_message
@@ -137,6 +143,7 @@ class _EntryFindings:
                 return  # another check reports links whose name is a topic name
             what = "a file of this name" if entry.type == "file" else f"a {type_name(entry.type)}"
             directory, _, name = entry.path.partition("/")
+            # ``GUARD`` is the directory that marks an unfinished ``cursus replace``.
             is_from_replace = directory == layout.GUARD and name in layout.IN_GUARD
             text = (
                 "`cursus replace` has left this"
@@ -146,6 +153,7 @@ class _EntryFindings:
             self.add("unknown_file", entry.path, text)
 
     def close(self) -> list[Finding]:
+        """Return the findings, with one summary for each code that exceeded its limit."""
         for code, _, more in self._limit.hidden():
             self.items.append(finding(code, "", message=f"{more} more of these", repeated=more))
         return self.items

@@ -77,8 +77,8 @@ def entries_at(directory: int | str) -> dict[str, bool]:
 class EvidenceFile:
     """An open regular file for positioned reads. ``size`` is the number of bytes to read.
 
-    Some file systems report holes where a file has data. So the name in ``path`` decides whether
-    reported holes are skipped.
+    Some file systems report holes where a file has data. So reported holes are trusted only
+    if ``path`` names an offset index, which a broker can rebuild.
     """
 
     __slots__ = ("_fd", "_path", "size")
@@ -125,7 +125,7 @@ class EvidenceFile:
         return position
 
     def copied_from(self, position: int) -> int:
-        """Like :meth:`data_from`, but skip holes only where ``layout.may_skip_holes`` permits."""
+        """Return the position from which a copy must read. Only holes of an index are skipped."""
         return self.reported_from(position) if layout.may_skip_holes(self._path) else position
 
     def reported_from(self, position: int) -> int:

@@ -1,4 +1,8 @@
-"""Compute the SHA-256 of the files of a log directory in several threads, for checksum lists."""
+"""Compute the SHA-256 of the files of a log directory in several threads, for checksum lists.
+
+``evidence`` gives read-only access to the log directory. A *hole* is a part of a sparse file that
+reads as zeros and is not stored.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +58,7 @@ def digests(evidence: Evidence, paths: Iterable[str]) -> Generator[tuple[str, Di
         try:
             for path in paths:
                 pending.append((path, _start_hashing(pool, evidence, path, stop)))
+                # Yield the oldest result if it is ready, or wait for it if too many are pending.
                 while pending and (pending[0][1].done() or len(pending) > 8 * _THREADS):
                     yield _wait_for_digest(*pending.popleft())
             while pending:
@@ -86,6 +91,7 @@ def _hash_file(source: OpenSource, stop: Event, *, sparse: bool) -> Digest:
     digest = hashlib.sha256()
     try:
         with source:
+            # Is the whole file one hole?
             if sparse and source.data_from(0) >= source.size > 0:
                 progress.count(source.size)
                 return digest_of_hole(source.size)

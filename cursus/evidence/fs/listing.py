@@ -130,6 +130,7 @@ class _Walk:
         self.top: tuple[str, ...] = ()
 
     def root(self, log_dir: int) -> Listing:
+        """List a whole log directory. The result is not ``steady`` if it changed meanwhile."""
         names = names_at(log_dir)
         listing = self._read_entries(log_dir, (), names)
         if set(names_at(log_dir)) != set(names) or not _are_root_files_unchanged(log_dir, listing):
@@ -137,6 +138,7 @@ class _Walk:
         return listing
 
     def as_topic(self, fd: int, name: str) -> Listing:
+        """List the directory of one topic, as if it were alone in a log directory."""
         self.top = (name,)
         listing = self._list_directory(fd, self.top)
         entry = _entry(name, layout.classify((name,), directory=True), os.fstat(fd))
@@ -144,6 +146,7 @@ class _Walk:
         return listing
 
     def _list_directory(self, parent: int, parts: tuple[str, ...]) -> Listing:
+        """List a subdirectory until its names stop changing. ``parts`` is its split path."""
         path = "/".join(parts)
         listing = Listing()
         try:
@@ -233,6 +236,8 @@ def _cannot_list(parts: tuple[str, ...], error: OSError) -> Finding:
 
 def _reading_order(entry: Entry) -> int:
     """Return the rank of an entry in the reading order that the module docstring describes."""
+    # At the top level: files, then ``__consumer_offsets``, then the other topics. Below it:
+    # directories, then other files, then logs.
     if "/" not in entry.path:
         return 0 if entry.type != "directory" else 1 if entry.path == layout.INTERNAL_TOPIC else 2
     if entry.type == "directory":

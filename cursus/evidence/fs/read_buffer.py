@@ -132,7 +132,11 @@ def _read_at_least(source: ByteSource, minimum: int, preferred: int, position: i
 
 
 class ScanBuffer:
-    """The memory of a window, which is reused."""
+    """The memory of a window, which is reused.
+
+    ``raw`` and ``data`` are the same bytes, as a ``bytearray`` and as a NumPy array. A *batch* of
+    decoded records has views of ``data``, so the memory cannot be reused while a batch exists.
+    """
 
     __slots__ = ("data", "raw")
 
@@ -141,7 +145,7 @@ class ScanBuffer:
         self.data: Bytes = np.frombuffer(self.raw, np.uint8)
 
     def reserve(self, size: int, keep: slice | None = None) -> None:
-        """Allocate ``size`` bytes and SLACK, and copy the bytes of ``keep`` to the start.
+        """Allocate ``size`` bytes plus padding, and copy the bytes of ``keep`` to the start.
 
         The memory is reused unless it is too small, far too large, or still referenced by a batch.
         """
@@ -229,7 +233,7 @@ class FrameWindow:
         self.advance(0)
 
     def drain(self, on_hole: OnHole | None) -> None:
-        """Deliver all remaining bytes without storing them."""
+        """Read the rest of the file, only to pass it to ``on_bytes`` and ``on_hole``."""
         while self.advance(self.filled):
             if on_hole is None:
                 continue

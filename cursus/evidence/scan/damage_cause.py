@@ -4,6 +4,10 @@ The scan reports which rule a frame breaks, but an operator needs the cause. For
 length can be caused by a flipped bit, a lost disk sector, a copy in text mode or the output of
 another program. A cause is named only if the bytes prove it.
 
+A *frame* is a 4-byte length field and the record that follows it. A *run* is a series of adjacent
+valid frames after the damage. ``ref`` describes the segment file; ``ref.following`` is the base
+offset of the next segment, and ``ref.gaps_allowed`` means that the segment was compacted.
+
 Source: docs/spec/README.md, decision 39.
 """
 
@@ -87,6 +91,7 @@ class DamagedRegion:
             return ()
         ranges, next_offset = [], self.expected
         for run in self.runs:
+            # The run goes back, or has more offsets than records.
             if run.first_offset < next_offset or run.last_offset - run.first_offset >= run.records:
                 return ()
             if run.first_offset > next_offset:
@@ -138,6 +143,7 @@ def explain_damage(region: DamagedRegion, cause: str) -> Damage:
     elif (zeros := _find_zero_run(region)) is not None:
         position, count = zeros
         detail["zeros"] = [position, count]
+        # Zeros that begin and end at sector boundaries point to the disk.
         what = "disk sector" if position % SECTOR == count % SECTOR == 0 else "write"
         cause = f"a {what} was lost: the {count:,} bytes from byte {position} on are zeros"
         if position < region.position:

@@ -1,5 +1,10 @@
 """Collect the findings of a segment scan. Beyond a limit for each code, they are only counted.
 
+A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
+startup. A *frame* is a length field and its record. ``ref`` describes the segment file. ``step`` is
+the startup step that reads a file: 2 for application topics, and 3 for the *internal* topic,
+``__consumer_offsets``.
+
 Source: docs/spec/segments.md, sections 10, 11 and 18.
 """
 
@@ -22,6 +27,7 @@ class ScanFindings:
         self.ref = ref
         self.items: list[Finding] = []
         self._limit = Limit()
+        # For each code, the byte position of the first finding that was only counted.
         self._hidden_from: dict[str, int] = {}
 
     def add(

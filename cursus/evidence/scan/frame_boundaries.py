@@ -10,6 +10,10 @@ correct. If it ends exactly at the next guess, the chain from that guess is corr
 If a chain does not reach the next guess, a sequential walk reads the rest of the window. The result
 is therefore always the same as that of a sequential walk.
 
+A *frame* is a 4-byte length field and the record that follows it. A *window* is the part of a
+segment file that is in memory. A *chain* is the series of frames that is reached from one start by
+following their lengths.
+
 Source: docs/spec/segments.md, sections 3 and 5; docs/design.md, principle 10.
 """
 
@@ -80,7 +84,7 @@ def walk(
 ) -> FrameRun:
     """Follow the frames of ``buffer[:filled]`` from its first byte onwards.
 
-    ``data`` is the same buffer as an array, with SLACK bytes after ``filled``. ``guesses`` contains
+    ``data`` is the same buffer as an array, with padding after ``filled``. ``guesses`` contains
     the positions from the index where frames may begin, in ascending order. If ``guesses`` is
     ``None``, this function searches for ``record_prefix`` instead. ``frame_bytes`` is the
     approximate length of a frame, or 0 if it is unknown. ``least`` is the smallest valid length,
@@ -119,6 +123,7 @@ def walk_by_address(data: Bytes, filled: int, address: bytes, min_length: int) -
     # The second byte is the length of the topic name, which is rare in text.
     starts = np.flatnonzero(data[5:filled] == address[1])
     head = address[:8] if len(address) >= 8 else address[:4]
+    # Overlapping views: element ``i`` has the bytes of a frame that would begin at byte ``i``.
     words: NDArray[Any] = np.ndarray((filled,), f"u{len(head)}", data, 4, (1,))
     starts = starts[words[starts] == np.frombuffer(head, words.dtype)[0]]
     length_fields: NDArray[np.uint32] = np.ndarray((filled,), ">u4", data, strides=(1,))
@@ -188,6 +193,7 @@ def _walk_in_lockstep(
     invalid = (ends - starts - (4 + min_length)).view(np.uint64) > np.uint64(
         MAX_RECORD_BYTES - min_length
     )
+    # The proven frames end at the first one that is invalid, or that the next does not touch.
     stops = invalid.copy()
     stops[:-1] |= ends[:-1] != starts[1:]
     stops[-1] = True
@@ -205,8 +211,10 @@ def _follow_chains(
     Returns the starts and the ends of all frames, in ascending order. Lengths are not checked here,
     because one check of all frames is much faster than a check in each step.
     """
+    # Overlapping view: element ``i`` is the big-endian 32-bit number at byte ``i``.
     length_fields: NDArray[np.uint32] = np.ndarray((len(data) - 3,), ">u4", data, strides=(1,))
     chain = np.arange(len(position), dtype=np.min_scalar_type(len(position)))
+    # For each step: the chain numbers, and the starts and ends of their frames.
     steps: list[tuple[NDArray[Any], Int64s, Int64s]] = []
     # Replaces all shorter lengths, so that a chain does not crawl through a run of zeros.
     too_short = np.int64(min_length - 1)

@@ -25,7 +25,8 @@ MAX_MISMATCHES: Final = MAX_INDEX_FINDINGS + 1
 class IndexComparison:
     """Compares index entries with records.
 
-    Pass all valid records in order, then call :meth:`result`.
+    ``prefix`` has the valid entries at the start of the index: offsets and their byte positions in
+    the log. Pass all valid records to :meth:`records` in order, then call :meth:`result`.
     """
 
     def __init__(self, prefix: IndexPrefix) -> None:
@@ -61,6 +62,7 @@ class IndexComparison:
             wrong: NDArray[np.bool_] = np.ones(len(entry_positions), np.bool_)
         else:
             nearest = np.searchsorted(positions, entry_positions)
+            # An entry beyond the last record gets any valid row, and then fails the comparison.
             nearest[nearest == len(positions)] = 0
             wrong = positions[nearest] != entry_positions
             wrong |= offsets[nearest] != self._offsets[begin : self._compared_count]

@@ -3,6 +3,9 @@
 Older brokers wrote records out of order, also across the end of a segment. So a scan only collects
 their offsets, and the check of the partition finds those that are missing or duplicated.
 
+A *layout* is the list of fields that an older release wrote in each record. Offsets are kept as
+*ranges* (or *runs*) of consecutive numbers, each with its first and last offset.
+
 Source: docs/spec/older-generations.md.
 """
 
@@ -33,6 +36,7 @@ class OlderRecords:
         self.count = 0
         self._ref = ref
         self._topic = topic
+        # The earliest releases put a serial ``number`` in the file name, and used other layouts.
         self._possible_layouts = UNVERSIONED if ref.number is None else NUMBERED
         self._layouts_to_try = self._possible_layouts
         self._range_starts: UInt64s = np.empty(0, np.uint64)
@@ -89,6 +93,7 @@ class OlderRecords:
 
 def _subtract_multiset(values: UInt64s, others: UInt64s) -> UInt64s:
     """Remove a value once for each time that it is in ``others``. Both arrays are sorted."""
+    # For each value: how many equal values precede it, and how often ``others`` has it.
     earlier = np.arange(len(values)) - np.searchsorted(values, values)
     times = np.searchsorted(others, values, "right") - np.searchsorted(others, values)
     kept: UInt64s = values[earlier >= times]

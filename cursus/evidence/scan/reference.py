@@ -20,6 +20,12 @@ formats. ``older_records`` collects their offsets.
 ``resync`` finds the frames after a damaged part of the segment. ``damage_cause`` finds the cause of
 the damage.
 
+A *frame* is a 4-byte length field and the record that follows it. A *magic*, such as ``CDM2``, is
+the four bytes that name the format of a record. Older records have none, but one of several field
+*layouts*. *Layout A* is the oldest record layout. It stores no offsets, so they are counted. A
+*finding* is a reported problem. ``ref`` describes the segment file, and ``visit`` is the callback
+that receives its records.
+
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, decisions 2, 10, 13 and
 22.
 """
@@ -93,7 +99,12 @@ def _length_from_fields(data: bytes) -> int | None:
 
 
 class Scan:
-    """The state of a scan. ``position`` is the current end of the valid frames."""
+    """The state of a scan.
+
+    ``position`` is the current end of the valid frames, ``count`` is their number, and ``first``
+    and ``last`` are their first and last offset. ``after_damage.runs`` are the series of valid
+    frames that follow damage.
+    """
 
     def __init__(
         self,
@@ -117,6 +128,7 @@ class Scan:
         self.count = 0
         self.first: int | None = None
         self.last: int | None = None
+        # The later formats that were reported, as (magic, whether it can be decoded).
         self._later_formats: set[tuple[str, bool]] = set()
         self.older = OlderRecords(ref, self.topic)
         self.after_damage = FramesAfterDamage(self.window, self.record_prefix, ref, visit)
@@ -186,6 +198,7 @@ class Scan:
         batch_bytes = 0
         buffer, start = b"", 0
         position = self.position
+        # The previous offset, or -1 before the first record.
         last = -1 if self.last is None else self.last
         try:
             while True:
@@ -249,6 +262,7 @@ class Scan:
         if head[4:7] == b"CDM" or length > min(4 + MAX_RECORD_BYTES, self.ref.size - position):
             return None
         decoded = self.older.decode(self.window.get(position + 4, length - 4), implied_offset)
+        # ``decoded`` is ``None`` or a pair of layout and record.
         return decoded and (decoded[0], ScannedRecord(position, length, decoded[1]))
 
     def _walk_older(self) -> None:
@@ -272,6 +286,7 @@ class Scan:
                 self._deliver_older(batch, layout)
 
     def _deliver_older(self, batch: list[ScannedRecord], layout: OlderLayout) -> None:
+        """Report the layout of a batch of older records, count them, and deliver them."""
         self.report_layout(layout, batch[0].position)
         self.older.count += len(batch)
         end = batch[-1].position + batch[-1].length
@@ -295,7 +310,10 @@ class Scan:
             )
 
     def take_unordered(self, offsets: UInt64s) -> None:
-        """Add the offsets of a batch to a segment that has older records."""
+        """Add offsets to a segment that has older records, which can be out of order.
+
+        Sets ``first`` and ``last`` to the lowest and the highest offset so far.
+        """
         self.older.add_offsets(offsets)
         self.first, self.last = self.older.bounds
 
@@ -311,7 +329,10 @@ class Scan:
         return record
 
     def report_format(self, position: int, generation: str, *, decoded: bool = True) -> None:
-        """Report the first record of a later format. ``decoded`` means that its layout is known."""
+        """Report the first record of a later format.
+
+        ``generation`` is its magic. ``decoded`` means that its layout is known.
+        """
         if (generation, decoded) not in self._later_formats:
             self._later_formats.add((generation, decoded))
             self.findings.add(
@@ -376,6 +397,7 @@ class Scan:
         A value can contain anything. So if the file has no sign of an older release, older frames
         count only if there are no others.
         """
+        # Signs of an older release: older records, or a serial number in the file name.
         resync = self.after_damage
         if not (self.older.count or self.ref.number is not None):
             resync.search(position)
@@ -397,6 +419,7 @@ class Scan:
             actual_length = remaining - 4 if decoded and decoded[0] in self.older.layouts else None
         claim = f"its length field says {length:,} bytes"
         detail = {"expected": self.expected, "found_length": length}
+        # The offsets of the valid frames after this one, for rule B.
         offsets = [run.last_offset for run in self.after_damage.runs]
         offsets += (frame.offset for frame in self.after_damage.later.values())
         if max(offsets, default=0) > self.expected or (offsets and self.older.layouts):

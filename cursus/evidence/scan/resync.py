@@ -7,6 +7,12 @@ the length before it is plausible, and the record is complete and valid. Later r
 records in the same way. The first record of each later format is noted, because no advice may
 delete such storage.
 
+A *frame* is a 4-byte length field and the record that follows it. Its *magic* is the four bytes
+that name the record format. A *run* is a series of adjacent valid frames. *Older* and *later* refer
+to releases of upstream Cursus, whose formats this broker refuses. Older records have no magic, but
+one of several field *layouts*. *Layout A* is the oldest record layout. It stores no offsets, so
+they are counted.
+
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, decision 2.
 """
 
@@ -79,12 +85,14 @@ class FramesAfterDamage:
     def __init__(
         self, window: Window, record_prefix: bytes, ref: SegmentRef, visit: Visit | None
     ) -> None:
+        # Set by the vectorized scan, to read the rest of a run faster.
         self.following: FastPath | None = None
         self.runs: list[UnreachableRun] = []
         #: The first frame of each later format that was found, by its magic and layout.
         self.later: dict[tuple[str, bool], LaterFrame] = {}
         #: False if older records were found whose offsets are unknown or out of order.
         self.ordered = True
+        # True while the waiting batch has counted offsets (layout A).
         self._estimated = False
         self._window = window
         # The bytes that may still be read for false matches, so that these do not take long. The
@@ -99,7 +107,9 @@ class FramesAfterDamage:
     def search(self, position: int) -> None:
         """Find every complete frame of this partition from ``position`` onwards."""
         size = self._window.size
+        # Without the magic, and without leading zeros, for which ``Window.find`` cannot search.
         topic_and_partition = self._record_prefix[4:].lstrip(b"\0")
+        # The distance from the start of a frame to a match.
         header_bytes = 4 + len(self._record_prefix) - len(topic_and_partition)
         while position + 4 + MIN_RECORD_BYTES <= size:
             frame = self._frame_at(position)
@@ -129,8 +139,9 @@ class FramesAfterDamage:
         while position + 4 + MIN_OLDER_BYTES <= self._window.size:
             layout, frame = self._older_at(position, older, implied_offset)
             if frame is None and self._run is None and position - len(MAGIC) >= start:
-                frame = self._frame_at(position - len(MAGIC))  # the address follows a magic
+                frame = self._frame_at(position - len(MAGIC))  # a magic may precede the topic
             if frame is None:
+                # If a run ends here, count the damaged part as one record.
                 implied_offset += self._run is not None
                 self._end_run()
                 match = self._window.find(topic_and_partition, position + header_bytes + 1)
@@ -200,6 +211,7 @@ class FramesAfterDamage:
         Fast checks come first, so that a file full of false matches does not take long.
         """
         window = self._window
+        # The length field, the magic, the topic and partition, and the 8-byte offset.
         head = window.probe(position, min(4 + len(self._record_prefix) + 8, window.size - position))
         (length,) = _U32.unpack_from(head, 0)
         magic, end = head[4:8], position + 4 + length
@@ -253,6 +265,7 @@ class FramesAfterDamage:
         if self.following is None:
             return end, last, in_order
         record_format = layout or self._window.probe(frame.position + 4, len(MAGIC))
+        # Other formats must respect the same limit as in the frame-by-frame search.
         longest = MAX_RECORD_BYTES if record_format == MAGIC else self._budgets[layout is None]
         for columns in self.following(frame, record_format, longest):
             self.deliver()

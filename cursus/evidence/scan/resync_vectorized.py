@@ -4,6 +4,11 @@ Only the frame-by-frame search (``resync``) begins a run or changes its format. 
 that it has found, this module reads as many following frames as it can, and the search continues
 there.
 
+A *frame* is a 4-byte length field and the record that follows it. A *run* is a series of adjacent
+valid frames of one format. *Columns* are arrays with one element for each record, and a *window* is
+the part of the file that is in memory. ``record_format`` is the four magic bytes that begin each
+record, or the field layout of an older release, whose records have no magic.
+
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/design.md, principle 10.
 """
 
@@ -38,6 +43,7 @@ class RunReader:
 
     def __init__(self, source: ByteSource, ref: SegmentRef, prefix: bytes, tuning: Tuning) -> None:
         self._source, self._size, self._tuning = source, ref.size, tuning
+        # ``prefix`` is the magic (4 bytes), topic length (2), topic, and partition (4).
         self._topic, self._partition = prefix[6:-4], ref.partition
         self._topic_and_partition = prefix[4:]
         self._frames: FrameWindow | None = None
@@ -49,16 +55,19 @@ class RunReader:
     def __call__(
         self, frame: ScannedRecord, record_format: OlderLayout | bytes, longest: int
     ) -> Iterator[RecordColumns]:
+        """Yield the valid records after ``frame``, up to one with more than ``longest`` bytes."""
         if frame.position != self._end:
             self._start = frame.position
         self._end = position = frame.position + frame.length
         window_bytes = max(self._last_run_bytes, self._end - self._start)
+        # The next offset, for the oldest layout, which stores none.
         implied_offset = frame.record.offset + 1
         is_supported = (
             record_format in MAGICS
             if isinstance(record_format, bytes)
             else implied_offset < MAX_IMPLIED_OFFSET
         )
+        # Below this size, array operations are slower than the frame-by-frame search.
         if window_bytes < self._tuning.plain_below or not is_supported:
             return
         typical_length, may_continue = frame.length, True
@@ -133,6 +142,7 @@ class RunReader:
         columns, same_prefix = decode_frames(
             *frame_arrays, record_format + self._topic_and_partition
         )
+        # If all records begin with the expected bytes, they belong to this partition.
         if same_prefix:
             return columns
         in_partition = columns.topic.equals(self._topic) & (columns.partition == self._partition)

@@ -8,6 +8,10 @@ This module returns results only for intact segments. An intact segment has comp
 the first byte to the end, with the topic and partition of the file, and consecutive offsets from
 its base. The normal scan reads any other segment again and creates the findings.
 
+A *frame* is a 4-byte length field and the record that follows it. A *chunk* is a group of files
+that are read together. *Columns* are arrays with one element (*row*) for each record. ``ref``
+describes a segment file, and ``visit`` is the callback that receives its records.
+
 Source: docs/spec/segments.md, sections 3, 4, 10 and 11; docs/design.md, principles 6 and 10.
 """
 
@@ -110,12 +114,15 @@ class SmallSegments:
             index_match = comparison.result()
         if visit is not None:
             intact.deliver(ref, visit)
+        # The fields: segment, end, end position, first and last offset, record count, next offset,
+        # findings, records after damage, and index comparison.
         last = ref.base + intact.count - 1
         return SegmentScan(
             ref, "clean", ref.size, ref.base, last, intact.count, last + 1, (), (), index_match
         )
 
     def _read_next_chunk(self, open_file: OpenFunction) -> None:
+        """Read the next waiting files, and replace ``_ready`` with those that are intact."""
         files: list[Entry] = []
         parts: list[bytes] = []
         size = 0
@@ -195,7 +202,7 @@ class _IntactSegment:
 def _find_intact_segments(files: list[Entry], raw: bytes) -> dict[str, _IntactSegment]:
     """Return the ``files`` that are intact segments.
 
-    ``raw`` contains the content of all files, followed by SLACK bytes.
+    ``raw`` contains the content of all files, followed by :data:`PADDING_BYTES` bytes.
     """
     data: Bytes = np.frombuffer(raw, np.uint8)
     sizes = np.array([entry.size for entry in files], np.int64)
@@ -206,6 +213,7 @@ def _find_intact_segments(files: list[Entry], raw: bytes) -> dict[str, _IntactSe
     # topic, but can have another partition.
     topic = (files[0].topic or "").encode("utf-8", "surrogateescape")
     prefix = record_prefix(topic, files[0].partition or 0)
+    # Decoding stops at the first invalid record. Exclude its file, and decode again.
     for _ in range(_MAX_UNDECODABLE_FILES):
         keep = is_intact[file_number]
         start, length, file_number = start[keep], length[keep], file_number[keep]
@@ -244,6 +252,7 @@ def _find_frames(
     Returns the start, the length and the file number of each frame in the order of ``data``. Also
     returns whether the last frame of each file ends at the end of the file.
     """
+    # Overlapping view: element ``i`` is the big-endian 32-bit number at byte ``i``.
     length_fields: NDArray[np.uint32] = np.ndarray((len(data) - 3,), ">u4", data, strides=(1,))
     ends_cleanly = np.zeros(len(begins), np.bool_)
     file_number, position = np.arange(len(begins)), begins

@@ -8,6 +8,15 @@ At the first frame with a problem, the reference scan (``reference``) takes over
 creates the findings about damage, so the result is the same as that of the reference scan, but with
 larger batches. After the damage, ``resync_vectorized`` returns to the columns.
 
+A *frame* is a 4-byte length field and the record that follows it. A *window* is the part of the
+file that is in memory. *Columns* are arrays with one element (*row*) for each record. A *finding*
+is a reported problem. ``ref`` describes the segment file, and ``visit`` is the callback that
+receives its records.
+
+Every record begins with ``record_prefix``: a 4-byte *magic* that names its format, then its topic
+and partition. Records of *older* upstream releases have no magic, and one of several field
+*layouts*. Layout ``A``, the oldest, stores no offsets, so the scan counts them.
+
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/design.md, principles 6 and 10.
 """
 
@@ -71,28 +80,41 @@ def scan_segment(
 def revisit(source: ByteSource, scan: SegmentScan, visit: Visit) -> bool:
     """Pass the records that ``scan`` has found to ``visit`` again, without another search.
 
-    Each run is read like an intact segment, so all batches are ``reachable``. Returns False if that
-    does not give the same runs. The caller must then discard the batches and scan the segment.
+    A *run* (in ``scan.unreachable``) is a series of valid frames after damage, which no broker
+    reads. Here each run is read like an intact segment, so all batches are marked ``reachable``.
+    Returns False if that does not give the same runs. The caller must then discard the batches and
+    scan the segment.
     """
-    ref, highest = scan.segment, max((run.last_offset for run in scan.unreachable), default=0)
-    if A in scan.layouts and (len(scan.layouts) > 1 or highest >= MAX_IMPLIED_OFFSET):
+    ref, highest_offset = (
+        scan.segment,
+        max((run.last_offset for run in scan.unreachable), default=0),
+    )
+    if A in scan.layouts and (len(scan.layouts) > 1 or highest_offset >= MAX_IMPLIED_OFFSET):
         return False  # only the search knows from where it has counted these offsets
-    head = scan_segment(source, replace(ref, size=scan.end_position), visit)
-    if (head.end, head.record_count) != ("clean", scan.record_count):
+    before_damage = scan_segment(source, replace(ref, size=scan.end_position), visit)
+    if (before_damage.end, before_damage.record_count) != ("clean", scan.record_count):
         return False
     for run in scan.unreachable:
         # After a loss, the offsets of layout A are estimated. They continue from ``last``.
-        part = replace(ref, size=run.position + run.length, estimated=True)
+        up_to_run_end = replace(ref, size=run.position + run.length, estimated=True)
         last = run.first_offset - 1 if run.first_offset else None
-        resume_point = replace(head, end_position=run.position, record_count=0, last_offset=last)
-        rescan = scan_segment(source, part, visit, resume_from=resume_point)
+        resume_point = replace(
+            before_damage, end_position=run.position, record_count=0, last_offset=last
+        )
+        rescan = scan_segment(source, up_to_run_end, visit, resume_from=resume_point)
         if (rescan.end, rescan.record_count) != ("clean", run.records):
             return False
     return True
 
 
 class _ColumnScan(Scan):
-    """A :class:`Scan` that reads the valid frames as arrays, one window at a time."""
+    """A :class:`Scan` that reads the valid frames as arrays, one window at a time.
+
+    It advances the state of the base class: ``position`` is the end of the valid frames, ``count``
+    is their number, and ``first`` and ``last`` are their first and last offset. ``expected`` is the
+    next offset. ``older`` decodes and counts older records, and ``index`` compares the offset index
+    with the records.
+    """
 
     def __init__(
         self,
@@ -110,11 +132,14 @@ class _ColumnScan(Scan):
         self.on_hole = on_hole
         self.tuning = tuning
         self.layout: OlderLayout | None = None  # of the next records, if they are older ones
+        # Lets the search after damage read long series of valid frames by columns, too.
         self.after_damage.following = RunReader(source, ref, self.record_prefix, tuning)
+        # So few bytes remain that the reference scan is faster than array operations.
         self.small = ref.size - self.position < tuning.plain_below
         self.frame_bytes = 0  # approximate frame length in the last window
 
     def run(self) -> SegmentScan:
+        """Scan the segment, and then pass any unread bytes to ``on_bytes``."""
         if self.small and self.on_bytes is None:
             return super().run()
         self.frames = FrameWindow(
@@ -136,6 +161,7 @@ class _ColumnScan(Scan):
             del self.frames  # breaks a reference cycle, so that the memory is freed
 
     def _forward_bytes(self, position: int, part: memoryview) -> None:
+        """Call ``on_bytes``, and wrap its errors so that they are not taken for read errors."""
         assert self.on_bytes is not None
         try:
             self.on_bytes(position, part)
@@ -150,23 +176,29 @@ class _ColumnScan(Scan):
             super().walk()
 
     def _scan_by_columns(self) -> None:
-        frames = self.frames
-        used = need = 0
-        while frames.advance(used, need):
-            if not used and self.accepts_older:
+        """Read window after window, up to the end of the file or the first invalid frame."""
+        window = self.frames
+        # The bytes to drop from the window, and the bytes that the next window must hold.
+        consumed_bytes = needed_bytes = 0
+        while window.advance(consumed_bytes, needed_bytes):
+            # Older records can only be at the start of a file.
+            if not consumed_bytes and self.accepts_older:
                 self.layout = self._layout_at(0)
-            walked = self._walk_window()
-            valid_end = self._decode_window(walked)
-            if valid_end < walked.stop or walked.invalid or frames.at_end:
+            boundaries = self._walk_window()
+            valid_end = self._decode_window(boundaries)
+            if valid_end < boundaries.stop or boundaries.invalid or window.at_end:
                 return
-            used, need = walked.stop, 4
-            remaining = frames.filled - used
+            consumed_bytes, needed_bytes = boundaries.stop, 4
+            remaining = window.filled - consumed_bytes
+            # The window ends inside a frame. If its length is valid, read all of it next.
             if remaining >= 4:
-                length = int.from_bytes(frames.buffer.raw[used : used + 4], "big")
+                length = int.from_bytes(
+                    window.buffer.raw[consumed_bytes : consumed_bytes + 4], "big"
+                )
                 if not self._min_record_bytes <= length <= MAX_RECORD_BYTES:
                     return
-                need = 4 + length
-                if frames.start + used + need > self.ref.size:
+                needed_bytes = 4 + length
+                if window.start + consumed_bytes + needed_bytes > self.ref.size:
                     return
 
     @property
@@ -176,31 +208,34 @@ class _ColumnScan(Scan):
     def _layout_at(self, position: int) -> OlderLayout | None:
         """Return the layout of the frame at this position in the buffer, if it is an older one."""
         raw = self.frames.buffer.raw
+        # Every magic begins with the same three bytes, and older records have none.
         if raw[position + 4 : position + 7] == MAGIC[:3]:
             return None
         end = position + 4 + int.from_bytes(raw[position : position + 4], "big")
         if end > self.frames.filled:
             older_frame = self.older_at(self.frames.start + position, 0)
+            # Both kinds of result are ``None`` or a pair of layout and record.
             return older_frame and older_frame[0]
         decoded = self.older.decode(bytes(raw[position + 4 : end]), 0)
         return decoded and decoded[0]
 
     def _walk_window(self) -> FrameRun:
-        frames = self.frames
+        """Find where the complete frames of the current window begin and end."""
+        window = self.frames
         if self.layout is not None:
             topic_and_partition = self.record_prefix[4:]
-            if run := walk_by_address(
-                frames.buffer.data, frames.filled, topic_and_partition, self._min_record_bytes
+            if boundaries := walk_by_address(
+                window.buffer.data, window.filled, topic_and_partition, self._min_record_bytes
             ):
-                return run
+                return boundaries
         guesses: Int64s | None = None
         if self.index is not None:
-            start, end = frames.start, frames.start + frames.filled - 4 - MIN_RECORD_BYTES
+            start, end = window.start, window.start + window.filled - 4 - MIN_RECORD_BYTES
             guesses = self.index.between(start + 1, end) - start
         return walk(
-            frames.buffer.raw,
-            frames.buffer.data,
-            frames.filled,
+            window.buffer.raw,
+            window.buffer.data,
+            window.filled,
             record_prefix=self.record_prefix[4:] if self.layout else self.record_prefix,
             least=self._min_record_bytes,
             guesses=guesses,
@@ -220,11 +255,13 @@ class _ColumnScan(Scan):
             part = slice(begin, begin + self.tuning.records)
             start, length = starts[part], lengths[part]
             data = self.frames.buffer.data
+            # The buffer, then each frame's position in it, length, and position in the file.
             frame_arrays = (data, start, length, start + self.frames.start)
             if self.layout is None:
+                # ``same_prefix`` proves that all records have the right topic and partition.
                 columns, same_prefix = decode_frames(*frame_arrays, self.record_prefix)
             elif self.layout == A and self.expected >= MAX_IMPLIED_OFFSET:
-                return int(start[0])
+                return int(start[0])  # counting offsets in arrays could overflow
             else:
                 columns = decode_older(
                     *frame_arrays, self.record_prefix[4:], self.layout, self.expected
@@ -233,15 +270,17 @@ class _ColumnScan(Scan):
             count = len(columns)
             if count:
                 self._deliver_columns(columns, same_prefix=same_prefix)
+            # Decoding stopped early: the next frame has another format, or is invalid.
             if count < len(start) and not self._change_format(int(start[count])):
                 return int(start[count])
             begin += count
         return walked.stop
 
     def _change_format(self, position: int) -> bool:
-        """Continue with the format of the frame at this position in the buffer, if it is newer.
+        """Switch to the format of the frame at this position in the buffer, if it is newer.
 
-        Upgrades only lead to newer formats. The reference scan reads any other mixture.
+        Returns whether the scan can continue by columns. Upgrades only lead to newer formats. The
+        reference scan reads any other mixture.
         """
         magic = bytes(self.frames.buffer.raw[position + 4 : position + 8])
         if self.layout is not None:
@@ -255,9 +294,10 @@ class _ColumnScan(Scan):
         self.record_prefix = magic + self.record_prefix[4:]
         return True
 
-    # -- the checks of a chunk -------------------------------------------------------------
+    # -- the checks of a batch -------------------------------------------------------------
 
     def _deliver_columns(self, columns: RecordColumns, *, same_prefix: bool) -> None:
+        """Check decoded records, advance the scan past them, and pass them to the visitor."""
         if self.layout is not None:
             self.report_layout(self.layout, int(columns.position[0]))
             self.older.count += len(columns)
@@ -271,10 +311,12 @@ class _ColumnScan(Scan):
         self.count += len(columns)
         self.last = int(columns.offset[-1])
         if self.older.count:
+            # Older records are out of order, so use the lowest and the highest offset instead.
             self.take_unordered(columns.offset)
         if self.index is not None and self.index.has_entries_before(end):
             self.index.records(columns.position, columns.offset, end)
         if self.visit is not None:
+            # Counted offsets are only estimates if earlier records of the log are lost.
             older, estimated = self.layout is not None, self.layout == A and self.ref.estimated
             self.visit(
                 ColumnBatch(self.ref, columns, reachable=True, estimated=estimated, older=older)
@@ -283,38 +325,40 @@ class _ColumnScan(Scan):
     def _check_records(self, columns: RecordColumns, *, same_prefix: bool) -> None:
         """Create findings about records that decode correctly, in the order of the file."""
         foreign_rows = self._find_foreign_rows(columns, same_prefix=same_prefix)
-        jumps = NO_ROWS if self.older.count else self._find_offset_jumps(columns.offset)
-        if not foreign_rows.size and not jumps.size:
+        jump_rows = NO_ROWS if self.older.count else self._find_offset_jumps(columns.offset)
+        if not foreign_rows.size and not jump_rows.size:
             return
         # The offset of the first record is compared with the file name. A mismatch has its own
         # error code.
-        first_is_wrong = self.last is None and jumps.size and not jumps[0]
-        hidden: list[tuple[int, str, int]] = []
+        first_is_wrong = self.last is None and jump_rows.size and not jump_rows[0]
+        # Findings beyond the limit of a code are only counted: (first row, code, count).
+        over_limit: list[tuple[int, str, int]] = []
         reported: list[set[int]] = []
         for code, rows in (
             ("record_identity_mismatch", foreign_rows),
-            (_JUMP, jumps[bool(first_is_wrong) :]),
+            (_JUMP, jump_rows[bool(first_is_wrong) :]),  # without row 0 if it is that mismatch
         ):
             capacity = self.findings.remaining_capacity(code)
             reported.append(set(rows[:capacity].tolist()))
             if len(rows) > capacity:
-                hidden.append((int(rows[capacity]), code, len(rows) - capacity))
+                over_limit.append((int(rows[capacity]), code, len(rows) - capacity))
         reported_foreign, reported_jumps = reported
         if first_is_wrong:
             reported_jumps.add(0)
         previous_offsets = np.append(np.uint64(self.last or 0), columns.offset[:-1])
         for row in sorted(reported_foreign | reported_jumps):
-            extent = int(columns.position[row]), int(columns.length[row])
+            position_and_length = int(columns.position[row]), int(columns.length[row])
             offset = int(columns.offset[row])
             if row in reported_foreign:
                 topic = columns.topic.at(row)[:MAX_REPORTED_TOPIC_BYTES]
                 self.findings.report_wrong_partition(
-                    *extent, topic, int(columns.partition[row]), offset
+                    *position_and_length, topic, int(columns.partition[row]), offset
                 )
             if row in reported_jumps:
-                last = -1 if first_is_wrong and row == 0 else int(previous_offsets[row])
-                self.findings.check_offset(*extent, last, offset)
-        for row, code, count in sorted(hidden):
+                # -1 means that there is no previous record.
+                previous_offset = -1 if first_is_wrong and row == 0 else int(previous_offsets[row])
+                self.findings.check_offset(*position_and_length, previous_offset, offset)
+        for row, code, count in sorted(over_limit):
             self.findings.hide(code, count, int(columns.position[row]))
 
     def _find_foreign_rows(self, columns: RecordColumns, *, same_prefix: bool) -> Rows:
@@ -326,7 +370,10 @@ class _ColumnScan(Scan):
         return np.flatnonzero(~in_partition)
 
     def _find_offset_jumps(self, offset: UInt64s) -> Rows:
-        """Return the rows whose offset is not one above the previous offset."""
+        """Return the rows whose offset is not one above the previous offset.
+
+        A compacted segment can have gaps, so there the offsets only need to increase.
+        """
         last, gaps = self.expected - 1, self.ref.gaps_allowed
         jumps = np.zeros(len(offset), np.bool_)
         jumps[1:] = offset[1:] <= offset[:-1]

@@ -9,6 +9,10 @@ packs committed transactions into the compact form of ``completed_transactions``
 Both kinds have the same flags. ``reachable`` is False for records that follow damage in the file,
 which no broker reads. ``older`` marks records of an older upstream release, which wrote them out of
 order. ``estimated`` means that the offsets are only lower bounds.
+
+The summary is a ``RowBatch``. Its ``consumers`` are the records of the *internal* topic,
+``__consumer_offsets``. *Aggregates* are the event streams of an event-sourcing topic. *Markers* are
+the commit and abort records of transactions.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 Each record stores the name of its topic. So after ``cp -r orders orders.bak``, every record in the
 new directory has a ``record_identity_mismatch`` finding. ``startup`` calls :func:`merge_findings`
 to combine them.
+
+A *finding* is a reported problem or fact. Its ``detail`` has the topic and partition that the
+record names, as ``found_topic`` and ``found_partition``. A summary finding has a count instead:
+``repeated`` or ``records``.
 """
 
 from __future__ import annotations

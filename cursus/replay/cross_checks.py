@@ -5,6 +5,12 @@ the logs and the groups. If a log does not start at offset 0, this module checks
 policy of the topic can explain this. If there is already a finding about the lost data, this module
 adds details to that finding and does not report a new one.
 
+A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
+startup. A *marker* is the commit or abort record of a transaction. *Staged* records and offsets are
+those that the journal holds for it. The *epoch* of a group increases each time that it is
+registered. ``as_of`` is the time of the check, and ``journal.of`` gives the fields that locate a
+transaction in a finding.
+
 Source: docs/spec/README.md, decisions 41, 61 and 65.
 """
 
@@ -36,6 +42,7 @@ def check_log_start(log: CheckedLog, definition: TopicDefinition | None) -> Find
     """Report a missing first segment if retention never removes segments of the log."""
     if not log.segments or log.log_start == 0 or definition is None:
         return None
+    # Retention may have removed the first segments.
     if not keeps_head(definition, internal=log.internal):
         return None
     return finding(
@@ -197,6 +204,7 @@ def report_lost_commits(journal: JournalReplay, consumers: ConsumerResult) -> It
     epochs = consumers.highest_epochs if journal.commits else {}
     for name in sorted(journal.commits, key=layout.name_order):
         commits, group = journal.commits[name], consumers.groups.get(name)
+        # ``__consumer_offsets`` has no record at all of this registration of the group.
         unknown = commits.epoch > epochs.get(name, 0)
         if not unknown and (group is None or not commits.apply_to(name, consumers)):
             continue  # it has been deleted since

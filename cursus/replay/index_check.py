@@ -7,6 +7,10 @@ Its *prefix* is the list of valid entries at its start.
 A wrong index never prevents startup, because the broker checks each entry before using it. At
 startup, the broker repairs the index of the active segment.
 
+A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
+startup. ``step`` is the startup step that reads the segment. ``evidence`` gives read-only access to
+the log directory.
+
 Source: docs/spec/segments.md, sections 5, 11 and 18; docs/spec/README.md, decision 28.
 """
 
@@ -64,6 +68,7 @@ class IndexCheck:
         ``log_bytes`` is the size of the file.
         """
         if self.prefix is not None:
+            # The number of entries that point into the valid part of the log.
             passed = match.passed if match is not None else 0
             usable = self._check_beyond_log(self.prefix.positions, passed, log_bytes)
             if match is not None:
@@ -157,7 +162,9 @@ def load_index(
         return check
     check.prefix = prefix
     check.entries = len(prefix.offsets)
+    # Each is the position of a problem: an entry out of order, or bytes after the last entry.
     if prefix.not_increasing is not None or prefix.stray is not None:
+        # Count all entries up to the last byte that is not zero, rounding up.
         check.entries = -(-len(data.rstrip(b"\0")) // offset_index.ENTRY_BYTES)
     if prefix.not_increasing is not None:
         check.add(

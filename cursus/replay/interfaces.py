@@ -5,6 +5,11 @@ The startup check, also called the *replay*, never opens files itself. The calle
 implements it for a real directory, and tests can use their own implementation.
 
 *Older* and *later* refer to releases of upstream Cursus, whose formats the inspector can also read.
+
+A *finding* is a reported problem or fact. A *frame* is a 4-byte length field and the record that
+follows it. A *visit* is a call of the function that receives the records of a scan. *Rows* are the
+summaries of transactions, producers and events that the replay keeps in place of whole records.
+*Aggregates* are the event streams of an event-sourcing topic.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@ A *generation* is one of the storage formats that came before the current record
 This broker cannot start on them. ``startup`` identifies them, so that the inspector can say when
 the directory was written and what its files never stored.
 
+``evidence`` gives read-only access to the log directory. A *finding* is a reported problem or fact.
+The generations ``A``, ``B`` and ``unversioned`` are record layouts. ``numbered`` and ``undecoded``
+are known only by their file names, which have no base offset.
+
 Source: docs/spec/older-generations.md.
 """
 
@@ -148,10 +152,13 @@ def report_lost_logs(
 ) -> Iterator[Finding]:
     """Report logs that are lost or truncated, as an older manifest or unversioned commits prove."""
     topics = {topic for topic, _ in logs}
+    # Each topic that must have existed, with the proof. The first are the names that could be read
+    # from the rejected manifest.
     missing_topics = dict.fromkeys(manifest.names_as_evidence, "the manifest declares it")
     # Where a deletion removed the files, a commit may be from an earlier topic of the same name.
     kept_all = all(_DELETIONS in GENERATIONS[name].never_stored for name in generations)
     for (group, topic, partition), offset in sorted(committed.items()) if kept_all else ():
+        # A log ``is_whole`` if neither retention nor compaction has removed records.
         log, subject = logs.get((topic, partition)), f"group {quoted(group)} has committed"
         if topic not in topics and offset:
             missing_topics.setdefault(topic, f"{subject} offsets for it")

@@ -4,6 +4,10 @@ The inspector calls this module for a single topic directory or an incremental t
 startup check would report all other files as lost, and advise a restore, although they may be
 intact on the broker. So only the findings about the supplied files remain, and the verdict is
 ``undetermined``.
+
+A *plan* is the result of the startup check: its findings (reported problems), its verdict, and the
+repairs that a broker would make. Findings belong to five startup steps; step 4 checks the
+transaction journal.
 """
 
 from __future__ import annotations
@@ -57,6 +61,7 @@ def restrict_to_topic(plan: Plan, topic: str) -> Plan:
 
 def is_incremental(plan: Plan) -> bool:
     """Are files missing because an archive leaves them out? Then their absence is no loss."""
+    # That finding comes first, or directly after the one about a single topic.
     return any(item.code == INCREMENTAL for item in plan.findings[:2])
 
 
@@ -87,6 +92,7 @@ def restrict_to_incremental(plan: Plan, omitted: Sequence[str]) -> Plan:
 
 
 def _make_undetermined(plan: Plan, kept: Sequence[Finding]) -> Plan:
+    """Return the plan with only the ``kept`` findings, and without a verdict or planned changes."""
     steps = not_reached(kept)
     findings = [item for step in steps for item in step.findings]
     findings += (item for item in kept if item.step is None)

@@ -2,6 +2,10 @@
 
 The counts come from the result of the startup check, and equal what ``inspect-db salvage`` would
 save. Commands use them to say how much data a directory holds, or would lose.
+
+That result is the *plan*. A *marker* is the commit or abort record of a transaction. A commit is
+*decided* if the transaction journal has the state ``committing``; its *staged* records are in the
+journal, but may not be in the log yet.
 """
 
 from __future__ import annotations
@@ -56,26 +60,31 @@ def count_in_oldest_segments(partition: Partition, segments: int) -> int:
     """
     scans, index = partition.log.segments[:segments], partition.transactions
     runs = sorted(run for scan in scans for run in _list_runs(scan))
-    frames = _count_distinct(runs)
+    distinct_records = _count_distinct(runs)
     markers = sum(partition.markers.get(scan.segment.path, 0) for scan in scans)
     end = max((scan.expected_next for scan in scans), default=0)
     aborted = [
         records
+        # ``open`` has the data records of each transaction, also of finished ones.
         for key, records in index.open.items()
         if records.first_offset < end
         and key in index.markers
         and index.markers[key].kind == "abort"
     ]
-    if frames == sum(run.records for run in runs):
-        return max(frames - markers - sum(records.count for records in aborted), 0)
+    # Is no offset repeated?
+    if distinct_records == sum(run.records for run in runs):
+        return max(distinct_records - markers - sum(records.count for records in aborted), 0)
     # Markers and aborted records are repeated too, and must be subtracted only once.
-    offsets = index.marker_offsets().data
-    seen = sum(bisect_left(offsets, run.stop) - bisect_left(offsets, run.start) for run in runs)
-    markers -= max(seen - bisect_left(offsets, end), 0)
+    marker_offsets = index.marker_offsets().data
+    markers_in_runs = sum(
+        bisect_left(marker_offsets, run.stop) - bisect_left(marker_offsets, run.start)
+        for run in runs
+    )
+    markers -= max(markers_in_runs - bisect_left(marker_offsets, end), 0)
     for records in aborted:
         sequences = sorted(_OffsetRun(a, b + 1, b + 1 - a) for a, b in records.sequences)
-        frames -= _count_distinct(sequences) or records.count
-    return max(frames - markers, 0)
+        distinct_records -= _count_distinct(sequences) or records.count
+    return max(distinct_records - markers, 0)
 
 
 class _OffsetRun(NamedTuple):
@@ -87,6 +96,7 @@ class _OffsetRun(NamedTuple):
 
 
 def _list_runs(scan: SegmentScan) -> Iterator[_OffsetRun]:
+    """Yield the records before any damage, and then each series of valid records after it."""
     if scan.first_offset is not None and scan.last_offset is not None:
         yield _OffsetRun(scan.first_offset, scan.last_offset + 1, scan.record_count)
     for run in scan.unreachable:

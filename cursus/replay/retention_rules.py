@@ -6,6 +6,8 @@ last write. So closing it never lets retention remove a record that is younger t
 These rules open no files. The broker, the forecast of ``cursus replace`` and the verdict all use
 them. Times are in nanoseconds since 1970.
 
+A segment is *overdue* if it is still active after its roll time.
+
 Source: docs/spec/segments.md, sections 7 and 12; docs/spec/README.md, decision 95.
 """
 
@@ -120,6 +122,7 @@ def describe_overdue(
     for log in logs:
         if _is_long_overdue(log, now_ns) and (has_history or log.topic != layout.INTERNAL_TOPIC):
             topics.setdefault(log.topic, []).append(log)
+    # Each note is (time of the first removal, topic, text).
     notes = []
     for topic, overdue in topics.items():
         segments = [log.segment for log in overdue]

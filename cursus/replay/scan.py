@@ -4,6 +4,11 @@ Each segment gives a report of its problems, and *rows* that summarise its trans
 and group commits. Other parts of the startup check do not read segments. So :func:`scan` can be
 replaced by a pool of processes or by a cache.
 
+A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
+startup. ``step`` is the startup step that reads a file: 2 for application topics, and 3 for the
+*internal* topic, ``__consumer_offsets``. ``evidence`` gives read-only access to the log directory.
+The *prefix* of an index is the list of valid entries at its start.
+
 Source: docs/spec/segments.md, sections 10, 11 and 18.
 """
 
@@ -73,7 +78,11 @@ def _scan_to_rows(evidence: Evidence, files: SegmentFiles) -> Scanned:
 
 
 def _drop_unneeded_runs(batch: RowBatch) -> RowBatch:
-    """Drop the producer runs that only a database shows. Each transaction has two of them."""
+    """Keep at most two runs for each producer: its last one and its highest one.
+
+    A *run* is a series of consecutive sequence numbers. Only the inspector's database shows the
+    others, and each transaction adds two of them.
+    """
     runs = batch.producers
     if len(runs) <= 2 * len(runs.producers):
         return batch

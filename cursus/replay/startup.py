@@ -24,6 +24,13 @@ earlier scans::
 Findings are in the order in which a broker would find them. So the first finding with the effect
 ``refuses`` is the cause that a broker reports.
 
+A *finding* is a reported problem or fact. ``evidence`` gives read-only access to the log directory.
+``as_of`` is the time of the check. A partition is *live* if the broker tries to open it, and
+*openable* if its log also has no problem that stops the broker. ``journal.live`` is different: it
+means that a broker is running. *Aggregates* are the event streams of an event-sourcing topic.
+*Openings* are the planned file changes. *Older* and *later* refer to releases of upstream Cursus,
+whose formats this broker refuses.
+
 Source: docs/spec/runbook.md; docs/spec/README.md, decisions 22 to 24 and 27 to 29;
 docs/spec/broker.md, section 2.
 """
@@ -235,6 +242,7 @@ class _StartupCheck:
             state, hwm = ProducerState.of_none(log), HwmCheckpoint.of_none(log)
         findings, hwm = explain_torn_tail(log, hwm)
         self._add(findings, 3 if files.internal else 2)
+        # ``+markers`` drops the segments without transaction markers.
         self.parts[topic, partition] = _PartitionData(
             files, log, transactions, state, hwm, aggregates, openable, +markers
         )
@@ -277,9 +285,11 @@ class _StartupCheck:
             for key, part in self.parts.items()
             if part.openable
         }
+        # If a later format stops this broker, replay the groups by the later release's rules.
         replay.refused |= any(
             map(release.later_format, filter(may_stop_startup, chain(*self.findings.values())))
         )
+        # Add the groups that an older release kept in a separate file.
         replay.adopt(older_generations.read_migrated_groups(self.evidence, manifest))
         result = replay.finish(
             declared=manifest.partitions,
@@ -357,6 +367,7 @@ class _StartupCheck:
 
         If a partition already has a finding about a gap, missing records are added to that finding.
         """
+        # The logs from which neither retention nor compaction has removed records.
         whole = {
             key: part.transactions
             for key, part in self.parts.items()
@@ -376,7 +387,7 @@ class _StartupCheck:
                     step[index] = replace(item, message=f"{item.message}. Among them are {missing}")
 
     def _take_commits(self, planner: Planner) -> None:
-        """Check the events that the broker will append to complete commits."""
+        """Add the events that the broker will append to complete commits to their aggregates."""
         for append in (each for writes in planner.commits for each in writes.appends):
             first = append.records[0]
             key = (first.topic.decode("utf-8", "surrogateescape"), first.partition)
@@ -460,7 +471,7 @@ class _StartupCheck:
         self.findings[2] = copied_folders.merge_findings(self.findings[2], scans)
 
     def _detect_other_release(self, consumers: ConsumerResult) -> bool:
-        """Decide which release wrote the directory, and record the result in the findings."""
+        """Return whether another release wrote the directory, and record that in the findings."""
         findings = [*chain(*self.findings.values()), *self.without_step]
         manifest, logs = self.survey.manifest, {key: part.log for key, part in self.parts.items()}
         if any(map(release.later_format, findings)):
@@ -489,6 +500,7 @@ class _StartupCheck:
     ) -> Plan:
         """Adapt the advice to the whole directory, derive the verdict, and build the plan."""
         if self.survey.topics.undeclared:
+            # Files of undeclared topics need other advice.
             self._adapt_findings(self.survey.topics.advised)
         self._merge_copied_directories()
         # Other releases keep their offsets in other ways, and a running broker may have committed
@@ -561,6 +573,7 @@ def _plan_all_changes(
     partitions: Mapping[PartitionKey, Partition],
 ) -> list[Opening]:
     """Return all planned changes, in order."""
+    # The repairs of the logs must come before the changes that are already planned.
     planned, planner.openings = planner.openings, []
     for part in parts.values():
         planner.log(part.log)

@@ -43,6 +43,7 @@ class StartupConfig:
         values: dict[str, int] = {}
         for name, key in _KEYS.items():
             value = settings.get(key, settings.get(SETTINGS[key].json_key))
+            # Ignore a value that the broker would replace as invalid.
             if type(value) is int and corrected(key, value) == value:
                 values[name] = value
         return cls(**values)

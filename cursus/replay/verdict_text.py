@@ -6,6 +6,12 @@ shown with escapes for invisible characters.
 
 A broker that refuses to start writes this report to its log. ``inspect-db verdict`` puts the
 incident between its parts, and prints only :func:`summarize_findings` unless it has ``--all``.
+
+The *verdict* says whether a broker starts. A *finding* is a reported problem, and its ``action`` is
+the advice for the operator. ``judged.actions`` are different: they are the changes that a broker
+would make at startup. The *incident* is the inspector's account of causes, losses and recovery
+steps. A *sign* is a finding that can mean a loss although a broker starts. A finding
+``is_of_format`` if it only says that another release wrote the file.
 """
 
 from __future__ import annotations
@@ -56,6 +62,7 @@ DOUBTFUL: Final = (
     "a broker starts without repairs, but some files point to data that it will not serve.",
 )
 PARTIAL: Final = ("UNDETERMINED", "the evidence is only a part of a log directory.")
+# Codes which say that the input is only a part of a log directory.
 _OF_PARTS: Final = frozenset({partial.ONE_TOPIC, partial.REPORTS, partial.INCREMENTAL})
 #: The codes of all findings that :func:`headline` looks at.
 HEADLINE_CODES: Final = SIGN_CODES | _OF_PARTS
@@ -146,13 +153,14 @@ def page(judged: Judged, *, everything: bool = False) -> Iterator[str]:
 
 
 def format_opening(judged: Judged, *, may_lack: bool = False) -> Iterator[str]:
-    """Return the headline and the directory."""
+    """Return the first lines of the report: the headline and the directory."""
     if notice := Release.of(judged.findings).notice:
         yield safe_text(notice)
         yield ""
     yield format_headline(judged, may_lack=may_lack)
     yield ""
     yield f"  {safe_text(judged.log_dir)}"
+    # The time of the check, rounded down to a whole second.
     second = judged.as_of - judged.as_of % timestamps.SECOND
     yield f"  checked as of {timestamps.canonical(second)}; {_describe_use(judged.in_use)}"
 

@@ -6,6 +6,10 @@ commit markers and the offsets, and finally the state ``committed``. If it was i
 so at startup. ``planner`` calls this module to plan these writes before any file is changed. If a
 commit cannot be completed, the broker refuses to start, with an error code for the cause.
 
+``state`` is always the journal's entry for one transaction. An offset *snapshot* is a record with
+all committed offsets of a group in one topic. The *epoch* of a group increases each time that it is
+registered. ``as_of`` is the time of the startup check.
+
 Source: docs/spec/journal.md, sections 3.1, 4 and 6.3; docs/spec/consumer-metadata.md, section 7.7;
 docs/spec/README.md, decisions 7, 32, 42, 58, 59 and 60.
 """
@@ -188,6 +192,7 @@ class CommitPlanner:
         finished = structs.replace(
             state,
             state="committed",
+            # ``raised`` adds 1, and fails if the counter is exhausted.
             revision=raised(state.revision, "the revision of the transaction"),
             # The clock may have been set back. A broker refuses to start if `updated_at` is before
             # `created_at`.
@@ -206,6 +211,7 @@ class CommitPlanner:
             text = f"it has a record for {key[0]}, where no transaction may write"
             raise FormatError("txn_internal_topic_reference", text)
         marker = control_record.commit_marker(state.id, state.epoch, *key)
+        # Only to raise an error now if a record cannot be encoded.
         for record in (*staged, marker):
             record_format.encode(record)
         if key not in self._storage.logs or key not in self._written:

@@ -4,6 +4,9 @@ Initially, this is the state that the startup check found. ``planner`` applies e
 to it immediately, in memory only, so that the next change can be planned. At the end, the broker
 opens its storage with this state.
 
+A *frame* is the encoded form of one record or journal entry. A *torn tail* is an unfinished last
+frame; ``cut`` describes it in the results of the checks.
+
 Source: docs/spec/journal.md, section 2.2; docs/spec/README.md, decisions 59 and 63.
 """
 
@@ -77,6 +80,7 @@ class LogState:
             tuple(scan.segment.base for scan in log.segments),
             frozenset(scan.segment.base for scan in log.segments if scan.segment.gaps_allowed),
             log.next_offset,
+            # ``cut[1]`` is the size after the torn tail is removed.
             active.segment.size if log.cut is None else log.cut[1],
             hwm,
             producers,
@@ -121,6 +125,7 @@ class JournalState:
     def of(cls, replay: JournalReplay) -> JournalState:
         """Create the state of the journal after its torn tail has been removed."""
         lengths = {frame.transactional_id: frame.length for frame in replay.frames}
+        # ``cut[0]`` is the position at which the torn tail begins.
         size = replay.cut[0] if replay.cut is not None else replay.size
         original = JournalCopy(replay.transactions, replay.positions, dict(lengths))
         states, positions = dict(replay.transactions), dict(replay.positions)
@@ -167,6 +172,7 @@ class StorageState:
     groups: dict[str, GroupState]
     epochs: dict[str, int]
     journal: JournalState
+    # The logs whose ``producers`` were copied, so that changes do not affect the check's result.
     _copied_producers: set[PartitionKey] = field(default_factory=set)
 
     @classmethod

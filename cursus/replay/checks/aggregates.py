@@ -13,6 +13,11 @@ have entries for deleted events.
 The files are read in parts. Every length in them is checked, and the payloads of snapshots are
 read only to check the checksums of later releases.
 
+A *snapshot* is the saved state of an aggregate at one version. A *finding* is a reported problem or
+fact, and its ``effect`` says what a broker does about it at startup. ``evidence`` gives read-only
+access to the log directory. ``openable`` means that the broker would open the partition, and
+``live`` that a broker is running. *Later* releases are newer releases of upstream Cursus.
+
 Source: docs/spec/journal.md, section 7; docs/spec/README.md, decision 36.
 """
 
@@ -145,14 +150,16 @@ class AggregateIndex:
 
     def _add_if_consecutive(self, events: AggregateEvents) -> bool:
         """Add all events if the versions of every key increase by 1. Otherwise, add none."""
+        # ``events.key`` has indexes into ``events.keys``. Sorting groups the events by key.
         order = np.argsort(events.key, kind="stable")
         keys, versions = events.key[order], events.version[order]
-        same = keys[1:] == keys[:-1]
+        same_key = keys[1:] == keys[:-1]
         # Versions are above 0. So if ``version + 1`` overflows to 0, it is not equal to any
         # version.
-        if not bool((~same | (versions[1:] == versions[:-1] + np.uint64(1))).all()):
+        if not bool((~same_key | (versions[1:] == versions[:-1] + np.uint64(1))).all()):
             return False
-        heads = np.flatnonzero(np.append(True, ~same))
+        # The first and the last event of each key.
+        heads = np.flatnonzero(np.append(True, ~same_key))
         ends = np.append(heads[1:], len(keys)) - 1
         for key, version in zip(keys[heads].tolist(), versions[heads].tolist(), strict=True):
             if not self._is_next(events.keys[key], version):
@@ -376,6 +383,7 @@ class AggregateIndex:
             data = file.get(start * af.INDEX_ENTRY_BYTES, len(part) * af.INDEX_ENTRY_BYTES)
             if not (
                 len(data) == len(part) * af.INDEX_ENTRY_BYTES
+                # Compare hash, version and offset: three of an entry's four numbers.
                 and np.array_equal(np.frombuffer(data, ">u8").reshape(-1, 4)[:, :3], part)
                 and int(part[:, 2].min()) >= log.log_start
                 and (hashes is None or hashes.issuperset(part[:, 0].tolist()))
@@ -450,22 +458,23 @@ def _read_key_hashes(file: _BufferedFile, findings: list[Finding]) -> set[int] |
     hashes: set[int] = set()
     reported = False
     position = count = 0
+    # Each entry has an 8-byte hash, a 2-byte length, and the key.
     while position + 10 <= file.size:
         head = file.get(position, 10)
         if len(head) < 10:
             return hashes
-        value, length = af.KEY_HEAD.unpack(head)
+        stored_hash, length = af.KEY_HEAD.unpack(head)
         if position + 10 + length > file.size:
             break
         if count >= MAX_KEYS:
             return None
         count += 1
-        if not reported and fnv1a64(file.get(position + 10, length)) != value:
+        if not reported and fnv1a64(file.get(position + 10, length)) != stored_hash:
             reported = True
             findings.append(
                 finding("stream_keys_hash_mismatch", file.path, position=position, length=8)
             )
-        hashes.add(value)
+        hashes.add(stored_hash)
         position += 10 + length
     if position != file.size:
         findings.append(
@@ -477,24 +486,26 @@ def _read_key_hashes(file: _BufferedFile, findings: list[Finding]) -> set[int] |
 def _read_snapshots(file: _BufferedFile, findings: list[Finding]) -> list[SnapshotRow]:
     """Read the header of each snapshot. Adds to ``findings`` if the last one is torn."""
     rows: list[SnapshotRow] = []
-    last: dict[bytes, int] = {}
+    last_row_of_key: dict[bytes, int] = {}
     position = 0
+    # Each snapshot has a 2-byte key length, the key, 12 bytes for its version and payload length,
+    # and the payload.
     while position + 2 <= file.size:
         key_length = int.from_bytes(file.get(position, 2), "big")
-        fixed = position + 2 + key_length
-        if fixed + 12 > file.size:
+        key_end = position + 2 + key_length
+        if key_end + 12 > file.size:
             break
-        key, rest = file.get(position + 2, key_length), file.get(fixed, 12)
+        key, rest = file.get(position + 2, key_length), file.get(key_end, 12)
         if len(key) < key_length or len(rest) < 12 or len(rows) >= MAX_SNAPSHOTS:
             return rows
         version, size = af.VERSION_LENGTH.unpack(rest)
-        end = fixed + 12 + size
+        end = key_end + 12 + size
         if end > file.size:
             break
-        earlier = last.get(key)
+        earlier = last_row_of_key.get(key)
         if earlier is not None:
             rows[earlier] = replace(rows[earlier], current=False)
-        last[key] = len(rows)
+        last_row_of_key[key] = len(rows)
         rows.append(SnapshotRow(key, version, size, position, end - position, True))
         position = end
     if position != file.size:

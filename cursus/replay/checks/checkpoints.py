@@ -13,6 +13,10 @@ above, records are missing:
 
 If the broker cannot open a log, its high watermark is not checked.
 
+A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
+startup. A *torn tail* is an unfinished last record; ``log.cut`` is its file, position and length.
+``evidence`` gives read-only access to the log directory.
+
 Source: docs/spec/journal.md, section 6.1; docs/spec/README.md, decisions 11, 23, 25 and 29.
 """
 

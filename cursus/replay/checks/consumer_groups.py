@@ -15,6 +15,10 @@ broker, the records must be read in the same order: by partition, then by offset
 For speed, consecutive snapshots of a group arrive as one *run*. A run is split into single
 snapshots only if they have different effects or each of them needs a finding.
 
+A *row* describes one record, and its *disposition* says what effect the record had. A record is
+*live* unless its segment is *deleted* or it is *unreachable*, which means that it follows damage. A
+*history* holds all runs of one group, topic and epoch. A *finding* is a reported problem.
+
 Source: docs/spec/consumer-metadata.md, sections 5 and 6.
 """
 
@@ -73,15 +77,19 @@ class ConsumerReplay:
     def __init__(self, partitions: int) -> None:
         self.partitions = partitions
         self._tracker = StatusTracker()
+        # The rows of all records that are not valid snapshots.
         self._others: list[ConsumerRow] = []
         self._snapshots = Snapshots()
         self._live_records = 0
         self._next_offsets: dict[int, int] = {}
         self._first_offsets: dict[int, int] = {}
+        # For each group: the lifecycle record that counts, and the highest epoch in any record.
         self._lifecycles: dict[str, ConsumerRow] = {}
         self._highest: dict[str, int] = {}
+        # The highest offset of each (group, topic, partition) in records of older builds.
         self._historical: dict[tuple[str, str, int], int] = {}
         self._adopted: tuple[ConsumerRecord, ...] = ()
+        # Do the snapshots of (group, topic) belong in this partition of the internal topic?
         self._belongs = cache(partial(_snapshots_belong, partitions))
 
     # -- scan ----------------------------------------------------------------------
@@ -200,6 +208,7 @@ class ConsumerReplay:
         code, offset = "record_offset_not_increasing", item.address.offset
         if isinstance(item, Run):
             stored = self._store_run(item, "live", replayed=False)
+            # ``own`` has the outcomes of single snapshots, by (segment, position).
             self._snapshots.own[stored.order] = ("rejected", code)
         else:
             row = self._add_row(item, "live")
@@ -318,6 +327,7 @@ class ConsumerReplay:
         outcomes, code = self._snapshots.own, "offset_snapshot_conflict"
         conflicts: list[tuple[RecordLocation, HistoryKey, int]] = []
         for name, history in self._snapshots.histories.items():
+            # If the revisions of a history only ascend, none is repeated.
             for first, *later in () if history.ascending else history.by_revision(_was_replayed):
                 for stored in later:
                     if same_offsets(stored.run, first.run):
@@ -372,6 +382,7 @@ class ConsumerReplay:
             status.failure = FAILURE_PREFIX + failure.text
         if storage_failure is not None:
             status, failure = infrastructure_failure("internal_topic_invalid", storage_failure)
+        # The lowest epoch that a new registration of each group may use.
         floors = {name: epoch + 1 for name, epoch in self._highest.items()}
         findings = [
             *tracker.findings(),
@@ -439,8 +450,10 @@ class ConsumerReplay:
         ):
             name, topic, epoch = key
             group = groups.get(name)
+            # Of several snapshots with the same revision, only the first counts.
             runs = (same[0] for same in snapshots.histories[key].by_revision(_was_replayed))
             if group is not None and epoch == group.epoch:
+                # ``usual`` is the disposition of all snapshots without an entry in ``own``.
                 snapshots.usual[key] = "snapshot_superseded"
                 self._apply_runs(CommittedOffsets(group, topic), runs)
                 continue

@@ -7,6 +7,9 @@ A broker applies snapshots in the order of their revisions, which can differ fro
 log: when ``__consumer_offsets`` grows, a key moves to another partition. So the replay must keep
 something of every snapshot until the end. It keeps the runs of ``snapshot_runs``, encoded.
 
+The *epoch* of a group increases each time that it is registered. A record is *live* unless its
+segment is *deleted*, or it follows damage and so is *unreachable*.
+
 Source: docs/spec/consumer-metadata.md, sections 1 and 5.3.
 """
 

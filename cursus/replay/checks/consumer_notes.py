@@ -3,6 +3,9 @@
 ``consumer_groups`` calls these checks after it has replayed ``__consumer_offsets``. None of the
 findings prevents startup.
 
+A *finding* is a reported problem or fact. A *registration* is the record that creates a group, and
+gives it a new *epoch*. The *manifest* declares the topics.
+
 Source: docs/spec/consumer-metadata.md, section 6.
 """
 
@@ -59,6 +62,7 @@ def check_group(
 
     ``declared`` contains the number of partitions of each topic.
     """
+    # A group can subscribe to a pattern, which names no single topic.
     if declared is not None and "*" not in group.topic and "?" not in group.topic:
         yield from _check_topic(group, declared.get(group.topic))
     for topic in sorted(group.offsets, key=name_order):

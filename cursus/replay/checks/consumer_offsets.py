@@ -4,6 +4,9 @@ A *snapshot* holds all committed offsets of a group in one topic, and has a revi
 is a sequence of snapshots with consecutive revisions whose offsets never decrease.
 ``consumer_groups`` passes the runs in the order of their revisions.
 
+``run.first`` and ``run.last`` are the offsets in its first and last snapshot, in the order of
+``run.partitions``. A *disposition* says what effect a record had.
+
 Source: docs/spec/consumer-metadata.md, section 5.5.
 """
 

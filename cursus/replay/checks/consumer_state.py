@@ -5,6 +5,10 @@ inspector also shows each record with its *disposition*, which says what effect 
 *lifecycle record* registers or deletes a group. A *snapshot* holds all committed offsets of a group
 in one topic.
 
+The *epoch* of a group increases each time that it is registered, and snapshots of an earlier epoch
+or a deleted group are *fenced*. A *history* holds all snapshots of one group, topic and epoch,
+packed into *runs* of consecutive revisions.
+
 Source: docs/spec/consumer-metadata.md, sections 5 and 6.
 """
 

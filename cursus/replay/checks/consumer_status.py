@@ -6,6 +6,10 @@ replay instead handles many offset snapshots at once, and finds a repeated revis
 So each event is stored with its :class:`RecordLocation`, and the events are sorted when the scan is
 over.
 
+A *finding* is a reported problem or fact. A *lifecycle* record registers or deletes a group, and a
+*snapshot* holds its committed offsets. An *orphan* is a record without effect. *Live* records are
+those that a broker reads.
+
 Source: docs/spec/consumer-metadata.md, sections 5.1 to 5.3 and 5.6.
 """
 
@@ -46,6 +50,7 @@ _AFTER_COUNTING: Final = {
     "log_reader_no_progress",
 }
 
+# The index of the segment, the byte position in it, and the stage of the check.
 _Order = tuple[int, int, int]
 
 
@@ -91,6 +96,7 @@ class StatusTracker:
         """Count the events up to the first failure. ``records`` is the number of live records."""
         self._scanning = False
         self._findings.sort(key=lambda entry: entry[0])
+        # ``untyped`` is 1 if the failed record counts as replayed, but not by its type.
         status, location, untyped = self.status, self._failed_at, 0
         if self.failure is not None and location is not None:
             code, end = self.failure.code, location.order(self.failure.code)
@@ -153,6 +159,7 @@ class StatusTracker:
     def findings(self) -> list[Finding]:
         """All findings, followed by the number of those that exceeded the limit."""
         findings = [item for _, item in self._findings]
+        # The index of the first finding of each (code, path).
         first = {
             (item.code, item.path): index for index, item in reversed(list(enumerate(findings)))
         }

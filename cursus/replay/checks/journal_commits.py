@@ -57,6 +57,7 @@ class GroupCommits:
 
 def add_commit(groups: dict[str, GroupCommits], state: Transaction, position: int) -> None:
     """Add the offsets of the frame at ``position``, if it is a finished commit."""
+    # Only the commits for the highest epoch of each group are kept.
     for item in state.offsets if state.state == "committed" else ():
         group = groups.get(item.group)
         if group is None or group.epoch < item.registration_epoch:

@@ -84,9 +84,15 @@ class JournalProblem:
 
 @dataclass(slots=True)
 class JournalScan:
-    """The result of a scan. ``latest`` contains the last state of each transactional ID.
+    """The result of a scan.
 
-    ``searched`` is True if all bytes after the problem were searched for valid frames.
+    ``latest`` contains the last state of each transactional ID, and ``positions`` the position of
+    its frame. ``commits`` has the offsets that transactions have committed, by group. ``searched``
+    is True if all bytes after the problem were searched for valid frames. With ``outline``,
+    finished transactions do not keep the content of their records.
+
+    ``next_epoch`` is the next unused producer epoch. Later releases store a lower bound for it in
+    the journal, which is the ``watermark``.
     """
 
     size: int
@@ -215,7 +221,11 @@ def _read_frame(
 
 
 def _apply_frame(scan: JournalScan, envelope: tj.Envelope, position: int, length: int) -> None:
-    """Apply a decoded frame to ``scan``."""
+    """Apply a decoded frame (``envelope``) to ``scan``.
+
+    A frame has a whole transaction. In later releases, it can instead have a *delta*, which changes
+    the previous state, or a watermark.
+    """
     state = envelope.transaction
     if envelope.kind == "delta" and envelope.delta is not None:
         # Not packed, because the next delta would have to unpack all records again.
@@ -397,7 +407,9 @@ def _salvage_frame(
 
 
 def import_problem(state: Transaction, profile: Profile = "A") -> tuple[str, str] | None:
-    """Check a transaction. Returns the code and text of the first violated rule, or ``None``.
+    """Check whether a broker can load a transaction.
+
+    Returns the code and text of the first violated rule, or ``None``.
 
     Source: docs/spec/journal.md, section 2.1.
     """

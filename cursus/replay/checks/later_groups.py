@@ -10,6 +10,12 @@ it refuses, the groups follow the rules of later releases:
 * Snapshots without a registration, and offsets without a version, create a group.
 * Versions 3 to 7 never move an offset, and transaction markers are skipped.
 
+A *registration* creates a group with a new *epoch*, and a *tombstone* deletes it. A *snapshot*
+holds its committed offsets in one topic, and a *run* is a series of snapshots. A *row* describes
+one record, which is *live* if a broker reads it. *Lifecycle* and *reservations* are two record
+types of later releases. In the inherited ``_lifecycles``, however, are the registrations and
+tombstones.
+
 Source: docs/spec/later-generations.md, section 3.
 """
 
@@ -76,6 +82,7 @@ class LaterReplay(ConsumerReplay):
     def __init__(self, partitions: int) -> None:
         super().__init__(partitions)
         self.refused = False
+        # The records of later versions, by (path, byte position).
         self._later: dict[tuple[str, int], LaterRow] = {}
         #: The partitions of each group that has no partition count. ``None`` allows all.
         self._declared: dict[str, set[tuple[str, int]] | None] = {}
@@ -152,6 +159,7 @@ class LaterReplay(ConsumerReplay):
                     groups[name].partition_count = max(number for _, number in declared) + 1
         topics: dict[str, list[str]] = defaultdict(list)
         for name, topic, epoch in self._snapshots.histories:
+            # Unregistered, with snapshots of its highest epoch, and not deleted since.
             if name not in groups and deleted.get(name, 0) < epoch == self._highest.get(name):
                 topics[name].append(topic)
         for name, group_topics in topics.items():
@@ -255,6 +263,7 @@ class LaterReplay(ConsumerReplay):
         for row in self._others:
             if row.state == "live" and (reason := self._explain_rejection(row, groups)):
                 yield f"{row.path} at byte {row.position}: {reason}"
+        # ``own`` has the outcomes of snapshots that differ from the rest of their group.
         for (segment, position), (disposition, code) in self._snapshots.own.items():
             if disposition == "rejected":
                 yield f"{self._snapshots.segments[segment].path} at byte {position}: {code}"
@@ -295,8 +304,10 @@ class _ListedPartitionOffsets(CommittedOffsets):
 
 
 def _to_run(record: GroupRecord, location: RecordLocation) -> Run:
+    """Convert a snapshot of a later version to a run of one snapshot."""
     items = record.as_version_1().offsets
     offsets, partitions = [item.offset for item in items], [item.partition for item in items]
+    # A run omits the list of partitions if they are 0, 1, 2 and so on.
     sparse = None if partitions[-1] == len(partitions) - 1 else partitions
     name = (record.group, record.topic, record.epoch, record.revision)
     return Run(*name, location.address, record.timestamp, offsets, sparse)
@@ -314,6 +325,7 @@ def _explain_conflict(before: GroupRecord, record: GroupRecord, *, same_log: boo
 
 
 def _without_times(record: GroupRecord) -> GroupRecord:
+    """Clear the fields that do not count when two records are compared."""
     lifecycle = record.lifecycle
     if lifecycle is not None and record.version == 4 and not lifecycle.members:
         lifecycle = structs.replace(lifecycle, last_activity="", last_rebalance="", members=None)

@@ -5,6 +5,10 @@ segments, and calls :func:`check_older_offsets` instead. The log is complete if 
 exactly once. The earliest releases put a serial number in each file name instead of a base offset;
 their segments are called *numbered*.
 
+The earliest records store no offsets, so these are counted. After a loss, they are only
+``estimated``. A *finding* is a reported problem or fact. ``step`` is the startup step that reads a
+file: 2 for application topics, and 3 for the *internal* topic, ``__consumer_offsets``.
+
 Source: docs/spec/older-generations.md.
 """
 
@@ -56,25 +60,31 @@ def _make_finding(
 
 def _report_lost_files(live: Sequence[SegmentScan]) -> Iterator[Finding]:
     """Report numbered segments that are missing or too short. Offsets may not show this."""
-    short = ends_early([scan.segment for scan in live])
-    expected, end = 0, 0
-    for scan, after in zip(live, [*live[1:], None], strict=True):
+    too_short_paths = ends_early([scan.segment for scan in live])
+    # The next segment number, and the offset after the previous segment.
+    expected_number, end = 0, 0
+    for scan, next_scan in zip(live, [*live[1:], None], strict=True):
         ref = scan.segment
         if ref.number is None:
             return
         # Stored offsets give a more exact finding.
-        if ref.number != expected and (ref.estimated or ref.base <= end):
+        if ref.number != expected_number and (ref.estimated or ref.base <= end):
             first, last = (
-                layout.numbered_log(ref.partition, n) for n in (expected, ref.number - 1)
+                layout.numbered_log(ref.partition, n) for n in (expected_number, ref.number - 1)
             )
             what = f"{first} is" if first == last else f"{first} to {last} are"
             text = f"{what} missing before this segment, so all later offsets are unknown"
             yield _make_finding("segment_offsets_gap", ref, text, Lost())
-        if ref.path in short and scan.end == "clean" and after and after.segment.estimated:
+        if (
+            ref.path in too_short_paths
+            and scan.end == "clean"
+            and next_scan
+            and next_scan.segment.estimated
+        ):
             text = "the segment is too short to have been closed, so all later offsets are unknown"
             item = _make_finding("segment_ends_early", ref, text, Lost())
             yield item if ref.internal else replace(item, severity="warning", effect="data_missing")
-        expected, end = ref.number + 1, scan.expected_next
+        expected_number, end = ref.number + 1, scan.expected_next
 
 
 def _list_offset_ranges(scan: SegmentScan) -> Sequence[tuple[int, int]]:
@@ -90,6 +100,7 @@ def _report_gaps_and_overlaps(
     """Report each gap and overlap, except for gaps before the segments in ``reported``."""
     # Each run is (first offset, last offset, index in ``live``). Deleted segments have index -1.
     runs = [(*run, index) for index, scan in enumerate(live) for run in _list_offset_ranges(scan)]
+    # An empty last segment adds an empty run, so that a gap before it is found.
     if live[-1].first_offset is None and live[-1].end in {"clean", "torn"}:
         runs.append((live[-1].segment.base, live[-1].segment.base - 1, len(live) - 1))
     # A late record can be in a segment that retention has removed.

@@ -10,6 +10,9 @@ record. An earlier record would otherwise give it a sequence that is too low.
 
 Memory depends on the number of producers, not on the number of their epochs or records.
 
+``evidence`` gives read-only access to the log directory. A *finding* is a reported problem or fact.
+A checkpoint of the form ``version_4`` also stores the offset of each producer's last record.
+
 Source: docs/spec/journal.md, section 6.2; docs/spec/README.md, decisions 25 and 93.
 """
 
@@ -82,18 +85,22 @@ class ProducerIndex:
 
         There are no rows for deleted segments, or for records that follow a damaged part of a file.
         """
+        # A run is a series of consecutive sequence numbers of one producer and epoch.
         runs = batch.producers
         if not len(runs):
             return
+        # For each producer, the index of the run with its last record and with its highest one.
         last, highest = runs.last_and_highest()
-        entries = (runs.epoch[last], runs.last_sequence[last], runs.last_offset[last])
-        tops = (runs.epoch[highest], runs.last_sequence[highest])
-        for name, epoch, sequence, offset, top_epoch, top in zip(
-            runs.producers, *(column.tolist() for column in (*entries, *tops)), strict=True
+        last_columns = (runs.epoch[last], runs.last_sequence[last], runs.last_offset[last])
+        highest_columns = (runs.epoch[highest], runs.last_sequence[highest])
+        for name, epoch, sequence, offset, top_epoch, top_sequence in zip(
+            runs.producers,
+            *(column.tolist() for column in (*last_columns, *highest_columns)),
+            strict=True,
         ):
             before = self._highest(name)
             self._last[name] = ProducerEntry(epoch, sequence, offset)
-            if (reached := max(before, (top_epoch, top))) > (epoch, sequence):
+            if (reached := max(before, (top_epoch, top_sequence))) > (epoch, sequence):
                 self._above_last[name] = reached
 
     def _highest(self, name: bytes) -> tuple[int, int]:

@@ -5,6 +5,12 @@ between them means that records are missing, and an overlap means that offsets a
 gap or overlap is in an application topic, the broker starts anyway. If it is in
 ``__consumer_offsets``, the broker refuses to start.
 
+A *finding* is a reported problem or fact. ``step`` is the startup step that reads a file: 2 for
+application topics, and 3 for the *internal* topic, ``__consumer_offsets``. A segment is *live*
+unless retention has renamed it for deletion. ``gaps_allowed`` means that it was compacted. A *torn
+tail* is an unfinished last record. *Older* and *later* refer to releases of upstream Cursus, whose
+formats this broker refuses.
+
 Source: docs/spec/segments.md, sections 9, 11, 12 and 18; docs/spec/README.md, decisions 22, 27 and
 28.
 """
@@ -68,6 +74,7 @@ class CheckedLog:
     def has_versioned_records(self) -> bool:
         """Does a segment have a valid record of this release or of a later one?"""
         return any(
+            # ``unreachable`` lists valid records after damage, and ``layouts`` older formats.
             scan.record_count > scan.older_records or (scan.unreachable and not scan.layouts)
             for scan in (*self.segments, *self.deleted)
         )
@@ -103,6 +110,7 @@ def judge_partition(files: SurveyedPartition, reports: Sequence[SegmentReport]) 
     bases = {entry.base for entry in files.files.logs}
     # A crash can interrupt retention, or the first start before it writes the manifest.
     deleted_bases = {entry.base for entry in files.files.deleted}
+    # Here, ``files.live`` means that the broker opens the partition.
     never_created = files.internal and not files.live
     findings.extend(
         finding(
@@ -143,6 +151,7 @@ def _explain_wrong_name(item: Finding, scans: Sequence[SegmentScan]) -> Finding:
 def _explain_swapped_names(findings: list[Finding], scans: Sequence[SegmentScan]) -> list[Finding]:
     """Detect segments whose file names were swapped, and explain this in their findings."""
     misnamed = {scan.segment.base: scan for scan in scans if _is_misnamed(scan)}
+    # For each misnamed file: its scan, and the scan of the file that has its proper name.
     pairs = {
         scan.segment.path: (scan, misnamed[scan.first_offset])
         for scan in misnamed.values()

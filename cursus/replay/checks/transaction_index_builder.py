@@ -6,6 +6,9 @@ mentions. But ``startup`` reads the journal after the logs, because a running br
 otherwise seem to contradict it. So all settled transactions are kept as compact columns until the
 journal has been read. Then those that are still needed become objects, and the others are dropped.
 
+In the columns, an integer *code* stands for each transactional ID. The *key* of a transaction
+combines this code and its epoch in one integer.
+
 Source: docs/spec/journal.md, section 5.
 """
 
@@ -82,22 +85,25 @@ class TransactionIndexBuilder:
         This happens if it began in an earlier batch, or is in a batch of few records.
         """
         index, (name, epoch) = self._index, key
+        # ``open`` has the data records of each transaction, and ``reused`` the keys with several
+        # markers.
         records = index.open.get(key)
         if records is None or key in index.reused or not index.is_committed(key):
             return
-        marker, (first, last) = index.markers[key], records.sequences[0]
+        # The columns can hold only consecutive sequences, and numbers that fit their types.
+        marker, (first_sequence, last_sequence) = index.markers[key], records.sequences[0]
         if (
-            last - first + 1 == records.count
+            last_sequence - first_sequence + 1 == records.count
             and marker.coordinator_epoch == epoch
             and not epoch >> EPOCH_BITS
             and records.first_offset + records.count <= marker.offset
-            and max(last, marker.offset) < NUMBER_LIMIT
+            and max(last_sequence, marker.offset) < NUMBER_LIMIT
         ):
             del index.open[key], index.markers[key]
             self._packed_rows.extend(
                 (self._encode_id(name), epoch, records.first_offset, records.count)
             )
-            self._packed_rows.extend((first, marker.offset, marker.position, marker.batch))
+            self._packed_rows.extend((first_sequence, marker.offset, marker.position, marker.batch))
 
     def finish(self, journal_epochs: Mapping[bytes, Set[int]], high_watermark: int) -> None:
         """Complete the index. ``high_watermark`` is the high watermark after startup.

@@ -7,6 +7,12 @@ For each (transactional ID, epoch), this module finds the records with the trans
 ``open``, and the last marker. Together with the journal, they determine which records
 read-committed consumers receive.
 
+A *marker* is the commit or abort record of a transaction. A data record keeps the state ``open``
+for ever, so here *open* does not mean unfinished. A transaction is *decided* in a log if a marker
+follows its last record. It is *settled* if that is a single commit marker and the journal no longer
+names it, so that its details can be dropped. *Staged* records are those that the journal holds for
+a transaction. A *finding* is a reported problem.
+
 Source: docs/spec/journal.md, sections 3.1 and 5.
 """
 
@@ -112,9 +118,12 @@ class TransactionIndex:
         self.markers: dict[TransactionKey, Marker] = {}
         #: The keys with several markers. Only other brokers use an epoch again.
         self.reused: set[TransactionKey] = set()
+        # Records with a transaction field that are neither markers nor ``open`` with an ID. This
+        # broker writes none.
         self.unindexed: dict[TransactionKey, UnindexedRun] = {}
-        #: In ascending order.
+        #: The offsets of the markers of settled transactions, in ascending order.
         self.settled_offsets = _NO_OFFSETS
+        # The highest settled epoch of each transactional ID.
         self.settled_epochs: dict[bytes, int] = {}
 
     def visit(self, batch: RowBatch) -> None:
@@ -152,6 +161,7 @@ class TransactionIndex:
         previous = self.markers.get(key)
         if previous is not None:
             self.reused.add(key)
+        # The higher offset wins. With equal offsets, the earlier batch wins.
         if previous is None or (row.offset, previous.batch) > (previous.offset, batch):
             kind = sys.intern(row.kind.decode("utf-8", "replace"))
             marker = Marker(kind, row.offset, row.coordinator_epoch, path, row.position, batch)
@@ -241,11 +251,12 @@ class TransactionIndex:
     def findings(self, journal: JournalReplay) -> Iterable[Finding]:
         """Report transactional records without markers, and markers that contradict the journal."""
         for (name, epoch), marker in sorted(self.markers.items()):
-            text = name.decode("utf-8", "surrogateescape")
-            decision = journal.state_of(text, epoch)
+            id_text = name.decode("utf-8", "surrogateescape")
+            decision = journal.state_of(id_text, epoch)
             if decision is not None and decision in _CONTRADICTS.get(marker.kind, ()):
                 # The commit marker proves that the transaction was committed. So the journal is
                 # outdated or belongs to another log directory.
+                # ``journal.live`` means that a running broker may have written in between.
                 lost = marker.kind == "commit" and not journal.live
                 yield finding(
                     "txn_marker_decision_conflict",
@@ -253,10 +264,10 @@ class TransactionIndex:
                     effect="data_missing" if lost else None,
                     position=marker.position,
                     message=f"offset {marker.offset} has a {marker.kind} marker for transaction "
-                    f'"{shorten(text)}" epoch {epoch}, but the journal says '
+                    f'"{shorten(id_text)}" epoch {epoch}, but the journal says '
                     f"{decision}",
                     step=4,
-                    transactional_id=text,
+                    transactional_id=id_text,
                     epoch=epoch,
                 )
         if not journal.complete:
@@ -268,8 +279,8 @@ class TransactionIndex:
         self, name: bytes, epoch: int, records: OpenRecords, journal: JournalReplay
     ) -> Iterable[Finding]:
         """Report the records of a transaction that has no marker and is no longer in progress."""
-        text = name.decode("utf-8", "surrogateescape")
-        decision = journal.decision(text, epoch)
+        id_text = name.decode("utf-8", "surrogateescape")
+        decision = journal.decision(id_text, epoch)
         if (name, epoch) in self.markers or decision in _UNDER_WAY:
             return
         journal_text = "and the journal does not know the transaction"
@@ -288,27 +299,27 @@ class TransactionIndex:
                 position=position,
                 length=length,
                 message=f"the record at offset {offset} belongs to transaction "
-                f'"{shorten(text)}" epoch {epoch}. No marker decides it, {journal_text}',
+                f'"{shorten(id_text)}" epoch {epoch}. No marker decides it, {journal_text}',
                 severity=severity,
                 step=4,
                 topic=self.topic,
                 partition=self.partition,
                 offset=offset,
-                transactional_id=text,
+                transactional_id=id_text,
                 epoch=epoch,
             )
-        hidden = records.count - len(records.addresses)
-        if hidden:
+        omitted = records.count - len(records.addresses)
+        if omitted:
             path, position, length, _ = records.addresses[-1]
             yield finding(
                 "txn_record_unresolved",
                 path,
                 position=position,
                 length=length,
-                message=f"this transaction has {counted(hidden, 'more record')} without a marker",
+                message=f"this transaction has {counted(omitted, 'more record')} without a marker",
                 severity=severity,
                 step=4,
-                repeated=hidden,
+                repeated=omitted,
             )
 
 

@@ -4,6 +4,11 @@ This module turns the result of ``journal_scan`` into findings. It also has the 
 broker expires transactions, and removes a topic from them. A *tombstone* is what remains of an
 expired transaction. *Later* means written by a later upstream release.
 
+A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
+startup. A *frame* is one entry of the journal, and a *torn tail* is an unfinished last frame.
+*Staged* records and offsets are those that the journal holds for a transaction. ``evidence`` gives
+read-only access to the log directory.
+
 Source: docs/spec/journal.md, sections 2, 2.5 and 4; docs/spec/README.md, decisions 3, 10 and 32.
 """
 
@@ -113,6 +118,7 @@ def replay_journal(evidence: Evidence, *, outline: bool = False) -> JournalRepla
             # A running broker may have compacted the journal since the directory was listed.
             size = source.size if evidence.in_use else entry.size
             scan = scan_journal(source, size, outline=outline)
+            # Profile "B" also accepts the frame versions of later releases.
             later = scan_journal(source, size, "B", outline=outline) if _is_later(scan) else None
     except UnreadableError as error:
         return _make_empty_replay(True, False, (replace(error.finding, step=4),))
@@ -156,6 +162,7 @@ def replay_journal(evidence: Evidence, *, outline: bool = False) -> JournalRepla
 
 
 def _is_later(scan: JournalScan) -> bool:
+    """Did the scan stop at a frame version of a later release?"""
     problem = scan.problem
     return (
         problem is not None

@@ -6,6 +6,9 @@ consecutive sequences there, and then one commit marker with its own epoch. Seve
 it completely. ``batches`` calls :func:`split`, and ``checks/transaction_index_builder.py`` decides
 later which of the transactions are needed.
 
+*Open* records are the data records of a transaction, which are stored with the state ``open``. A
+*marker* is its commit or abort record.
+
 Source: docs/spec/journal.md, section 5.
 """
 
@@ -84,6 +87,7 @@ class Settled(msgspec.Struct, frozen=True, array_like=True):
         ):
             return False
         columns = self.columns()
+        # The limits of ``id``, of ``epoch``, and of the five other columns.
         limits = (len(self.ids), 1 << EPOCH_BITS, *[NUMBER_LIMIT] * 5)
         pairs = zip(columns, limits, strict=True)
         return all(int(column.view(np.uint64).max()) < limit for column, limit in pairs)
@@ -111,6 +115,8 @@ def split(columns: RecordColumns) -> tuple[RecordColumns, Settled]:
     is_next_sequence = np.append(True, sequence[1:] == sequence[:-1] + np.uint64(1))
     is_higher_offset = np.append(True, offset[1:] > offset[:-1])
     is_next_sequence[heads] = is_higher_offset[heads] = True
+    # A transaction is settled if all its rows are regular: open records with consecutive sequences,
+    # and a commit marker as the last row.
     is_regular = (
         (has_id & ~is_marker & state.equals(b"open"))[rows]
         & is_next_sequence

@@ -9,6 +9,11 @@ Each type of row can be created from single records or from columns. Columns are
 check that both results are equal. There are no rows for records that follow a damaged part of a
 file, or for records in deleted segments.
 
+*Columns* are arrays with one element for each record. A *marker* is the commit or abort record of a
+transaction, whose data records keep the state ``open``. An *aggregate* is the stream of events with
+one key. In the array code, a *code* is an index into a list of distinct values, and ``heads`` are
+the indexes at which groups begin.
+
 Source: docs/spec/journal.md, sections 5, 6.2 and 7.
 """
 
@@ -313,6 +318,7 @@ def _unindexed_runs(columns: RecordColumns, chosen: NDArray[np.intp]) -> list[Un
     ids, rows, codes, heads = group_transactions(columns, chosen)
     offsets, firsts = columns.offset[rows], rows[heads]
     ends = np.minimum.reduceat(offsets, heads), np.maximum.reduceat(offsets, heads)
+    # For each group: its first row (for sorting), ID code, epoch, lowest and highest offset.
     parts = (firsts, codes[heads], columns.epoch[firsts], *ends)
     runs = sorted(zip(*(part.tolist() for part in parts), strict=True))
     return [UnindexedRun(ids[code], *numbers) for _, code, *numbers in runs]
@@ -328,6 +334,8 @@ def _indexed_rows(columns: RecordColumns, chosen: NDArray[np.intp]) -> list[Tran
     begins = marked | np.append(True, marked[:-1])
     begins[heads] = True
     starts = np.flatnonzero(begins)
+    # For each part: first row, whether it is a marker, ID code, epoch, and then the last four
+    # fields of ``OpenRun``.
     parts = zip(
         *(column[starts].tolist() for column in (rows, marked, codes, columns.epoch[rows])),
         np.minimum.reduceat(columns.offset[rows], starts).tolist(),
@@ -348,6 +356,7 @@ def _collect_addresses(
 ) -> list[list[tuple[int, int, int]]]:
     """The addresses of the first records of each part. ``begins`` marks the first of them."""
     indexes = np.arange(len(rows))
+    # Each row's distance from the beginning of its part must be below the limit.
     kept = indexes - np.maximum.accumulate(indexes * begins) < MAX_ADDRESSES
     parts = (columns.position, columns.length, columns.offset)
     addresses = list(zip(*(part[rows[kept]].tolist() for part in parts), strict=True))
@@ -439,6 +448,7 @@ def group_rows(codes: Int64s, epochs: Int64s) -> tuple[NDArray[np.intp], NDArray
         codes = codes * np.int64(len(codes)) + np.unique(epochs, return_inverse=True)[1]
     elif not codes.any():
         return np.arange(len(codes)), np.zeros(1, np.intp)
+    # NumPy sorts 16-bit numbers much faster.
     few = int(codes.max()) < 1 << 16
     order = np.argsort(codes.astype(np.uint16) if few else codes, kind="stable")
     sorted_codes = codes[order]

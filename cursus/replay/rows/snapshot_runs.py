@@ -293,6 +293,7 @@ class _Reducer:
         start = 0
         for shape, same in groupby(shapes):
             end = start + len(list(same))
+            # ``shape[:3]`` is group, topic and epoch, and ``shape[4]`` the number of offsets.
             if shape is not None and _matches_key(key, *shape[:3]) and shape[4]:
                 self._add_same_shape(
                     key, rows[start:end], cast("list[RecordDocument]", documents[start:end])
@@ -308,6 +309,8 @@ class _Reducer:
         items = list(chain.from_iterable([item.offsets for item in documents]))
         partitions, offsets = [item.partition for item in items], [item.offset for item in items]
         times = [item.timestamp for item in documents]
+        # ``offsets`` has ``width`` values for each snapshot, so this compares each with the same
+        # partition in the previous snapshot.
         moves = list(map(sub, offsets[width:], offsets))
         # Offsets in the log that go back could overflow the differences in the steps.
         run_starts = (
@@ -331,14 +334,14 @@ class _Reducer:
                 _sparse(run_partitions),
             )
             if end - start > 1:
-                later = moves[start * width : (end - 1) * width]
+                later_moves = moves[start * width : (end - 1) * width]
                 run = msgspec.structs.replace(
                     run,
                     count=end - start,
                     last_offsets=offsets[(end - 1) * width : end * width],
                     last_position=self.positions[rows[end - 1]],
                     last_time=times[end - 1],
-                    packed=self._pack_steps(rows[start:end], times[start + 1 : end], later),
+                    packed=self._pack_steps(rows[start:end], times[start + 1 : end], later_moves),
                 )
             self.runs.append(run)
 

@@ -4,6 +4,9 @@ While that command moves files, it keeps a *guard* in the log directory and in t
 directory that looks like an undeclared topic with one empty segment, so that no broker starts. A
 file in the guard records the command's arguments. ``cursus/backup/guard.py`` writes the guard, and
 ``survey`` calls this module to report it.
+
+``evidence`` gives read-only access to the log directory. A *finding* is a reported problem, and its
+``action`` is the advice for the operator.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The manifest declares every topic with its settings. ``survey`` calls :func:`replay_manifest`.
 
+``evidence`` gives read-only access to the log directory. A *finding* is a reported problem or fact,
+and its ``effect`` says what a broker does about it at startup.
+
 Source: docs/spec/manifest.md, sections 2.3, 3 and 4.1.
 """
 
@@ -73,6 +76,7 @@ def replay_manifest(evidence: Evidence) -> ManifestReplay:
                     topics=names,
                 ),
             )
+        # The fields: present, version, definitions, names from a rejected manifest, findings.
         return ManifestReplay(False, None, (), (), findings)
     if entry.type != "file":
         # A broker follows a link, but this program never does. So the effect of a link is unknown.
@@ -111,6 +115,7 @@ def _decode(data: bytes) -> ManifestReplay:
     findings: list[Finding] = []
     for definition in manifest.definitions:
         try:
+            # ``__consumer_offsets`` must have certain fixed settings.
             topic_manifest.check_internal_contract(definition)
         except FormatError as error:
             # The broker ignores a wrong policy, but refuses to start if the mode is wrong

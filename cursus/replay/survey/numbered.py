@@ -5,6 +5,9 @@ records have the layout A, which stores no offsets, or the layout B, which does.
 log directory counts the records of each file. After that, the segments can be scanned in any order,
 like all others.
 
+``evidence`` gives read-only access to the log directory. A *ref* describes a segment file for a
+scan. Its ``base`` is ``estimated`` if earlier records are lost, so that it is only a lower bound.
+
 Source: docs/spec/older-generations.md.
 """
 
@@ -33,6 +36,7 @@ def segment_number(entry: Entry) -> int | None:
     if entry.kind is not FileKind.NONCANONICAL_LOG or entry.type != "file":
         return None
     numbers = layout.numbered_segment(entry.path)
+    # ``numbers`` is the partition and the segment number.
     return numbers[1] if numbers else None
 
 
@@ -51,6 +55,7 @@ def older_names(evidence: Evidence) -> dict[str, str]:
     earliest = [entry for entry in logs if layout.is_earliest_log(entry.path)]
     numbered = [entry for entry in logs if segment_number(entry) is not None]
     heads = {entry.path: _read_first_bytes(evidence, entry) for entry in (*earliest, *numbered)}
+    # After its 4-byte length, a current record begins with the magic bytes.
     renamed = {path for path, head in heads.items() if head[4:7] == MAGIC[:3]}
     candidates = [entry for entry in numbered if entry.path not in renamed]
     proven = any(
@@ -119,14 +124,14 @@ def with_bases(
     numbered files. After a loss, the count continues as if one record were lost. ``read`` scans a
     segment.
     """
-    short = ends_early(refs)
-    base, estimated, expected = 0, False, 0
+    too_short_paths = ends_early(refs)
+    base, estimated, expected_number = 0, False, 0
     for index, ref in enumerate(refs):
         if ref.number is None:
             yield replace(ref, base=base, estimated=estimated) if not ref.base else ref
             yield from refs[index + 1 :]
             return
-        if ref.number != expected:
+        if ref.number != expected_number:
             base, estimated = base + 1, True
         ref = replace(ref, base=base, estimated=estimated)
         if ref.active and not estimated:
@@ -137,6 +142,7 @@ def with_bases(
             estimated = False  # this layout stores its offsets
             ref = replace(ref, base=scan.first_offset if ref.estimated else base, estimated=False)
         yield ref
+        # ``unreachable`` lists the valid records after damage.
         base = max([scan.expected_next, *(run.last_offset + 1 for run in scan.unreachable)])
-        estimated |= scan.end != "clean" or ref.path in short
-        expected = (ref.number or 0) + 1
+        estimated |= scan.end != "clean" or ref.path in too_short_paths
+        expected_number = (ref.number or 0) + 1

@@ -5,6 +5,11 @@
 This module also decides which closed segments can have gaps between their offsets. These segments
 need a compaction marker with the current size of the segment and the correct content.
 
+``evidence`` gives read-only access to the log directory. A *finding* is a reported problem or fact.
+``step`` is the startup step that reads a file: 2 for application topics, and 3 for the *internal*
+topic, ``__consumer_offsets``. *Leftovers* are temporary files of compaction, and segments that
+retention has renamed for deletion.
+
 Source: docs/spec/segments.md, sections 9 and 13; docs/spec/README.md, decisions 5 and 24.
 """
 
@@ -166,6 +171,7 @@ def _check_markers(
             findings.append(_report_misspelt_marker(evidence, files, marker, step))
             continue
         log = None if marker.base is None else logs.get(marker.base)
+        # ``number`` is the size of the log according to the name of the marker.
         if log is None or log.size != marker.number:
             if marker.type == "directory":
                 findings.append(_report_unknown_directory(marker))

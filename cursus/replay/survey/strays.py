@@ -2,6 +2,10 @@
 
 ``topics`` calls these checks. They report partitions of undeclared topics whose logs have vanished,
 and logs in subdirectories that no broker reads.
+
+``evidence`` gives read-only access to the log directory. A *finding* is a reported problem or fact,
+and its ``effect`` says what a broker does about it at startup. A topic is *undeclared* if the
+manifest does not list it.
 """
 
 from __future__ import annotations
@@ -40,6 +44,7 @@ def report_vanished_log(
     if files.logs:
         return
     path = layout.topic_file(topic, layout.hwm(partition))
+    # The file that shows how far the log reached: the high watermark, or else the last index.
     source, end = path, 0
     with suppress(UnreadableError, FormatError):
         end = checkpoints.decode_any_hwm(evidence.read(path, checkpoints.MAX_NUMBER_BYTES))
@@ -56,6 +61,7 @@ def report_vanished_log(
             message=f'partition {partition} of topic "{topic}" has no log, but {source} shows that '
             f"it had reached offset {end}",
             effect="ignores" if manifest.present else None,
+            # Offsets 0 to ``end - 1`` are lost. The numbers of bytes and records are unknown.
             lost=None if manifest.present or source != path else Lost(None, None, 0, end - 1),
             topic=topic,
             partition=partition,

@@ -3,6 +3,9 @@
 This *survey* is the first phase of the startup check. It tells the next phase which segments to
 scan.
 
+``evidence`` gives read-only access to the log directory. A *finding* is a reported problem or fact.
+The *manifest* declares the topics. A partition is ``live`` if the broker opens it at startup.
+
 Source: docs/spec/manifest.md, sections 3 and 4; docs/spec/README.md, decisions 22 and 33.
 """
 
@@ -42,6 +45,7 @@ def survey(evidence: Evidence) -> Survey:
     """Read the manifest, and compare it with the names in the log directory."""
     manifest = replay_manifest(evidence)
     topics = judge_topics(evidence, manifest)
+    # The guard is the directory that marks an unfinished ``cursus replace``.
     if (guard := interrupted_replace(evidence)) and layout.GUARD not in manifest.by_name:
         # An unfinished `cursus replace` explains whatever else is wrong, so it is reported first.
         manifest = replace(manifest, findings=(guard, *manifest.findings))

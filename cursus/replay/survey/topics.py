@@ -10,6 +10,10 @@ are gone, also in the *lifecycle marker*, a hidden file in the topic directory.
 A broker checks undeclared directories first and then declared topics, both in order of their names.
 It stops at the first problem, but the inspector reports all problems.
 
+A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
+startup. ``evidence`` gives read-only access to the log directory. The *walk* is its listing of all
+files. A *leftover* is a file that the broker may remove.
+
 Source: docs/spec/manifest.md, sections 3.2, 4 and 5.4; docs/spec/README.md, decisions 9, 26 and 33.
 """
 
@@ -91,6 +95,7 @@ class TopicsReplay:
 
         The usual advice is for declared topics.
         """
+        # ``inside`` is empty unless the path is below a topic directory.
         name, inside, _ = item.path.partition("/")
         if not inside or item.severity == "info" or item.effect == "unknown":
             return item
@@ -120,6 +125,8 @@ def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
                 topic=name,
             )
         )
+    # The logs that an older upstream release has named: "numbered" if they can be read, otherwise
+    # "undecoded".
     older = older_names(evidence)
     for entry in evidence.children(""):
         if entry.type == "symlink" and layout.is_topic_name(entry.path):
@@ -283,6 +290,7 @@ class _DeclaredTopicCheck:
         entry = self.evidence.get(name)
         if topic is None:
             topic = self.topics[name] = TopicStorage(name, definition, False, "live")
+        # Epoch 1 means that the topic was never truncated.
         if definition.lifecycle_epoch >= 2 and self.listed:
             yield from _check_marker(self.evidence, definition, topic)
             if topic.state == "resumable" or (topic.state == "reset_pending" and entry is None):

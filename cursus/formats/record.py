@@ -35,6 +35,10 @@ A record has no timestamp. It also has no checksum, so no reader can detect a ch
 value. Text fields are bytes. The codec does not check whether they are valid UTF-8 or have a valid
 value. :mod:`cursus.formats.segment.versions` reads the formats of other upstream releases.
 
+*Upstream* is the original Cursus broker, which is written in Go. The *tail* of a record is all
+fields after the key. An *aggregate* is the sequence of events with one key in an event-sourcing
+topic, and ``aggregate_version`` is the number of an event in it.
+
 Source: docs/spec/segments.md, sections 1, 3 and 4.
 """
 
@@ -68,10 +72,14 @@ assert len(MAGIC) + sum(form.size for form in FIELDS.values()) == MIN_RECORD_BYT
 
 _U16 = struct.Struct(">H")
 _U32 = struct.Struct(">I")
+#: Each of these structs packs the neighbouring fields in its name. For a field of variable length,
+#: it packs only the length.
 _PARTITION_OFFSET = struct.Struct(">IQ")
 _SEQUENCE_EPOCH_PAYLOAD = struct.Struct(">QQI")
 _SCHEMA_AGGREGATE = struct.Struct(">IQ")
+#: control_version and control_coordinator_epoch.
 _CONTROL = struct.Struct(">hq")
+#: The magic and the length of the topic.
 _HEAD = struct.Struct(">4sH")
 _OFFSET_PRODUCER = struct.Struct(">QH")
 #: Empty event_type, schema_version, aggregate_version and metadata.
@@ -367,7 +375,7 @@ def unsupported_format_error(data: bytes) -> FormatError:
 def decode(data: bytes, start: int = 0, end: int | None = None) -> Record:
     """Decode one ``CDM2`` record without its length: ``data[start:end]``.
 
-    A scan passes a whole window with ``start`` and ``end``, so that it does not copy each record.
+    A scan passes its whole buffer with ``start`` and ``end``, so that it does not copy each record.
     Raises :class:`FormatError` with the codes of docs/spec/segments.md, section 4.2. The
     ``position`` of the error is relative to the start of the record.
     """
@@ -435,7 +443,7 @@ def _decode_fast(data: bytes, start: int, end: int) -> Record:
 
 
 def _decode_tail(data: bytes, position: int, end: int) -> tuple[Any, ...]:
-    """Decode the transaction and control fields. They must fill ``data[at:end]`` exactly."""
+    """Decode the transaction and control fields. They must fill ``data[position:end]`` exactly."""
     u16 = _U16.unpack_from
     (size,) = u16(data, position)
     position += 2
@@ -490,12 +498,13 @@ def record_length(read: Callable[[int, int], bytes], start: int, end: int) -> in
 
     ``read(position, length)`` returns bytes of the file. Only lengths and numbers are read, not
     values. Returns ``None`` if the bytes do not start with ``CDM2``, if a field ends after ``end``,
-    or if the partition or the epoch is out of range. Rule B0 of docs/spec/segments.md, section 10
-    uses this to distinguish a torn frame from a wrong length.
+    or if the partition or the epoch is out of range. The scan uses this to distinguish a partly
+    written frame from a damaged length field (docs/spec/segments.md, section 10, rule B0).
     """
     if end - start < 4 or read(start, 4) != MAGIC:
         return None
     try:
+        # The walk yields the name, start and end of each field. The last field ends the record.
         *_, (_, _, record_end) = walk_fields(read, FIELDS, start + 4, end)
     except FormatError:
         return None

@@ -42,6 +42,7 @@ _MONTHS: Final = "JAN|FEB|MAR|APR|MAY|JUN|JUL|AUG|SEP|OCT|NOV|DEC"
 _WEB_PAGE_TIME: Final = re.compile(
     rf"(\d\d?) ({_MONTHS}) (\d{{4}}), (\d\d:\d\d(?::\d\d)?)(?: UTC)?"
 )
+#: The seconds from 0001-01-01, which is day 1, to 1970-01-01.
 _EPOCH_SECONDS: Final = date(1970, 1, 1).toordinal() * _DAY - _DAY
 
 
@@ -56,6 +57,7 @@ def parse(text: str) -> int:
     year, month, day, hour, minute, second = map(int, match.group(1, 2, 3, 4, 5, 6))
     if hour > 23 or minute > 59 or second > 59:
         raise ValueError("hour, minute or second out of range")
+    # Group 7 is the fraction. Groups 8 to 10 are the sign, hours and minutes of the zone.
     fraction = int((match[7] or "0")[:9].ljust(9, "0"))
     offset = 0
     if match[8]:
@@ -76,6 +78,7 @@ def parse_user_time(text: str) -> int:
     """
     normalized = text.strip().upper()
     if page_match := _WEB_PAGE_TIME.fullmatch(normalized):
+        # The groups are the day, the name of the month, the year and the time of day.
         month = _MONTHS.split("|").index(page_match[2]) + 1
         normalized = f"{page_match[3]}-{month:02d}-{page_match[1]:0>2}T{page_match[4]}Z"
     if user_match := _USER_TIME.fullmatch(normalized):
@@ -97,6 +100,7 @@ def _day_number(year: int, month: int, day: int) -> int:
         ordinal = date(year or 4, month, day).toordinal()
     except ValueError:
         raise ValueError("day is out of range for month") from None
+    # The year 4 stood in for the year 0. Move its day into the 366 days before day 1.
     return ordinal if year else ordinal - date(4, 1, 1).toordinal() + 1 - 366
 
 

@@ -110,9 +110,11 @@ def _read_in_pieces(payload: bytes) -> RecordDocument | None:
     start, end = payload.find(offsets_start) + len(offsets_start), payload.rfind(b'],"timestamp":')
     if not len(offsets_start) < start < end or start + len(payload) - end > PIECE_BYTES // 4:
         return None
+    # The bytes before and after the list of offsets are repeated around each piece of the list.
     head, tail = payload[:start], payload[end:]
     items: list[OffsetEntry] = []
     while True:
+        # End the piece after an entry. If no boundary follows, -1 + 1 is 0, and the rest is taken.
         stop = payload.find(b"},{", start + PIECE_BYTES // 2, end) + 1 or end
         if stop - start > PIECE_BYTES * 3 // 4:
             return None

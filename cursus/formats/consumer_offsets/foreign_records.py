@@ -6,6 +6,8 @@ record.
 
 The inspector shows these records, but they never change the state of a broker.
 
+*Upstream* is the original Cursus broker, which is written in Go.
+
 Source: docs/spec/consumer-metadata.md, sections 12 and 13.
 """
 
@@ -29,6 +31,7 @@ from cursus.formats.consumer_offsets.keys import (
 from cursus.formats.json.canonical import UINT64, JsonValue, Number
 from cursus.formats.json.schema import Reader
 
+#: ``single`` has the offset of one partition in the object itself, and ``bulk`` has a list.
 UnversionedForm = Literal["single", "bulk", "unrecognised", "invalid_json"]
 _READER: Final = Reader("invalid_field_type")
 

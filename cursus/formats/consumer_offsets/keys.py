@@ -72,4 +72,5 @@ def partition_of(key: str | bytes, count: int) -> int:
 
 def internal_partitions(groups: int) -> int:
     """Return the number of partitions that ``__consumer_offsets`` needs for ``groups`` groups."""
+    # One partition for every ten groups, but at least 4 and at most 50.
     return min(max(groups // 10, INTERNAL_PARTITIONS), 50)

@@ -13,6 +13,10 @@ registrations for one topic as version 1 (:mod:`cursus.formats.consumer_offsets.
 Readers also accept version 2 for ``offset_snapshot`` and ``group_tombstone``. The rules inside
 ``lifecycle.cooperative`` are unknown, so only its revision is checked.
 
+*Upstream* is the original Cursus broker, which is written in Go. The *disk record* is the log
+record whose payload is the JSON object. ``epoch`` distinguishes the registrations of one group
+name, and ``revision`` numbers the snapshots within an epoch.
+
 Source: docs/spec/later-generations.md, section 3.
 """
 
@@ -236,6 +240,7 @@ def decode(payload: bytes) -> GroupRecord:
     try:
         canonical_json.parse(payload)  # refuses duplicate keys and deep nesting
         record = _DECODER.decode(payload)
+        # Parse the timestamp now, so that an invalid one is refused here.
         _ = record.written_at
     except (canonical_json.JsonError, msgspec.MsgspecError, ValueError) as error:
         raise FormatError("invalid_json", shorten(str(error))) from None
@@ -264,6 +269,7 @@ def _are_unique(values: Sequence[Hashable]) -> bool:
 
 
 def _check_as_version_1(record: GroupRecord) -> str | None:
+    """Return the rule of version 1 that an offset snapshot or a tombstone violates, or ``None``."""
     try:
         version_1.validate(replace(record.as_version_1(), topic=record.topic))
     except FormatError as error:
@@ -276,13 +282,13 @@ def _check_registration(record: GroupRecord) -> str | None:
     if not all(items and _are_unique(items) for items in lists):
         return "topics or topic_partitions is empty or has duplicates"
     partition_topics = {item.topic for item in record.topic_partitions}
-    initial = [item.topic for item in record.initial_offsets]
-    if not partition_topics.union(initial) <= set(record.topics):
+    initial_topics = [item.topic for item in record.initial_offsets]
+    if not partition_topics.union(initial_topics) <= set(record.topics):
         return "a partition or an initial offset belongs to a topic that is not listed"
     partitions = (
         [offset.partition for offset in item.offsets or ()] for item in record.initial_offsets
     )
-    if not (_are_unique(initial) and all(map(_are_unique, partitions))):
+    if not (_are_unique(initial_topics) and all(map(_are_unique, partitions))):
         return "an initial offset appears twice"
     return None
 
@@ -319,9 +325,9 @@ def _check_lifecycle(record: GroupRecord) -> str | None:
 def _check_reservations(record: GroupRecord) -> str | None:
     if not record.revision:
         return "the revision is missing"
-    owners = [item.transactional_id for item in record.reservations]
+    transactional_ids = [item.transactional_id for item in record.reservations]
     partitions = [(item.topic, item.partition) for item in record.items()]
-    if not (_are_unique(owners) and _are_unique(partitions)):
+    if not (_are_unique(transactional_ids) and _are_unique(partitions)):
         return "a transactional ID or a partition appears twice"
     return None
 

@@ -29,6 +29,10 @@ records are equal if their canonical encodings differ only in the timestamp
 Records without a version (from older builds) and records of later versions are recognised, but they
 never change the state.
 
+The *lifecycle epoch* distinguishes the registrations of one group name, and the *revision* numbers
+the snapshots of a group and topic within one epoch. The *disk record* is the log record that
+carries the payload. *Upstream* Cursus is the original broker, which is written in Go.
+
 Source: docs/spec/consumer-metadata.md, sections 1.1, 2, 3, 4, 12 and 13.
 """
 
@@ -385,6 +389,7 @@ class SnapshotWriter:
         self.epoch = epoch
         self.key = record.key().encode()
         self.key_hash = fnv1a64(self.key)
+        # Keep the sample payload up to the value of ``revision``. Only the rest varies.
         self._head = payload[: payload.rindex(b'"revision":1,"offsets":[') + len('"revision":')]
 
     def encode(self, revision: int, offsets: Mapping[int, int], timestamp: int) -> bytes:
@@ -397,6 +402,7 @@ class SnapshotWriter:
             raise FormatError(
                 "snapshot_missing_fields", "offset snapshot is missing topic, revision, or offsets"
             )
+        # The items are sorted pairs of partition and offset, so this is the lowest partition.
         if items[0][0] < 0:
             raise FormatError(
                 "negative_offset_partition", f"negative offset partition {items[0][0]}"

@@ -6,10 +6,11 @@ can have at most :data:`MAX_DEPTH` levels of nesting. The reader refuses duplica
 :class:`Number` with their original text, so that ``1`` and ``1.0`` stay different. The length of a
 number is checked before the number is converted (docs/spec/README.md, decision 31).
 
-The writer produces the same bytes as upstream Cursus. It escapes ``"`` and ``\\`` with a
-backslash, and uses the short escapes ``\\b \\f \\n \\r \\t``. Other control characters, ``<``,
-``>``, ``&``, U+2028 and U+2029 become ``\\uXXXX`` in lower case. All other characters are written
-as UTF-8. :func:`compact` adds no whitespace, and :func:`pretty` indents by two spaces.
+The writer produces the same bytes as upstream Cursus, the original broker in Go. It escapes ``"``
+and ``\\`` with a backslash, and uses the short escapes ``\\b \\f \\n \\r \\t``. Other control
+characters, ``<``, ``>``, ``&``, U+2028 and U+2029 become ``\\uXXXX`` in lower case. All other
+characters are written as UTF-8. :func:`compact` adds no whitespace, and :func:`pretty` indents by
+two spaces.
 
 All functions run in linear time.
 
@@ -165,6 +166,7 @@ def parse_prefix(data: bytes, *, max_depth: int = MAX_DEPTH) -> tuple[JsonValue,
             value = _replace_surrogates(value)
         except _DuplicateKeyError:
             raise _duplicate_key_error(data, start) from None
+    # ``end`` counts characters, so convert it to bytes.
     value_end = start + (len(text[:end].encode("utf-8")) if end != len(text) else stop - start)
     return value, _skip_whitespace(data, value_end)
 
@@ -225,6 +227,7 @@ def _duplicate_key_error(data: bytes, start: int) -> JsonError:
     The parser does not report the position of a key, so this function reads the document again. It
     runs only for documents with a duplicate key.
     """
+    # For each open bracket, the keys of its object so far, or ``None`` for an array.
     open_objects: list[set[str] | None] = []
     position = start
     while (match := _STRING_OR_BRACKET.search(data, position)) is not None:

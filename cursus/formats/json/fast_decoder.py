@@ -80,6 +80,8 @@ def _build_struct(table: Table) -> tuple[type[msgspec.Struct], _Convert]:
         forbid_unknown_fields=True,
         gc=False,
     )
+    # Reading ``null`` gives every member its zero value. It cannot fail, so no error code is
+    # needed.
     empty = Reader("").object(None, table)
     zero_values = [
         empty[name] if isinstance(empty, dict) else getattr(empty, name) for name in attributes
@@ -88,6 +90,7 @@ def _build_struct(table: Table) -> tuple[type[msgspec.Struct], _Convert]:
         (index, conversion) for index, conversion in enumerate(converters) if conversion is not None
     ]
     make = table.make
+    # A struct with the same order of fields can be built from positional arguments.
     by_position = getattr(make, "__struct_fields__", None) == attributes
 
     def convert(document: msgspec.Struct) -> Any:

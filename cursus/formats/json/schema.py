@@ -4,6 +4,10 @@ A :class:`Table` lists the members of one type of object, in the order in which 
 a member is missing or ``null``, its value is the zero value of its type. Formats treat wrong types
 and unknown members differently, so each format has its own :class:`Reader`.
 
+The *zero value* is 0, an empty string or collection, false, or the time 0001-01-01. For the kinds
+``base64`` and ``any``, and for a nullable scalar or object, it is ``None``. *Upstream* is the
+original Cursus broker, which is written in Go.
+
 Source: docs/spec/README.md, decisions 16, 30 and 31.
 """
 
@@ -83,6 +87,7 @@ class Table:
         """
         members = {}
         for item in msgspec.structs.fields(struct):
+            # The second argument of ``Annotated`` is the :class:`Member`.
             member = Member(_KINDS[item.type]) if item.type in _KINDS else get_args(item.type)[1]
             members[item.encode_name] = replace(member, attribute=item.name)
         return cls(what, struct, **members)

@@ -33,6 +33,7 @@ def normalize_error(error: json.JSONDecodeError) -> JsonSyntaxError:
     """Return the message and position that Python 3.11 reports for ``error``."""
     text = error.doc
     if error.msg.startswith("Illegal trailing comma"):
+        # Python 3.11 reports the closing bracket after the comma, not the comma itself.
         bracket = len(text) - len(text[error.pos + 1 :].lstrip(" \t\n\r"))
         expected = "value" if text[bracket] == "]" else "property name enclosed in double quotes"
         return JsonSyntaxError(f"Expecting {expected}", text, bracket)
@@ -44,4 +45,5 @@ def normalize_error(error: json.JSONDecodeError) -> JsonSyntaxError:
 def _ends_with_unicode_escape(text: str) -> bool:
     before, escape = text[:-6], text[-6:]
     backslashes = len(before) - len(before.rstrip("\\"))
+    # After an odd number of backslashes, the backslash of the escape is itself escaped.
     return backslashes % 2 == 0 and _UNICODE_ESCAPE.fullmatch(escape) is not None

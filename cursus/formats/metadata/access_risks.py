@@ -30,6 +30,8 @@ Policies = Mapping[str, Policy]
 
 #: The name of the source whose settings an operator has written or checked.
 EXPECTATIONS: Final = "the file of expectations"
+#: Two special entries in a set of allowed logins: any user who has logged in, and a client that has
+#: not logged in.
 _ANY_LOGIN: Final = "*"
 _NO_LOGIN: Final = ""
 _EVERYONE: Final = frozenset({_ANY_LOGIN, _NO_LOGIN})
@@ -93,9 +95,10 @@ def risk_warnings(topic_risks: Collection[Risk]) -> Iterator[str]:
         matching = [
             risk for risk in topic_risks if risk.kind == kind and is_open in {None, risk.open}
         ]
+        # The distinct source names in order. Only the first one is shown.
         first, *others = dict.fromkeys(name for risk in matching for name in risk.sources) or [""]
-        rest = " or another source" if others else ""
-        return listed([risk.topic for risk in matching]), first + rest
+        more_sources = " or another source" if others else ""
+        return listed([risk.topic for risk in matching]), first + more_sources
 
     names, _ = describe("unknown_settings", is_open=True)
     if names:

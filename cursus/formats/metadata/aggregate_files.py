@@ -40,8 +40,10 @@ from cursus.formats.fnv1a import fnv1a64
 
 INDEX_ENTRY_BYTES: Final = 32
 INDEX_ENTRY = struct.Struct(">QQQQ")
+#: The hash and the length before a key: 10 bytes.
 KEY_HEAD = struct.Struct(">QH")
 _U16 = struct.Struct(">H")
+#: The version and the payload length of a snapshot: 12 bytes.
 VERSION_LENGTH = struct.Struct(">QI")
 assert INDEX_ENTRY.size == INDEX_ENTRY_BYTES
 assert KEY_HEAD.size == 10

@@ -21,6 +21,9 @@ zeros. They accept no sign, no underscore, and no digits other than 0-9. A produ
 name "version". So the file has a version only if ``version`` is a number *and* there is a member
 ``producers``.
 
+The *lifecycle epoch* of a topic increases each time the topic is truncated. *Upstream* is the
+original Cursus broker, which is written in Go.
+
 Source: docs/spec/journal.md, sections 5.1, 6.1 and 6.2; docs/spec/later-generations.md,
 section 5.
 """
@@ -129,7 +132,10 @@ class ProducerEntry(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class ProducerCheckpoint:
-    """A decoded producer checkpoint. Entries without an ID or a sequence are left out."""
+    """A decoded producer checkpoint. Entries without an ID or a sequence are left out.
+
+    ``form`` says which of the four JSON forms the file has. Only version 4 has ``covered_offset``.
+    """
 
     form: Form
     producers: dict[str, ProducerEntry]

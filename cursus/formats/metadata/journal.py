@@ -27,6 +27,10 @@ capitalisation (docs/spec/README.md, decisions 16 and 30).
 The last frame of a finished transaction still has its records. A broker keeps only a summary in
 memory (:func:`summarize_finished`), and copies them from the old file when it rewrites the journal.
 
+A frame has one of three kinds. A *snapshot* is the whole state of one transactional ID. A *delta*
+has only the changes to that state. A *watermark* is the next producer epoch that a later release
+would assign, and has nothing to do with the high watermark of a partition.
+
 Source: docs/spec/journal.md, section 1.
 """
 
@@ -55,6 +59,7 @@ from cursus.formats.json.schema import U64, Member, Reader, Table
 from cursus.formats.metadata.packed_sequence import PackedSequence
 
 MAX_PAYLOAD_BYTES: Final = 33_554_432
+#: The bytes of a frame besides its payload: the length and the checksum.
 OVERHEAD: Final = 8
 _U32: Final = struct.Struct(">I")
 #: All payloads of all versions begin with these bytes.
@@ -136,6 +141,7 @@ class StagedOffset(msgspec.Struct, frozen=True, rename="pascal"):
 _PLACEHOLDER_RECORD: Final = StagedRecord("", 0, Message())
 _MESSAGES: Final = Table.of("a staged record", StagedRecord)
 _OFFSETS: Final = Table.of("a staged offset", StagedOffset)
+#: Later releases also stage events of event-sourcing topics, in the member ``streams``.
 _STREAMS: Final = Table(
     "a staged event",
     Topic="string",
@@ -238,6 +244,8 @@ _DELTA: Final = Table(
     request_assignment_updates=Member(_ASSIGNMENT, many="map", omit=True),
     request_assignment_deletes=Member("string", many="list", omit=True),
 )
+#: The fields of :class:`Transaction` that must be empty in the ``metadata`` of a delta, because the
+#: delta has separate members for their changes.
 _COLLECTIONS: Final = (
     "messages",
     "streams",
@@ -246,6 +254,7 @@ _COLLECTIONS: Final = (
     "sequence_by_partition",
     "request_assignments",
 )
+#: The *envelope* is the outermost object of a payload.
 _ENVELOPE: Final = Table(
     "the payload",
     version="i64",
@@ -273,6 +282,7 @@ def _misspelling_error(name: str, table: Table) -> FormatError | None:
 
 
 _READER: Final = Reader("journal_payload_json_invalid", _misspelling_error)
+#: The fast reader. It returns ``None`` for a payload that needs the strict ``_READER``.
 _TYPED_READER: Final = TypedReader(_ENVELOPE)
 
 
@@ -300,7 +310,7 @@ def decode(payload: bytes, *, versions: frozenset[int] = frozenset({1})) -> Enve
     """Decode one payload whose checksum is correct.
 
     ``versions`` contains the accepted payload versions. If it contains only version 1, the payload
-    is checked with the rules of this broker (profile A). Otherwise, the payload is checked with the
+    is checked with the rules of this broker. Otherwise, the payload is checked with the
     rules of later releases. Raises :class:`FormatError` with the codes of docs/spec/journal.md,
     section 2.
     """
@@ -326,7 +336,10 @@ def decode_strictly(payload: bytes, *, versions: frozenset[int] = frozenset({1})
 def _build_envelope(
     members: Values, unknown: tuple[str, ...], versions: frozenset[int]
 ) -> Envelope:
-    """Check the version of a decoded payload, and return its content."""
+    """Check the version of a decoded payload, and return its content.
+
+    ``unknown`` has the names of the top-level members that no version defines.
+    """
     later_rules = versions != {VERSION}
     version = members["version"]
     if version not in versions:
@@ -488,6 +501,7 @@ class _PackedRecords(PackedSequence[StagedRecord]):
 
     @staticmethod
     def flatten(item: StagedRecord) -> Sequence[Any]:
+        # ``request`` is ``client_sequence`` and ``any_partition``.
         topic, partition, message, *request = structs.astuple(item)
         return topic, partition, structs.astuple(message), *request
 
@@ -544,6 +558,7 @@ def staged_size(items: Sequence[StagedRecord] | Sequence[StagedOffset]) -> int:
     """Return how many bytes these records or offsets add to a payload, at most."""
     if not items:
         return 0
+    # Each item adds its JSON and one comma. That is the length of their array minus one byte.
     table = _MESSAGES if isinstance(items[0], StagedRecord) else _OFFSETS
     data = canonical_json.try_compact_fast(list(items))
     return (
@@ -565,6 +580,7 @@ def copy_frame(state: Transaction, stored: bytes) -> bytes:
     ``file_changed_while_reading`` if ``stored`` is damaged or belongs to another transaction.
     """
     payload = memoryview(stored)[4:-4]
+    # The length before the payload and the checksum after it must both be right.
     if stored[:4] + stored[-4:] == _U32.pack(len(payload)) + _U32.pack(checksum(payload)):
         # Encode the state with one placeholder record. If the stored bytes before and after the
         # records are the same, the stored frame can be reused without decoding it.
@@ -574,8 +590,8 @@ def copy_frame(state: Transaction, stored: bytes) -> bytes:
             return stored
         old = decode(bytes(payload)).transaction
         if old is not None and (old.id, old.epoch) == (state.id, state.epoch):
-            topics = {item.topic for item in state.messages}
-            messages = [item for item in old.messages if item.topic in topics]
+            remaining_topics = {item.topic for item in state.messages}
+            messages = [item for item in old.messages if item.topic in remaining_topics]
             if len(messages) == len(state.messages):
                 return encode_frame(structs.replace(state, messages=messages))
     text = f'the frame of transaction "{shorten(state.id)}" has changed on disk'

@@ -10,6 +10,9 @@ It adds these members to :mod:`cursus.formats.metadata.manifest`. Each is omitte
     truncate_epoch       topic       lifecycle epoch that this truncation began
     aggregate_replay     policy      true only with event_sourcing
 
+*Upstream* is the original Cursus broker, which is written in Go. A topic's *revision* increases
+with each change of its definition, and its *lifecycle epoch* with each truncation.
+
 Source: docs/spec/later-generations.md, section 2.
 """
 
@@ -103,6 +106,7 @@ def decode(data: bytes) -> LaterManifest:
 def _check_additions(topic: LaterTopic) -> None:
     """Raise :class:`FormatError` if the added members of a topic are invalid."""
     definition, revision, epoch = topic.definition, topic.truncate_revision, topic.truncate_epoch
+    # Both numbers start at 1, and a truncation increases both, so each is at least 2 after one.
     truncation_fits = (
         2 <= revision <= definition.revision and 2 <= epoch == definition.lifecycle_epoch
     )

@@ -86,20 +86,26 @@ def _read_snapshot(
 ) -> AggregateSnapshot:
     """Read the snapshot at ``position``. ``size`` is that of the file. Raises ``FormatError``."""
     remaining = size - position
+    # ``key_end`` and the start and end of the payload are relative to ``position``.
     key_end = 2 + int.from_bytes(read_bytes(position, min(remaining, 2)), "big")
-    start = key_end + VERSION_LENGTH.size
-    if start > remaining or len(head := read_bytes(position, start)) < start:
+    payload_start = key_end + VERSION_LENGTH.size
+    if (
+        payload_start > remaining
+        or len(head := read_bytes(position, payload_start)) < payload_start
+    ):
         raise _torn_error(position, remaining)
     version, payload_bytes = VERSION_LENGTH.unpack_from(head, key_end)
     if payload_bytes > MAX_PAYLOAD_BYTES:
         raise _damaged_error(f"no snapshot can have {payload_bytes:,} bytes", position, remaining)
-    end = start + payload_bytes
-    length = end + CHECKSUM_BYTES
+    payload_end = payload_start + payload_bytes
+    length = payload_end + CHECKSUM_BYTES
     if length > remaining or len(data := read_bytes(position, length)) < length:
         raise _torn_error(position, remaining)
-    if crc32c(data[:end]) != int.from_bytes(data[end:], "big"):
+    if crc32c(data[:payload_end]) != int.from_bytes(data[payload_end:], "big"):
         raise _damaged_error("a snapshot does not match its checksum", position, length)
-    return AggregateSnapshot(data[2:key_end], version, data[start:end], position, length)
+    return AggregateSnapshot(
+        data[2:key_end], version, data[payload_start:payload_end], position, length
+    )
 
 
 def _torn_error(position: int, length: int) -> FormatError:

@@ -33,6 +33,9 @@ The maximum size is 16 MiB. A broker refuses unknown fields, known fields with d
 capitalisation, duplicate keys, numbers with a fraction, and content after the object. If a
 manifest has version 1 or 2, only its topic names can be read (:func:`topic_names`).
 
+In an *event-sourcing* topic, the records of each key are numbered events, which are all kept. The
+*internal topic* is ``__consumer_offsets``. *Upstream* Cursus is the original broker in Go.
+
 Source: docs/spec/manifest.md, sections 2, 3, 5.1 and 6; docs/spec/README.md, decisions 16 and 30.
 """
 
@@ -350,6 +353,7 @@ def _with_topic_position(
         position = None
         if isinstance(items[index], dict):
             earlier_objects = sum(isinstance(item, dict) for item in items[:index])
+            # Topics are at nesting level 3: in the list ``topics`` of the outermost object.
             starts = canonical_json.object_starts(data, 3)
             position = next(islice(starts, earlier_objects, None), None)
         text = f"topics[{index}]: {error.message}"
@@ -357,6 +361,7 @@ def _with_topic_position(
 
 
 def _check_required(definition: TopicDefinition) -> None:
+    """Raise :class:`FormatError` if the revision, replication factor or lifecycle epoch is 0."""
     for code, value in (
         ("topic_revision_missing", definition.revision),
         ("topic_replication_factor_missing", definition.replication_factor),
@@ -374,6 +379,7 @@ def add_checked(
 
     ``all_rules`` has the meaning of ``whole_definition_rules`` in :func:`decode`.
     """
+    # With ``all_rules``, :func:`decode` has checked this already, and :func:`encode` uses defaults.
     if not all_rules:
         _check_required(definition)
     normalized = normalize(definition)

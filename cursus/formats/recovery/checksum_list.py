@@ -25,10 +25,12 @@ MAX_LINE_BYTES: Final = 8_300
 
 _START: Final = rb"[ \t]*(?P<escaped>\\?)"
 _DIGEST: Final = rb"(?P<digest>[0-9a-fA-F]{64})"
+#: The two forms of a line: ``digits  path`` and ``SHA256 (path) = digits``.
 _FORMS: Final = (
     re.compile(_START + _DIGEST + rb"[ \t][ *]?(?P<name>[^\0]+)\0?"),
     re.compile(_START + rb"SHA256 ?\((?P<name>[^\0]+)\)[ \t]*=[ \t]*" + _DIGEST),
 )
+#: Signs that an unreadable line was once an entry: part of a digest, or a zero byte.
 _REMAINS: Final = re.compile(rb"[0-9a-fA-F]{16}|\0")
 _ESCAPES: Final = {b"\\": rb"\\", b"\n": rb"\n", b"\r": rb"\r"}
 _PLAIN: Final = {escape: plain for plain, escape in _ESCAPES.items()}
@@ -38,6 +40,7 @@ def encode_line(path: str, digest: bytes) -> bytes:
     """Return the line for one file."""
     name = os.fsencode(path)
     escaped = re.sub(rb"[\\\n\r]", lambda escape_match: _ESCAPES[escape_match[0]], name)
+    # The line begins with a backslash only if the path needed an escape.
     return b"%s%s  %s\n" % (b"\\" * (escaped != name), digest.hex().encode(), escaped)
 
 

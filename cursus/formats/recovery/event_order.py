@@ -4,6 +4,9 @@
 
 With a single gap in its log, a broker refuses commands on all aggregates of a partition. So the
 events after a missing version are held back.
+
+An *aggregate* is the sequence of events with one key, numbered by version from 1. *Salvaged* events
+are those read from damaged storage, and the *verdict* is the report of the startup check.
 """
 
 from __future__ import annotations
@@ -19,11 +22,15 @@ class EventOrder:
         self.held_back: dict[bytes, tuple[int, int]] = {}
 
     def admit(self, key: bytes, version: int) -> bool:
-        """Can the next record be sent? Without a key or a version, it is no event, and can."""
+        """Count the next record, and return whether it can be sent.
+
+        A record without a key or a version is not an event, and can always be sent.
+        """
         if key and version:
             next_version = self.versions.get(key, 0) + 1
             if version > next_version:
                 self.held_back[key] = self.held_back.get(key, (0, 0))[0] + 1, next_version
                 return False
+            # A repeated older event does not lower the version.
             self.versions[key] = max(version, next_version - 1)
         return True

@@ -48,7 +48,11 @@ class ExpectedTopic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """The fields that make up the policy, as they are written."""
         settings = self.definition()
         return Policy(
-            **{it.name: settings[it.name] for it in fields(Policy) if it.name in settings}
+            **{
+                field.name: settings[field.name]
+                for field in fields(Policy)
+                if field.name in settings
+            }
         )
 
 
@@ -91,6 +95,7 @@ def decode(data: bytes) -> Expectations:
 
 
 def _normalize_topic(topic: ExpectedTopic) -> object:
+    """Return the settings of a topic for a comparison that ignores the order of access lists."""
     return topic.definition() | {"read_acl": {*topic.read_acl}, "write_acl": {*topic.write_acl}}
 
 
@@ -100,8 +105,11 @@ def _require_agreement(noun: str, entries: Iterable[tuple[str, object]]) -> None
     Otherwise the last entry would win silently, and it can be the one that opens a topic.
     """
     first: dict[str, object] = {}
-    if names := {name: None for name, it in entries if first.setdefault(name, it) != it}:
+    # The names whose entry differs from the first one with that name, as an ordered set.
+    if conflicting := {
+        name: None for name, entry in entries if first.setdefault(name, entry) != entry
+    }:
         raise ValueError(
             f"not a file of expectations: its entries contradict each other for the {noun}"
-            f"{'s' * (len(names) > 1)} {listed(names)}; keep one entry for each {noun}"
+            f"{'s' * (len(conflicting) > 1)} {listed(conflicting)}; keep one entry for each {noun}"
         )

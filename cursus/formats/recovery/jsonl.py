@@ -48,7 +48,7 @@ class RecordLine(
     schema_version: int = 0
     aggregate_version: int = 0
     metadata: Data = ""
-    #: Only a salvage of later releases has these fields. This broker does not store them.
+    #: Only records saved from the storage of later upstream releases have these fields.
     event_id: Data = ""
     payload_digest: Data = ""
     append_time_ms: int | None = None
@@ -140,6 +140,7 @@ def read(file: Iterable[bytes]) -> Iterator[RecordLine | None]:
             try:
                 decoded = (_DECODER.decode(line),)
             except (msgspec.MsgspecError, UnicodeDecodeError):
+                # The slow path. An editor may also have ended lines with a CR alone.
                 decoded = map(_decode_edited_line, line.rstrip(b"\r\n").split(b"\r"))
             for item in decoded:
                 yield item
@@ -152,6 +153,7 @@ def read(file: Iterable[bytes]) -> Iterator[RecordLine | None]:
 
 
 def _utf8_lines(pieces: Iterator[bytes]) -> Iterator[bytes]:
+    """Return the lines of a file in UTF-8. ``pieces`` is the file, split after each LF byte."""
     first = next(pieces, b"")
     encoding = detect_encoding(first)
     if encoding == "UTF-8":
@@ -163,8 +165,8 @@ def _split_lines(texts: Iterable[str]) -> Iterator[bytes]:
     """Split at the real line ends. In UTF-16, the byte of a line feed is also in other letters."""
     line = bytearray()
     for text in texts:
-        *ends, rest = text.encode().split(b"\n")
-        for end in ends:
+        *line_ends, rest = text.encode().split(b"\n")
+        for end in line_ends:
             yield bytes(line + end)
             line.clear()
         line += rest

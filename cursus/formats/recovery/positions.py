@@ -18,6 +18,9 @@ some groups have no positions, the field ``unknown`` has the reason for each of 
 ``last_records`` ties the file to one recovery. It has the last record that the restore has sent to
 each partition; :func:`cursus.restore.source.digest_of` defines the digest. Files of 0.4.1 and
 earlier lack this field.
+
+A position is *exact* if it is provably the group's last commit. For a group without one, a *dated*
+file can have an earlier position, from which the group repeats records but skips none.
 """
 
 from __future__ import annotations
@@ -33,10 +36,10 @@ from cursus.console.name_lists import listed
 from cursus.formats.json import user_json
 
 FILE_NAME: Final = "positions.json"
-#: The exact positions together with those of :func:`dated_name`, if there are both.
+#: The file with both the exact and the dated positions, if there are both.
 ALL_NAME: Final = "positions-all.json"
-#: Commits that may be from an earlier epoch of their topic, and the sentence that must go with
-#: them.
+#: The file with commits that may be from before a truncation or deletion of their topic, and the
+#: warning that must go with it.
 UNPROVEN_NAME: Final = "unproven-positions.json"
 UNPROVEN_RISK: Final = (
     "skips records permanently if the topic was truncated or created again since, or if its files "
@@ -76,6 +79,7 @@ class Positions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def dated_name(date: str) -> str:
     """The name of the file with the earlier positions of groups that have no exact ones."""
+    # Keep only characters that are safe in a file name, and only the length of YYYY-MM-DD.
     return f"positions-{re.sub('[^0-9a-z-]', '', date)[:10]}.json"
 
 

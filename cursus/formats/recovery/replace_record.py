@@ -1,7 +1,7 @@
 """Encode the arguments of an unfinished ``cursus replace``, so that it can be finished later.
 
 While it works, the command keeps this record in a *guard*: a marker directory that stops a broker
-from starting. The verdict reads the record, and prints the command to rerun.
+from starting. The startup check reads the record, and its report has the command to rerun.
 
 The record is one JSON object in ASCII, with the fields of :class:`ReplaceRecord`. Bytes of a path
 that are not UTF-8 are stored as lone surrogates. Whoever can write the directory can write the
@@ -24,7 +24,11 @@ Role = Literal["log_dir", "archive", "copy"]
 
 @dataclass(frozen=True, slots=True)
 class ReplaceRecord:
-    """All paths are absolute. ``source`` is ``None`` if the log directory is left empty."""
+    """The arguments of a replacement, which moves the content of ``log_dir`` to ``archive``.
+
+    ``source`` is the directory whose content takes its place, or ``None`` if the log directory is
+    left empty. All paths are absolute.
+    """
 
     role: Role
     log_dir: str
@@ -51,6 +55,7 @@ def decode(data: bytes) -> ReplaceRecord | None:
     """Return the record, or ``None`` if it is damaged."""
     try:
         record = ReplaceRecord(**json.loads(data))
+        # ``source`` is included only if it is set.
         paths = [record.log_dir, record.archive, *[record.source] * (record.source is not None)]
         valid = all(isinstance(path, str) and _is_path(path) for path in paths)
     except (ValueError, TypeError, RecursionError):

@@ -15,6 +15,13 @@
 
 All lines have the format of ``jsonl``, and a file exists only if it has lines. Releases that
 wrote no report wrote the same files of records. A reader ignores unknown fields of the report.
+
+A *salvage* saves every readable record of a damaged log directory (*the directory*), and can fill
+gaps from backups. A *restore* then sends the saved records to a new broker. To *carry over* a
+group's offsets is to translate them to the record numbers of that broker. Offsets are *exact* if
+they are provably the group's last commit. An *aggregate snapshot* is the state that a client saved
+for one key of an event-sourcing topic. *Later* and *older* releases are those of upstream Cursus,
+the original broker in Go. The field names are stored in the file.
 """
 
 from __future__ import annotations
@@ -118,16 +125,20 @@ class Salvaged(msgspec.Struct, frozen=True):
     partition: int
     file: str
     records: int
+    #: The number of records of aborted and undecided transactions.
     undecided: int
     undecided_file: str | None
+    #: The number of commit and abort markers, which are not saved.
     markers: int
     gaps: tuple[Gap, ...]
     unread_bytes: int
+    #: The number of records that have the offset of another, different record.
     conflicting: int = 0
     conflicting_file: str | None = None
     skipped: tuple[str, ...] = ()
     from_journal: int = 0
     repaired: tuple[int, ...] = ()
+    #: The number of records that may be wrong. They are in ``doubtful_file``, not in ``file``.
     doubtful: int = 0
     doubtful_file: str | None = None
     undecoded: int = 0
@@ -141,7 +152,7 @@ class Salvaged(msgspec.Struct, frozen=True):
     unfilled: tuple[str, ...] = ()
     #: Those ``undecided`` records that may have been committed, because their decision is lost.
     unresolved: int = 0
-    #: What the comparison with the backups has found.
+    #: The records that differ from a backup, and those of a compacted log that only a backup has.
     differences: tuple[Difference, ...] = ()
     lost_keys: tuple[LostKeys, ...] = ()
     replaced_file: str | None = None
@@ -149,7 +160,7 @@ class Salvaged(msgspec.Struct, frozen=True):
 
     @property
     def unchosen(self) -> tuple[Difference, ...]:
-        """The differences in which either record may be the right one."""
+        """The differences from a backup for which nothing shows which record is right."""
         return tuple(item for item in self.differences if not item.replaced)
 
     @property
@@ -163,7 +174,10 @@ class Salvaged(msgspec.Struct, frozen=True):
         return not self.shows_loss(())
 
     def shows_loss(self, unknown: Collection[str]) -> bool:
-        """Is the partition incomplete for another reason than the problems in ``unknown``?"""
+        """Is the partition incomplete for another reason than the problems in ``unknown``?
+
+        ``unknown`` is :attr:`Report.unknown`: the problems that are no sign of a loss.
+        """
         left_out = self.unread_bytes or self.skipped or self.doubtful or self.undecoded
         problems = set(self.problems).difference(unknown)
         return bool(left_out or self.lost or self.unchosen or problems)
@@ -206,8 +220,8 @@ class SavedGroup(msgspec.Struct, frozen=True):
 class DatedPositions(msgspec.Struct, frozen=True):
     """Earlier offsets of groups without exact ones, which repeat records and skip none.
 
-    They are those of the backup ``origin`` on a day, or higher ones that the directory proves. The
-    groups in ``last_readable`` have their last readable commit. If no backup has offsets,
+    They are those of the backup ``origin`` on ``date``, or higher ones that the directory proves.
+    The groups in ``last_readable`` have their last readable commit. If no backup has offsets,
     ``origin`` is the directory, and ``date`` the day of the latest of these commits.
     """
 
@@ -218,7 +232,7 @@ class DatedPositions(msgspec.Struct, frozen=True):
 
 
 class LastCommit(msgspec.Struct, frozen=True):
-    """The last readable commit of a group. It is evidence, and nothing carries it over.
+    """The last readable commit of a group. It is only evidence, and is not carried over.
 
     ``versioned`` is false for the consumer metadata of releases before 14 August 2026.
     """
@@ -262,9 +276,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     dated_positions: DatedPositions | None = None
     #: Last readable commits that may be from before a truncation or a deletion of their topic.
     unproven_positions: tuple[SavedGroup, ...] = ()
-    #: The topics with an intact log that ends before an exact or earlier offset of a group.
+    #: The topics in which an exact or dated offset of a group is beyond the end of an intact log.
     outrun_topics: tuple[str, ...] = ()
-    #: Those ``notes`` that name settings from backups.
+    #: Those ``notes`` that say which topic settings were taken from a backup.
     borrowed: tuple[str, ...] = ()
     #: Those ``notes`` that say that groups or their offsets may be missing.
     about_groups: tuple[str, ...] = ()
@@ -280,8 +294,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def differences(self) -> tuple[Difference, ...]:
         """All records that differ from a backup."""
-        own = (item for part in self.partitions for item in part.differences)
-        return (*self.group_differences, *own)
+        of_partitions = (item for part in self.partitions for item in part.differences)
+        return (*self.group_differences, *of_partitions)
 
     def risks(
         self, restored: Policies, more: Mapping[str, Policies] = MappingProxyType({})

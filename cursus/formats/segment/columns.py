@@ -25,6 +25,12 @@ convert both to floating-point numbers, which have a precision of only 53 bits.
 The segment scan and the fetch path use this module.
 :mod:`cursus.formats.record` decodes one record at a time. Both modules return the same values.
 
+A *frame* is a record with its 4-byte length field. The *read window* is the buffer into which a
+part of a segment file was read. The *magic* is the first four bytes of a record, and names its
+format: this broker writes ``CDM2``, and later releases of upstream Cursus (the original broker in
+Go) write up to ``CDM6``. The *older layouts* ``A``, ``B`` and ``unversioned`` have no magic;
+:mod:`cursus.formats.segment.older_records` describes them.
+
 Source: docs/spec/segments.md, section 4; docs/design.md, principle 10.
 """
 
@@ -73,9 +79,9 @@ assert {*VARIABLE_FIELDS, *NUMBER_FIELDS} == set(Record.__struct_fields__)
 class RecordColumns:
     """The fields of consecutive records. Each field is one array.
 
-    ``data`` is the read window with the values. The scan reuses this window after the visitor
-    returns, so a visitor must copy all values that it needs later. ``values()``, ``at()`` and
-    ``distinct()`` return copies. Arrays of numbers stay valid.
+    ``data`` is the read window with the values. The scan passes the columns to a callback, and then
+    reuses this window. So the callback must copy all values that it needs later. ``values()``,
+    ``at()`` and ``distinct()`` return copies. Arrays of numbers stay valid.
     """
 
     data: Bytes
@@ -130,15 +136,19 @@ class RecordColumns:
     def transaction_runs(
         self, selected: NDArray[np.intp]
     ) -> tuple[NDArray[np.intp], Iterator[tuple[bytes, int]]]:
-        """Divide the given rows into runs with one transactional ID and epoch.
+        """Divide the given rows into *runs*: consecutive rows with one transactional ID and epoch.
 
-        A marker is a run of its own. Returns where in ``selected`` each run begins, and its key.
+        A commit or abort marker is a run of its own. Returns where in ``selected`` each run begins,
+        and the ID and epoch of each run.
         """
-        names, codes = self.transactional_id.rows(selected).distinct()
+        distinct_ids, id_codes = self.transactional_id.rows(selected).distinct()
         epochs, starts_run = self.epoch[selected], self.transaction_marker.present[selected]
-        starts_run[1:] |= starts_run[:-1] | (codes[1:] != codes[:-1]) | (epochs[1:] != epochs[:-1])
+        # A run begins at a marker, after a marker, and where the ID or the epoch changes.
+        starts_run[1:] |= (
+            starts_run[:-1] | (id_codes[1:] != id_codes[:-1]) | (epochs[1:] != epochs[:-1])
+        )
         starts_run[:1] = True
-        ids = map(names.__getitem__, codes[starts_run].tolist())
+        ids = map(distinct_ids.__getitem__, id_codes[starts_run].tolist())
         return np.flatnonzero(starts_run), zip(ids, epochs[starts_run].tolist(), strict=True)
 
     def has_transaction_key(
@@ -197,6 +207,7 @@ class ExtendedColumns(RecordColumns):
             strict=True,
         )
         for record, generation, leader, event_id, digest, time in rows:
+            # The fields that :class:`ExtendedRecord` adds, in its order.
             added = (
                 f"CDM{generation}",
                 None if leader < 0 else leader,
@@ -219,12 +230,14 @@ def from_records(
     }
     columns["position"] = np.fromiter(positions, np.int64, count)
     columns["length"] = np.fromiter(lengths, np.int64, count)
+    # The buffer has the values of the first field for all records, then those of the next field.
     parts = [getattr(item, name) for name in VARIABLE_FIELDS for item in records]
     extended = ExtendedRecord in map(type, records)
     if extended:
         later = [item if isinstance(item, ExtendedRecord) else _CDM2_DEFAULTS for item in records]
         parts += (getattr(item, name) for name in EVENT_ID_FIELDS for item in later)
         numbers = {
+            # The digit of a format name such as "CDM5".
             "generation": (int(item.record_format[3]) for item in later),
             "leader_epoch": (
                 -1 if record.leader_epoch is None else record.leader_epoch for record in later
@@ -387,6 +400,7 @@ class _Decoder:
             **self._read_tail(),
         )
         if leader_epoch is not None:
+            # The last byte of the magic is the digit of the format.
             return self._read_extension(columns, int(prefix[3:4]), leader_epoch), same_prefix
         self._require(self._positions() == self.end)
         return columns, same_prefix
@@ -409,26 +423,31 @@ class _Decoder:
             if name == "payload":
                 self._require(self._positions() <= self.end)
         self._require((self._positions() == self.end) & (columns["epoch"] >= 0))
-        envelope = self.length - (_LENGTH_BYTES + len(prefix) + 12)
+        # The value that the size field of layout A must have: the number of bytes after that field.
+        # The 12 bytes are the offset and the size field itself.
+        size_in_layout_a = self.length - (_LENGTH_BYTES + len(prefix) + 12)
         if layout.name == "A":
-            self._require(columns.pop("envelope_length") == envelope)
+            self._require(columns.pop("envelope_length") == size_in_layout_a)
             columns["offset"] = np.arange(count, dtype=np.uint64) + np.uint64(first_offset)
         elif layout.name == "B":
             # A record that may also fit layout A is left to the decoder for single records. The
             # size field of layout A would overlap the producer ID's length and the next 2 bytes.
+            # Without a producer ID, those 2 bytes are the top 16 bits of the sequence number.
             producer_length_bits = columns["producer_id"].length << 16
             self._require(
-                (envelope < producer_length_bits)
-                | (envelope - producer_length_bits > MAX_TEXT)
+                (size_in_layout_a < producer_length_bits)
+                | (size_in_layout_a - producer_length_bits > MAX_TEXT)
                 | (producer_length_bits == 0)
             )
             self._require(
                 (producer_length_bits > 0)
-                | ((columns["sequence"] >> 48).astype(np.int64) != envelope)
+                | ((columns["sequence"] >> 48).astype(np.int64) != size_in_layout_a)
             )
         elif "event_id" in columns:
+            # These two fields were written only if one of them had a value.
             self._require(columns.pop("event_id").present | columns.pop("payload_digest").present)
         zeros = np.zeros(count, np.int64)
+        # The prefix has 6 bytes besides the topic: its length (2) and the partition (4).
         columns["topic"] = TextColumn(
             self.data, self.start + (_LENGTH_BYTES + 2), zeros + (len(prefix) - 6)
         )
@@ -525,6 +544,8 @@ class _Decoder:
         """Read magic, topic and partition. The first result is True if they equal ``prefix``."""
         if self._skip_if_equal(prefix):
             count = len(self.start)
+            # Besides the topic, the prefix has the magic (4), the topic length (2) and the
+            # partition (4).
             size = np.full(count, len(prefix) - 10, np.int64)
             topic = TextColumn(self.data, self.start + (_LENGTH_BYTES + 6), size)
             return True, topic, np.full(count, int.from_bytes(prefix[-4:], "big"), np.int64)

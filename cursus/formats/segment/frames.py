@@ -41,6 +41,7 @@ class RecordFrames:
     def last_offset(self) -> int:
         """Return the offset in the last frame."""
         start = int(self.start[-2])
+        # Bytes 8 and 9 of a frame are the length of the topic name.
         position = start + _BEFORE_OFFSET + int.from_bytes(self.data[start + 8 : start + 10], "big")
         return int.from_bytes(self.data[position : position + 8], "big")
 

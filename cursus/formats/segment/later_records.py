@@ -16,6 +16,9 @@ The checksum is the CRC32C of all bytes from the magic on. It is checked before 
 development branch used the magic ``CDM3`` for the fields of ``CDM2`` followed by a checksum. A
 segment can mix all formats.
 
+*Upstream* is the original Cursus broker, which is written in Go. The *magic* is the first four
+bytes of a record, which name its format.
+
 Source: docs/spec/segments.md, section 20; docs/spec/later-generations.md, section 1.
 """
 
@@ -55,6 +58,7 @@ LAYOUTS: Final[Mapping[bytes, tuple[str, ...]]] = {
         "checksum",
     ),
 }
+# The sizes of empty records of these two formats, with their magic.
 assert [4 + sum(FIELD_ENCODINGS[name].size for name in LAYOUTS[m]) for m in (b"CDM5", b"CDM6")] == [
     96,
     104,
@@ -141,6 +145,7 @@ def _read_fields_fast(data: bytes) -> dict[str, Any] | None:
     except struct.error:
         return None
     del values["checksum"]
+    # The append time must not be 0. For a format without one, use a value that passes.
     time = values.get("append_time_ms", 1)
     largest = max(values["epoch"], values.get("leader_epoch", 0), time)
     is_valid = time and largest <= MAX_EPOCH and values["partition"] <= MAX_PARTITION
@@ -149,6 +154,7 @@ def _read_fields_fast(data: bytes) -> dict[str, Any] | None:
 
 def _read_fields_slowly(data: bytes) -> dict[str, Any]:
     """Read the fields one by one, so that an error names the invalid field."""
+    # Skip the magic, and leave out the checksum, which is the last field.
     reader = FieldReader(data[:-4], 4)
     values = reader.read(LAYOUTS[data[:4]][:-1])
     reader.finish()
@@ -178,6 +184,7 @@ def record_length(read: Callable[[int, int], bytes], start: int, end: int) -> in
     if names is None:
         return current.record_length(read, start, end)
     try:
+        # The walk yields the name, start and end of each field. The last field ends the record.
         *_, (_, _, record_end) = walk_fields(read, names, start + 4, end)
     except FormatError:
         return None

@@ -12,6 +12,10 @@ The offset field of layout A is meaningless. The offset of such a record is its 
 partition. A record is accepted only if it names the topic and the partition of its file, and if
 the fields of the layout fill it exactly. Nothing else distinguishes it from damaged bytes.
 
+The *magic* is the four bytes with which newer records name their format. ``A``, ``B`` and
+``unversioned`` are the names of the three layouts, from old to new. The size field of layout A is
+called ``envelope_length``. *Upstream* is the original Cursus broker, which is written in Go.
+
 Source: docs/spec/older-generations.md; docs/spec/segments.md, section 19.
 """
 
@@ -66,7 +70,8 @@ B: Final = OlderLayout("B")
 #: bytes as an unversioned record without groups.
 NUMBERED: Final = (A, B)
 UNVERSIONED: Final = tuple(OlderLayout("unversioned", count) for count in range(len(GROUPS) + 1))
-#: Size of the smallest record, which has a topic name of one byte.
+#: Size of the smallest record, which has a topic name of one byte. The 7 bytes are that name,
+#: its length and the partition.
 MIN_OLDER_BYTES: Final = 7 + sum(FIELD_ENCODINGS[name].size for name in _FIELDS_OF_B)
 
 _STRUCT_CODES: Final = {2: "H", 4: "I", 8: "Q"}
@@ -126,6 +131,7 @@ def decode_alone(data: bytes) -> tuple[OlderLayout, Record] | None:
 def _read_fields(data: bytes, position: int, layout: OlderLayout) -> dict[str, Any] | None:
     """Read the fields of ``layout`` from ``position`` on. Return ``None`` if they do not fit."""
     values: dict[str, Any] = {}
+    # In layout A, this many bytes follow the offset (8 bytes) and the size field (4 bytes).
     envelope_length = len(data) - position - 12
     try:
         for name, unpack, size, has_length in _FIELD_READERS[layout]:

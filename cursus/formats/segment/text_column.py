@@ -128,9 +128,11 @@ class TextColumn:
             codes = [code_of.setdefault(value, len(code_of)) for value in self.values()]
             return list(code_of), np.array(codes, np.int64)
         if self._common_length() is None:
+            # Padding with zeros would make b"a" equal to b"a\0", so compare the lengths too.
             words.append(self.length.astype(np.uint64))
         if all(word[0] == word[-1] and (word == word[0]).all() for word in words):
             return [self.at(0)], np.zeros(count, np.int64)
+        # In the stacked matrix, each column has the words of one record.
         first_equal_row = _first_equal_columns(np.stack(words))
         distinct_rows = np.flatnonzero(first_equal_row == np.arange(count))
         row_codes = np.empty(count, np.int64)
@@ -150,11 +152,14 @@ class TextColumn:
         if not longest:
             return []
         # Copying all words of a value at once takes as long as copying one of them.
+        # Round up to whole words.
         size = -(-longest // _WORD_BYTES) * _WORD_BYTES
         matrix = self._copy_padded(size).view(np.uint64).reshape(len(self), -1)
         shortest = int(self.length.min())
         words = []
         for position, word in zip(range(0, longest, _WORD_BYTES), matrix.T, strict=True):
+            # Clear the bytes after the end of each value. One mask will do if it is the same for
+            # all.
             if shortest == longest or shortest >= position + _WORD_BYTES:
                 words.append(word & _MASKS[min(shortest - position, _WORD_BYTES)])
             else:
@@ -208,6 +213,7 @@ def _first_equal_columns(words: UInt64s) -> NDArray[np.intp]:
     count = words.shape[1]
     first = np.arange(count)
     unresolved = first
+    # The table has more than four slots for each column. The top bits of a hash select its slot.
     shift = np.uint64(64 - max(int(4 * count).bit_length(), 4))
     table = np.empty(1 << int(np.uint64(64) - shift), np.intp)
     for factor in _HASH_FACTORS:
@@ -226,17 +232,17 @@ def _first_equal_columns(words: UInt64s) -> NDArray[np.intp]:
         if not len(unresolved):
             return first
     # Equal columns have equal hashes, so either all or none of them remain at this point.
-    first_row_of: dict[bytes, int] = {}
-    for row in unresolved.tolist():
-        first[row] = first_row_of.setdefault(words[:, row].tobytes(), row)
+    first_column_of: dict[bytes, int] = {}
+    for column in unresolved.tolist():
+        first[column] = first_column_of.setdefault(words[:, column].tobytes(), column)
     return first
 
 
 def _as_bytes(matrix: Bytes) -> list[bytes]:
     """Convert each row to bytes.
 
-    The NumPy type ``S`` would remove bytes with the value 0 from the end of a row, so the type
-    ``V`` is used.
+    The NumPy type ``S`` (string) would remove bytes with the value 0 from the end of a row, so the
+    type ``V`` (raw bytes) is used.
     """
     count, size = matrix.shape
     if size == 0:

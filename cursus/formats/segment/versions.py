@@ -8,6 +8,9 @@ A *generation* is one such format. This broker writes ``CDM2``. The others are::
 
 The inspector shows these records, but they never change the state of a broker.
 
+The *magic* is the first four bytes of a record, such as ``CDM2``. The older layouts ``A``, ``B``
+and ``unversioned`` have none. *Upstream* is the original Cursus broker, which is written in Go.
+
 Source: docs/spec/segments.md, sections 19 and 20.
 """
 
@@ -72,6 +75,7 @@ def _decode_current(data: bytes) -> ForeignRecord:
 
 
 def _decode_later(data: bytes) -> ForeignRecord:
+    """Decode ``CDM3`` to ``CDM6``, and tell an unknown layout from a damaged record."""
     try:
         extended = later_records.decode(data)
     except FormatError:
@@ -84,6 +88,7 @@ def _decode_later(data: bytes) -> ForeignRecord:
     assert isinstance(extended, ExtendedRecord)
     record = Record(*(getattr(extended, name) for name in FIELDS))
     ids = (extended.event_id, extended.payload_digest)
+    # Without IDs, an ordinary CDM3 record ends with four zeros. Anything else is a checksum.
     from_branch = extended.record_format == "CDM3" and not any(ids) and any(data[-4:])
     return ForeignRecord(
         cast(Generation, extended.record_format), record, *ids, from_branch, extended
@@ -122,6 +127,7 @@ def _decode_unversioned(data: bytes, topic: bytes, partition: int) -> ForeignRec
         # A group exists only if all earlier groups exist. Old builds ignored bytes after the last
         # group.
         for group in older_records.GROUPS:
+            # A single remaining byte cannot be the length field of a key, and is ignored.
             if reader.left >= (2 if group == ("key",) else 1):
                 values |= reader.read(group)
     except FormatError:

@@ -1,6 +1,6 @@
 """Work out which Unix account a broker runs as, and which files that account can access.
 
-Backup, recovery and the verdict use this to choose the owner of new files, and to warn about
+Backup, recovery and the startup check use this to choose the owner of new files, and to warn about
 permissions. Nothing is written to find out. The owner of a file is only a hint: Kubernetes gives a
 pod access to a volume through a group, and a network share can show one owner for everything.
 """
@@ -64,6 +64,8 @@ class Account:
             status = os.lstat(path)
         except OSError:
             return True
+        # Shift the bits that apply (owner, group or others) into the lowest three. Root may do
+        # anything.
         if status.st_uid == self.uid:
             granted = status.st_mode >> 6
         elif has_access_list(path):  # the ACL may grant the account up to the group bits
@@ -94,6 +96,7 @@ def can_write_in(folder: str) -> bool:
 
 
 def _stat_owner_hints(log_dir: str) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield the path and status of each file of ``_OWNER_HINTS`` that can be examined."""
     for name in _OWNER_HINTS:
         with suppress(OSError):
             yield (path := os.path.join(log_dir, name)), os.lstat(path)
@@ -108,9 +111,11 @@ def owner_of(log_dir: str, more: Iterable[os.stat_result] = ()) -> Account | Non
     from another machine keep their user ID.
     """
     log_dir = os.path.realpath(log_dir)
+    # A user ID of 0 is root, so each test of ``st_uid`` here means "not root".
     owners = [Account.of(status) for _, status in _stat_owner_hints(log_dir) if status.st_uid]
     with suppress(OSError):
         if os.lstat(log_dir).st_uid:
+            # The last hint is the directory itself.
             return next((owner for owner in owners if owner.may(log_dir, WRITE_IN)), owners[-1])
     return next(chain(owners, (Account.of(status) for status in more if status.st_uid)), None)
 
@@ -122,8 +127,8 @@ def broker_account(log_dir: str, more: Iterable[os.stat_result] = ()) -> Account
     Otherwise, :func:`owner_of` decides.
     """
     current = Account.current()
-    first = next((path for path, _ in _stat_owner_hints(log_dir)), None)
-    if current.uid and first is not None and current.may(first, WRITE):
+    best_hint = next((path for path, _ in _stat_owner_hints(log_dir)), None)
+    if current.uid and best_hint is not None and current.may(best_hint, WRITE):
         return current
     return owner_of(log_dir, more) or current
 

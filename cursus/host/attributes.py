@@ -80,6 +80,7 @@ class Attributes(Generic[File_contra]):
         with _ignore_unsupported():
             self._changes.change_owner(file, owner.uid, owner.gid)
         status = _status(file)
+        # If the change had no effect, the group or "others" bits must grant read and write (0o6).
         granted = status.st_mode >> 3 if status.st_gid == owner.gid else status.st_mode
         if owner.uid not in {0, status.st_uid} and granted & 0o6 != 0o6:
             self.inaccessible = True
@@ -96,6 +97,7 @@ class Attributes(Generic[File_contra]):
             return
         with _ignore_unsupported():
             self._changes.change_mode(file, mode)
+        # Can the group or others still read or write, although ``mode`` does not allow it?
         if _status(file).st_mode & 0o066 & ~mode:
             self.too_permissive = True
 
@@ -132,6 +134,7 @@ def restrict_mode(mode: int, original: int | str, group: int) -> int:
         same_group = os.stat(original).st_gid == group
     except OSError:  # the broker has deleted the topic
         return private
+    # The permissions that both the group and others have. A different group gets only these.
     everybody = mode & mode >> 3 & 0o7
     return mode & 0o777 if same_group else private | everybody << 3 | everybody
 

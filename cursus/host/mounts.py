@@ -16,7 +16,8 @@ Volatile = Literal["in memory", "in the container's own layer"]
 
 _MEMORY: Final = frozenset({"tmpfs", "ramfs", "devtmpfs", "rootfs"})
 _LAYERS: Final = frozenset({"overlay", "aufs", "fuse.fuse-overlayfs"})
-#: A layer of these types looks like a disk. Only the files of Docker and Podman show a container.
+#: A container layer of these types looks like an ordinary disk. Only the marker files that Docker
+#: and Podman create show that it belongs to a container.
 _SNAPSHOTS: Final = frozenset({"btrfs", "zfs"})
 _CONTAINER_MARKS: Final = ("/.dockerenv", "/run/.containerenv")
 
@@ -48,6 +49,8 @@ def _mount_of(path: str) -> _Mount | None:
             os.close(descriptor)
         with open("/proc/self/mountinfo", "rb") as mounts:
             for fields in (line.split(b" ") for line in mounts):
+                # Field 0 is the mount ID, and field 4 the mount point with octal escapes. The type
+                # of the file system follows the field "-".
                 if fields[:1] == mount_ids:
                     point = re.sub(
                         rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8)]), fields[4]
@@ -76,9 +79,9 @@ def volatile(path: str) -> Volatile | None:
         return None
     if mount.type in _MEMORY:
         return "in memory"
-    marked = mount.type in _SNAPSHOTS and any(map(os.path.exists, _CONTAINER_MARKS))
-    layered = marked or mount.type in _LAYERS
-    return "in the container's own layer" if mount.point == "/" and layered else None
+    is_snapshot_layer = mount.type in _SNAPSHOTS and any(map(os.path.exists, _CONTAINER_MARKS))
+    is_layer = is_snapshot_layer or mount.type in _LAYERS
+    return "in the container's own layer" if mount.point == "/" and is_layer else None
 
 
 def ends_before(path: str, log_dir: str) -> Volatile | None:

@@ -95,6 +95,7 @@ class Child(Channel):
         super().__init__(reading, writing)
         os.set_blocking(writing, False)
         self.pid = pid
+        #: The process of :func:`start_child`, or ``None`` for a forked child.
         self._spawned = spawned
         self._ended = False
 
@@ -188,12 +189,13 @@ def python_command(module: str, function: str) -> list[str]:
     Python would import in place of its own. So that directory stays only if we were imported from
     there.
     """
-    home = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+    # The directory that contains the package ``cursus``.
+    package_parent = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     path = [
         entry
         for entry in sys.path
         if isinstance(entry, str)
-        and (_is_same_directory(entry, home) or not _is_same_directory(entry, os.curdir))
+        and (_is_same_directory(entry, package_parent) or not _is_same_directory(entry, os.curdir))
     ]
     program = f"import sys; sys.path[:0] = {path!a}; from {module} import {function}; {function}()"
     return [sys.executable, "-P", "-c", program]
@@ -240,8 +242,8 @@ def fork_child(work: Callable[[Channel], object], children: ExitStack) -> Child:
         (reading, writing), child_pipes = _open_pipes(parent_ends, child_ends)
         parent = os.getpid()
         # Signals wait until the child has its own handlers, and the parent knows of the child.
-        ending = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, ending)
+        ending_signals = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, ending_signals)
         child_ends.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
         if not (pid := os.fork()):
             try:
@@ -289,6 +291,8 @@ def end_with_parent(parent: int, grace: float = 0) -> None:
     started this process ends. If neither a thread nor that signal is available, the process ends
     when its next message fails.
     """
+    # Without ``grace``, try the kernel's SIGKILL first. Otherwise use the thread. If it cannot
+    # start, fall back to the kernel's SIGTERM.
     if (grace or not _set_parent_death_signal(signal.SIGKILL)) and not _watch_parent(parent, grace):
         _set_parent_death_signal(signal.SIGTERM)
     if os.getppid() != parent:  # it has ended before this call

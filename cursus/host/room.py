@@ -67,12 +67,13 @@ def shares_free_space(path: str, other: str) -> bool:
     """
     path, other = nearest_existing(path), nearest_existing(other)
     # A broker may write or delete between two readings.
-    before, here, after = (DiskSpace.at(each).free for each in (other, path, other))
+    before, at_path, after = (DiskSpace.at(each).free for each in (other, path, other))
     least, most = sorted((before, after))
+    # On one device, they share it unless ``path`` has more. On two, the readings must agree.
     if os.stat(path).st_dev == os.stat(other).st_dev:
-        return here <= most + _POOL_TOLERANCE
+        return at_path <= most + _POOL_TOLERANCE
     slack = min(_POOL_TOLERANCE, least // 100)
-    return least - slack < here < most + slack
+    return least - slack < at_path < most + slack
 
 
 def format_mib(size: int) -> str:

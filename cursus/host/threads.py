@@ -34,7 +34,7 @@ def start_thread(work: Callable[[], object]) -> Thread | None:
 
 
 class FileThreads(Executor):
-    """A pool of up to ``most`` threads, for one caller. It uses as many as the system permits.
+    """A pool of up to ``max_threads`` threads, for one caller, as far as the system permits.
 
     Without any, :meth:`submit` does the work, and raises its error. A ``ThreadPoolExecutor`` would
     fail as soon as one thread cannot start, and might still run the job.

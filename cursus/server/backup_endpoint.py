@@ -3,6 +3,9 @@
 A *cut* is the set of the log directory's files as they were at one instant. The protocol is in
 ``cursus.backup.channel``. Each backup is served by its own thread, so a slow or stopped command
 delays nothing. The event loop only chooses the instant of the cut.
+
+The *channel* is the Unix socket between the broker and the command. The command receives open file
+descriptors through it, and reads the files itself.
 """
 
 from __future__ import annotations
@@ -136,6 +139,7 @@ def _listen(log_dir: str) -> socket.socket:
 
 
 def _refuse(connection: socket.socket, why: str, *, again: bool = False) -> None:
+    """Tell the command that the backup has failed. ``again`` means that a retry may succeed."""
     with suppress(OSError):
         connection.setblocking(False)
         channel.send(connection, CutFailed(os.fsencode(why), again))
@@ -144,10 +148,10 @@ def _refuse(connection: socket.socket, why: str, *, again: bool = False) -> None
 def _send_files(cut: Cut, connection: socket.socket, storage: Storage) -> None:
     """Send the listing of the cut, then pass files on request until the command disconnects."""
     listing = cut.listing()
-    others = {path: status for path, status in listing.items() if status.type != "file"}
+    non_files = {path: status for path, status in listing.items() if status.type != "file"}
     size = sum(status.size for status in listing.values() if status.type == "file")
-    channel.send(connection, CutStarted(size, len(others), storage.space.reserve()))
-    for path, status in others.items():
+    channel.send(connection, CutStarted(size, len(non_files), storage.space.reserve()))
+    for path, status in non_files.items():
         channel.send(connection, CutEntry(os.fsencode(path), status))
     while True:
         request, unexpected_file = channel.receive(connection)
@@ -155,6 +159,8 @@ def _send_files(cut: Cut, connection: socket.socket, storage: Storage) -> None:
             unexpected_file.close()
         if not isinstance(request, CutRequest):
             return
+        # The request names the files that the command has finished reading. ``copied`` raises an
+        # error if they did not stay intact, and ``take`` asks for the next file.
         cut.copied([os.fsdecode(path) for path in request.copied])
         entry = cut.take() if request.take else None
         if entry is None:

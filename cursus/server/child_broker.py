@@ -9,9 +9,9 @@ The child's stdin and stdout are a socket to the parent, and each side sends lin
     when it serves       {"ports": [client port, health port, metrics port]}
     when it cannot       {"problem": text}
 
-It reads no variable and no configuration file, and listens on 127.0.0.1. The broker ends at once
-when the socket closes, so it does not outlive a parent that was killed. ``child_launcher`` is the
-parent's side.
+It reads no environment variable and no configuration file, and listens on 127.0.0.1. The broker
+ends at once when the socket closes, so it does not outlive a parent that was killed.
+``child_launcher`` is the parent's side.
 """
 
 from __future__ import annotations
@@ -88,6 +88,7 @@ def serve() -> None:
     logs.set_up("error")
     for log in (log_once.log, listener.log):
         log.addHandler(_ProblemForwarder(parent))
+    # ASGI middleware for the health and metrics pages.
     guard = partial(_require_token_prefix, request["token"])
     with _exit_afterwards(parent):
         process = Process(Loaded(config, {}), Certificate(config), guard=guard)

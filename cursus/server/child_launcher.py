@@ -28,7 +28,7 @@ class PrivateChild:
     """A process that runs ``function`` of ``child_broker``, and waits for its start request.
 
     The broker is serving once ``ports`` is set and ``problem`` is not. Its stderr goes to ``log``.
-    Without ``log``, the last line of stderr is kept in ``last_words``. Raises ``OSError``.
+    Without ``log``, the last line of stderr is kept in ``last_stderr_line``. Raises ``OSError``.
     """
 
     def __init__(
@@ -54,6 +54,7 @@ class PrivateChild:
 
     def feed(self, data: bytes) -> bool:
         """Parse bytes from the child. Return False at the end of input or after a problem."""
+        # Empty ``data`` is the end of input, which completes the last line.
         *lines, self._partial_line = (self._partial_line + (data or b"\n")).split(b"\n")
         for line in filter(None, lines):
             message = None

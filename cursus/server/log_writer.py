@@ -84,6 +84,7 @@ class _Writer:
                 self._dropped += lines.count(b"\n")
                 return
             self._append(lines)
+            # No earlier line is waiting, so the reader is keeping up.
             if len(self._backlog) == 1:
                 self.wait(_LINE_SECONDS)
 
@@ -120,4 +121,5 @@ class _Writer:
                 return
 
 
+#: Returns the one writer of a descriptor, and creates it at the first call.
 _writer_of: Final = cache(_Writer)

@@ -85,7 +85,7 @@ class LogThrottle:
         self._logged: dict[Hashable, float] = {}
 
     def is_due(self, subject: Hashable) -> bool:
-        """Should the line be logged now?"""
+        """Return whether the line should be logged now. If so, a new interval begins."""
         now, last = self._clock(), self._logged.get(subject)
         if last is not None and now - last < self._seconds:
             return False

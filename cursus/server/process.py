@@ -13,6 +13,9 @@
 broker that cannot start on its log directory: it reports the reason over HTTP, keeps the client
 port closed and the directory locked, and changes no file.
 
+The *startup check* reads the whole log directory. Its result is the *plan*, which has the
+*findings* (problems and notes) and the *verdict* (whether the broker starts).
+
 Source: docs/spec/broker.md, sections 2.1, 2.4 and 3.
 """
 
@@ -90,6 +93,7 @@ class Process:
         self._startup: asyncio.Task[Runtime] | None = None
         self._runtime: Runtime | None = None
         self._serving: Serving | None = None
+        #: Passes a consistent set of the directory's files to ``cursus backup``.
         self._backups: CutService | None = None
 
     @property
@@ -170,13 +174,16 @@ class Process:
             counted(len(plan.topics.topics), "topic"),
             counted(records, "record"),
             seconds,
+            # The first element is the verdict as a short phrase.
             headline(plan.verdict, plan.findings)[0].lower(),
         )
         if runtime.storage is None:
             await self._enter_diagnostics_mode(runtime)
         else:
+            # ``page`` yields the lines of the whole report.
             if plan.verdict == "starts_with_damage" or signs_of_loss(plan.findings):
                 log.warning("%s", "\n".join(page(plan)))
+            # Free the parts of the plan that grow with the data.
             runtime._reduce_plan()
             plan = self.readiness.plan = runtime.plan
             gc_tuning.freeze_startup_objects()

@@ -3,6 +3,12 @@
 STREAM and READ_STREAM share the functions that parse arguments, fetch records and encode batches.
 Before each read, a handler reserves memory for its response in ``services.responses``.
 
+A *page* (:class:`Fetched`) is the result of one read of one partition. Its ``runs`` are blocks of
+consecutive records in their stored form, and its ``next`` is the offset for the next read. A
+*cursor* is the read position that a connection remembers for a consumer that sends no group
+generation. Of a log, ``next`` is the log end offset and ``hwm`` is the high watermark. ``refuse``
+creates the exception that becomes an error response.
+
 Source: docs/spec/wire-v2.md, section 8.3; docs/spec/broker.md, section 8.4; docs/spec/README.md,
 decisions 43, 44, 46, 71, 79, 80 and 85.
 """
@@ -91,7 +97,8 @@ class FetchArguments:
 def parse_fetch_arguments(call: Call, syntax: str, needed: Sequence[str]) -> FetchArguments:
     """Read the arguments that CONSUME and STREAM share.
 
-    ``syntax`` is the error code if one of the ``needed`` arguments is missing.
+    ``syntax`` is the error code if one of the ``needed`` arguments is missing. The field ``batch``
+    is the maximum number of records.
     """
     if not all(call.get(name) for name in needed):
         raise refuse(syntax)
@@ -111,7 +118,7 @@ def parse_fetch_arguments(call: Call, syntax: str, needed: Sequence[str]) -> Fet
         if wrong:
             raise refuse("command_failed", reason=f"invalid {name} value: {call.get(name)}")
     assert partition is not None
-    records = _parse_limit(call, "batch", "invalid_batch", "fetch_batch_too_large", MAX_RECORDS)
+    max_records = _parse_limit(call, "batch", "invalid_batch", "fetch_batch_too_large", MAX_RECORDS)
     group = call.get("group")
     if max(len(group), len(call.get("member"))) > MAX_MEMBER_ID:
         text = f"the name of the group or member has more than {MAX_MEMBER_ID} characters"
@@ -123,8 +130,8 @@ def parse_fetch_arguments(call: Call, syntax: str, needed: Sequence[str]) -> Fet
         DEFAULT_GROUP if group in {"", "-"} else group,
         call.get("member"),
         isolation == "read_committed",
-        records or MAX_RECORDS,
-        MAX_FETCH_BYTES if records else DEFAULT_FETCH_BYTES,
+        max_records or MAX_RECORDS,
+        MAX_FETCH_BYTES if max_records else DEFAULT_FETCH_BYTES,
         call.get("autoOffsetReset").lower() == "latest",
     )
 
@@ -214,19 +221,19 @@ async def consume(call: Call) -> Payload:
     wait_ms = _parse_limit(call, "wait_ms", "invalid_wait_ms", "fetch_wait_too_large", MAX_WAIT_MS)
     partitions = find_partitions(services, session, arguments)
     generation = call.get("generation")
-    keys = [
+    cursor_keys = [
         CursorKey(arguments.group, arguments.member, ref(partition)) for partition in partitions
     ]
     offsets = [
         start_offset(services, arguments, p, 0 if generation else session.cursors.get(key, 0))
-        for p, key in zip(partitions, keys, strict=True)
+        for p, key in zip(partitions, cursor_keys, strict=True)
     ]
     longest_ms = _WAITING_SHARE * services.config.client_request_timeout_ms
     deadline = services.loop.time() + min(wait_ms or 0, longest_ms) / 1000
     min_bytes = 0
-    with RecordWaiter(services.loop, session, partitions) as watch:
+    with RecordWaiter(services.loop, session, partitions) as waiter:
         while True:
-            watch.clear()
+            waiter.clear()
             reserved = await reserve_memory(services, arguments.bytes, min_bytes)
             try:
                 pages = await _read_partitions(services, arguments, partitions, offsets, reserved)
@@ -237,14 +244,15 @@ async def consume(call: Call) -> Payload:
                     response = await _encode_pages(services, arguments, pages)
                     break
             except LargeRecordError as error:
+                # The first record does not fit into the reservation. Reserve its size and retry.
                 min_bytes = error.take_size()
                 continue
             finally:
                 services.responses.release(reserved)
             offsets = [item.next for item in pages]
-            await watch.wait(deadline)
+            await waiter.wait(deadline)
     if not generation:
-        for key, item in zip(keys, pages, strict=True):
+        for key, item in zip(cursor_keys, pages, strict=True):
             if item.next:
                 _remember(session.cursors, key, item.next)
     return response
@@ -334,16 +342,17 @@ async def _read_partitions(
 
     Each call begins with a different partition.
     """
+    # ``records_left < arguments.records`` below means that the response already has a record.
     count = len(partitions)
     pages = [Fetched([], offset) for offset in offsets]
-    reader = arguments.topic, arguments.partition, arguments.group
-    first = services.pattern_counters.get(reader, 0)
+    counter_key = arguments.topic, arguments.partition, arguments.group
+    first = services.pattern_counters.get(counter_key, 0)
     if count > 1:
-        _remember(services.pattern_counters, reader, first + 1)
-    records = arguments.records
+        _remember(services.pattern_counters, counter_key, first + 1)
+    records_left = arguments.records
     for step in range(count):
         index = (first + step) % count
-        if records <= 0 or remaining_bytes <= 0:
+        if records_left <= 0 or remaining_bytes <= 0:
             break
         try:
             page = await fetch_page(
@@ -351,19 +360,19 @@ async def _read_partitions(
                 partitions[index],
                 offsets[index],
                 arguments.committed,
-                records,
+                records_left,
                 remaining_bytes,
             )
         except LargeRecordError:
-            if records < arguments.records:
+            if records_left < arguments.records:
                 break  # only the first record of a response may exceed the limit
             if count > 1:  # the second attempt must begin with the same partition
-                _remember(services.pattern_counters, reader, first + step)
+                _remember(services.pattern_counters, counter_key, first + step)
             raise
-        if records < arguments.records and page.size > remaining_bytes:
+        if records_left < arguments.records and page.size > remaining_bytes:
             break
         pages[index] = page
-        records -= page.records
+        records_left -= page.records
         remaining_bytes -= page.size
     return pages
 

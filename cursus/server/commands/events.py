@@ -3,6 +3,10 @@
 An *aggregate* is the sequence of events with one key in an event-sourcing topic, numbered by
 version from 1. A *snapshot* is its state at one version, which a client has saved.
 
+A client saves a snapshot so that it need not replay all earlier events. ``partition.events`` is the
+index of a partition's aggregates and snapshots, and ``partition.key`` is the pair of topic and
+partition number. A handler returns :class:`AfterDisk` for a response that must wait for an fsync.
+
 Source: docs/spec/wire-v2.md, section 8.7; docs/spec/journal.md, section 7.4; docs/spec/README.md,
 decisions 62, 81 and 83.
 """
@@ -67,6 +71,7 @@ def _require_argument(call: Call, name: str) -> str:
 
 
 def _parse_number(call: Call, name: str, default: int | None = None, bits: int = 64) -> int:
+    """Parse an unsigned argument of at most ``bits`` bits. Without a default, it is required."""
     if default is not None and not call.get(name):
         return default
     value = parse_unsigned(_require_argument(call, name), bits)
@@ -132,7 +137,10 @@ def append(call: Call) -> Outcome:
 
 
 def _append(call: Call, record: Record, partition: Partition) -> Outcome:
+    """Append an event to its partition, or refuse it if its version is not the next one."""
     events, version = partition.events, record.aggregate_version
+    # A snapshot is stale if the log lacks its version. It must be superseded on disk before
+    # the aggregate gets its next event.
     if version == events.next_version(record.key) and events.has_stale_snapshot(record.key):
         return _prepare_and_retry(call, append, partial(events.withdraw_snapshots, [record.key]))
     try:
@@ -141,6 +149,7 @@ def _append(call: Call, record: Record, partition: Partition) -> Outcome:
         if error.code != "version_conflict":
             return _append_failed(error)
         # The client will next read the conflicting event, so that event must be on disk first.
+        # Nothing was added (an empty range), but the response waits for the key's last event.
         earlier = Accepted(partition.log, range(0), events.end_of(record.key))
         return AfterDisk(earlier, refusal(error.code, "", **error.detail), _append_failed)
     call.services.counters.records += 1
@@ -181,6 +190,7 @@ def read(call: Call) -> Outcome:
 async def _read_events(
     call: Call, key: bytes, from_version: int, max_events: int | None, partition: Partition
 ) -> TwoFrames:
+    """Return a JSON header with the snapshot, if there is one, and a batch with the events."""
     services, events = call.services, partition.events
     topic, number = partition.key
     extra_fields: dict[str, canonical_json.Writable] = {}
@@ -205,6 +215,7 @@ async def _read_events(
             reserved, wanted = 0, size + (snapshot.length if snapshot is not None else 0)
             await services.responses.wait_for(wanted)
             reserved = wanted
+            # The content of the snapshot, and the events as blocks of stored records.
             payload, runs = await events.read(snapshot, offsets, size)
             if _count_records(runs) == len(offsets):
                 break

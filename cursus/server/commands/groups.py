@@ -1,5 +1,10 @@
 """Commands about consumer groups: members, assignments and committed offsets.
 
+A member is *fenced* if its request is refused because it is not in the group, has an old
+generation, or does not own the partition. ``call.need`` returns a required argument, ``refuse``
+creates the exception for an error response, and :class:`AfterDisk` is a response that waits for an
+fsync.
+
 Source: docs/spec/wire-v2.md, sections 8.4 and 8.5; docs/spec/consumer-metadata.md, sections 7
 and 8; docs/spec/README.md, decisions 37, 53, 70, 73, 75 and 82.
 """
@@ -136,6 +141,7 @@ async def _register_on_topic(call: Call, topic: str, group: str) -> GroupState:
     state = services.storage.groups.get(group)
     if state is None:
         raise refuse("register_group_failed", reason="the group was deleted at the same time")
+    # This counts as activity of the group.
     services.members.touch(state)
     return state
 
@@ -210,6 +216,7 @@ async def _join_new_group(call: Call, topic: str, group: str, member: str) -> by
 def _add_member(call: Call, group: GroupState, name: str) -> bytes:
     services = call.services
     try:
+        # The storage marks a group while an operation such as a deletion makes it unavailable.
         services.storage.groups.refuse_if_marked(group.name)
     except StoreError as error:
         raise refuse("join_group_failed", reason=error.message) from error
@@ -303,6 +310,7 @@ def commit(call: Call) -> Outcome:
     with _REFUSE_IF_FENCED:
         call.services.members.require_owner(name, member, generation, [partition])
     assert group is not None
+    # Only check the commit, and store nothing. With ``ownership_only``, the offset is not checked.
     if call.get("validate_only") == "true":
         if call.get("ownership_only") != "true":
             committed = group.offsets.get(topic, {}).get(partition, 0)

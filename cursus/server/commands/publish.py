@@ -3,6 +3,12 @@
 The broker checks the records and adds them to the log in one callback of the event loop. It sends
 the response when the records are on disk.
 
+A decoded batch is a list of :class:`Record` if it is small, and otherwise a
+:class:`PublishedBatch`, which has the records in their stored form. :class:`AfterDisk` is a
+response that waits for an fsync. An *aggregate* is the sequence of events with one key in an
+event-sourcing topic. To check a batch of such events, the broker may first have to read the digests
+of stored events, which the parameter ``fetched`` then carries.
+
 Source: docs/spec/wire-v2.md, section 8.2; docs/spec/broker.md, sections 7.5 and 8.2;
 docs/spec/README.md, decisions 54, 55, 60, 78 and 86.
 """
@@ -87,6 +93,7 @@ def publish(call: Call) -> Outcome:
     epoch = _parse_epoch(text) if (text := argument("epoch")) else 0
     partition = parse_partition(text) if (text := argument("partition")) else -1
     key = _encode_text(argument("key", ""))
+    # The topic, partition and offset (the first three fields) are set when the record is appended.
     record = Record(
         b"", 0, 0, _encode_text(producer), sequence, epoch, _encode_text(message), key=key
     )
@@ -149,12 +156,12 @@ def publish_batch(services: Services, session: Session, data: bytes) -> Outcome:
     it.
     """
     try:
-        start = head, count, position = decode_head(data)
+        decoded_head = head, count, position = decode_head(data)
     except WireError as error:
         raise refuse("batch_decode_failed", reason=error.message) from error
     if len(data) < _LARGE_BATCH_BYTES or _is_uniform(data, count, position):
-        return add_batch(services, session, head, _decode_records(data, start))
-    return _publish_large(services, session, data, start)
+        return add_batch(services, session, head, _decode_records(data, decoded_head))
+    return _publish_large(services, session, data, decoded_head)
 
 
 async def _publish_large(
@@ -176,6 +183,7 @@ def _decode_records(
 ) -> PublishedBatch | Sequence[Record]:
     """Decode the records of a batch. ``start`` is the result of ``decode_head``."""
     try:
+        # ``start`` has the head, the number of records, and the position of the first record.
         if start[1] < MIN_COLUMNAR_RECORDS:
             return decode_small_batch(data, start)
         return frames_of_batch(data, start)
@@ -252,6 +260,7 @@ def _check_records(batch: PublishedBatch | Sequence[Record]) -> None:
 
 
 def _check_target(topic: str, producer: str) -> None:
+    """Refuse a write to the internal topic, or with the producer ID of a transaction marker."""
     if topic == layout.INTERNAL_TOPIC:
         raise refuse("internal_topic_write_forbidden", topic=topic)
     if producer.startswith(_MARKER_PRODUCER_PREFIX):
@@ -289,12 +298,14 @@ async def _with_late_topic(
 def _check_acks(
     services: Services, definition: TopicDefinition, acks: str, idempotent: bool
 ) -> None:
-    forced = idempotent or definition.idempotent or services.config.enable_idempotence
-    if forced and acks != "all":
+    """Refuse an idempotent write unless it has ``acks=all``."""
+    is_idempotent = idempotent or definition.idempotent or services.config.enable_idempotence
+    if is_idempotent and acks != "all":
         raise refuse("invalid_acks", reason="idempotent publish requires acks=all or acks=-1")
 
 
 def _check_replicas(services: Services, definition: TopicDefinition, acks: str) -> None:
+    """Refuse ``acks=all`` if it needs more than one replica, because this broker has only one."""
     minimum = definition.policy.min_in_sync_replicas or services.config.min_insync_replicas
     if acks == "all" and minimum > 1:
         raise refuse("insufficient_in_sync_replicas", current=1)
@@ -341,10 +352,10 @@ def _append_records(
 ) -> Outcome:
     """Append checked records to a partition, count the result, and return the outcome."""
     _check_producers(services, batch)
-    forced = idempotent or services.config.enable_idempotence
+    is_idempotent = idempotent or services.config.enable_idempotence
     try:
         accepted = services.storage.publish(
-            definition.name, partition, batch, idempotent=forced, fetched=fetched
+            definition.name, partition, batch, idempotent=is_idempotent, fetched=fetched
         )
     except (StoreError, FormatError) as error:
         if isinstance(error, StoreError) and error.code == "version_conflict":
@@ -401,11 +412,12 @@ def _publish_error(acks: str, error: BaseException) -> ErrorReply:
     """
     message = getattr(error, "message", "") or str(error)
     reason = f"acks={acks} publish failed: {message}"
-    certain = getattr(error, "code", "") in _TRANSIENT_CODES or isinstance(error, UnwritableError)
-    if not certain and not isinstance(error, WriteFailedError | OSError):
+    unwritten = getattr(error, "code", "") in _TRANSIENT_CODES or isinstance(error, UnwritableError)
+    if not unwritten and not isinstance(error, WriteFailedError | OSError):
         return refuse("broker_error", reason=reason).reply
-    outcome = "not_accepted" if certain else "unknown"
+    outcome = "not_accepted" if unwritten else "unknown"
     reply = refuse("broker_error", reason=reason, outcome=outcome).reply
+    # ``True`` marks the error as retryable.
     return ErrorReply(reply.code, ErrorClass.AVAILABILITY, True, reply.message, reply.fields)
 
 

@@ -4,6 +4,10 @@ A stream sends a batch, waits until the client has received it, and sends the ne
 are no records, it sends keep-alives. There is at most one stream for each combination of topic,
 partition and group, so a new stream ends the old one.
 
+A *page* is the result of one read of the partition. Its ``runs`` are blocks of consecutive stored
+records. *Hidden* records are those that a consumer does not receive, such as transaction markers.
+The ``outlet`` is the connection to which the stream writes.
+
 Source: docs/spec/wire-v2.md, section 9; docs/spec/broker.md, section 8.4; docs/spec/README.md,
 decisions 47 and 74.
 """
@@ -131,6 +135,7 @@ class Stream:
         page = await self._next_page()
         if page is None:
             return False
+        # The page is the encoded batch and the offset after its last record.
         sending, offset = outlet.send(page[0], _DATA_SECONDS), page[1]
         del page  # a slow client must not keep a second copy of the batch in memory
         await sending
@@ -165,6 +170,7 @@ class Stream:
                 )
                 return batch, page.runs[-1].last_offset + 1
             except LargeRecordError as error:
+                # The first record does not fit into the reservation. Reserve its size and retry.
                 min_bytes = error.take_size()
             finally:
                 services.responses.release(reserved)

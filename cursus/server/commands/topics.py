@@ -1,5 +1,9 @@
 """Commands about topics: create, alter, delete, truncate, list, describe.
 
+``refuse`` creates the exception for an error response, and ``ok`` formats a successful one. In
+responses, ``leo`` is the log end offset (``log.next``) and ``hwm`` is the high watermark. ``tm`` is
+the module of the topic manifest, which stores the definitions of all topics.
+
 Source: docs/spec/wire-v2.md, section 8.1; docs/spec/broker.md, section 7; docs/spec/README.md,
 decisions 45, 52 and 53.
 """
@@ -160,7 +164,7 @@ async def create(call: Call) -> bytes:
         # It is not an error if the default group is already registered for a different topic.
         with suppress(StoreError):
             await lifecycle.register_group(DEFAULT_GROUP, name)
-    elif change.opened:
+    elif change.opened:  # the numbers of the partitions that were added
         call.services.warnings.report_added_partitions(name, change.definition.partitions)
     definition = change.definition
     minimum = definition.policy.min_in_sync_replicas
@@ -200,6 +204,7 @@ async def alter(call: Call) -> bytes:
         requested = parse_signed(text)
         if requested is None or requested < 1:
             raise refuse("invalid_min_in_sync_replicas", value=text)
+    # This refuses the command if the topic does not exist.
     call.services.definition(name)
     _check_min_replicas(requested)
     try:
@@ -368,8 +373,8 @@ def _count_records(call: Call, topic: str, partitions: Iterable[int]) -> int:
         raise refuse("invalid_offset", command=call.command.name)
     topics, total = call.services.storage.topics, 0
     for partition in partitions:
-        log_start, high, _ = topics.offsets((topic, partition))
-        span = range(max(first, log_start), min(end, high))
+        log_start, high_watermark, _ = topics.offsets((topic, partition))
+        span = range(max(first, log_start), min(end, high_watermark))
         if span:
             markers = topics.markers_between((topic, partition), span.start, span.stop)
             total += span.stop - span.start - markers

@@ -4,6 +4,10 @@ An open transaction only *stages* its records and offsets in the transaction jou
 the partitions after the commit is *decided*, that is, recorded in the journal. Each response waits
 until the journal state on which it is based is on disk.
 
+In this module, ``name`` is a transactional ID. Its :class:`Owner` is that ID with the producer ID
+and epoch from a request. ``state`` is the whole journal entry of an ID, and ``state.state`` is
+``open``, ``committing`` (decided), ``committed`` or ``aborted``.
+
 Source: docs/spec/wire-v2.md, section 8.6; docs/spec/README.md, decisions 37, 50, 58, 69, 72 and 73.
 """
 
@@ -125,6 +129,7 @@ def publish(call: Call) -> Outcome:
     services, name = call.services, _transactional_id(call)
     topic, message = call.need("topic"), call.need("message")
     owner, key = _parse_owner(call, name), call.get("key")
+    # -1 lets the broker choose the partition.
     requested = max(parse_partition(text), -1) if (text := call.get("partition")) else -1
     sequence = parse_unsigned(call.get("seqNum"))
     if not sequence:
@@ -158,8 +163,8 @@ def send_offsets(call: Call) -> Outcome:
     try:
         offsets = parse_offsets(offset_list(call) or "")
         services.members.require_owner(group, member, generation, offsets)
-        with_member = (group, member, generation)
-        services.storage.coordinator.stage_offsets(owner, topic, with_member, offsets)
+        membership = (group, member, generation)
+        services.storage.coordinator.stage_offsets(owner, topic, membership, offsets)
     except WireError as error:
         raise refuse("invalid_txn_offsets", reason=error.message) from error
     except FencedError as error:
@@ -176,6 +181,7 @@ async def end(call: Call) -> Response | AfterDisk:
     """Commit or abort a transaction. A repeated request gets the same response."""
     owner = _parse_owner(call, _transactional_id(call))
     try:
+        # The latest state of the ID. This fails if another producer or epoch owns it.
         state = call.services.storage.coordinator.owned(owner)
     except StoreError as error:
         return _refuse_when_durable(call, owner.id, "transaction_not_found", error)
@@ -209,13 +215,14 @@ async def _commit(call: Call, owner: Owner, state: Transaction) -> Response | Af
         return _respond_when_durable(call, name, aborted)
     if state.state == "committed":
         return _respond_when_durable(call, name, _status_response(state))
-    if state.state == "open" and (obstacle := _decide_commit(call, owner, state)):
+    if state.state == "open" and (why_still_open := _decide_commit(call, owner, state)):
         return _respond_when_durable(
-            call, name, refusal("transaction_commit_failed", state="open", reason=obstacle)
+            call, name, refusal("transaction_commit_failed", state="open", reason=why_still_open)
         )
     try:
         return _status_response(await storage.transactions.finish(name))
     except _STORAGE_ERRORS as error:
+        # If the decision is on disk, the commit stands, and a retry completes it.
         durable = storage.transactions.journal.states.get(name)
         if durable is None or durable.state != "committing":
             return _sync_failed(error)
@@ -231,6 +238,7 @@ def _decide_commit(call: Call, owner: Owner, state: Transaction) -> str:
     try:
         for topic in sorted({item.topic for item in state.messages}):
             require_access(services.definition(topic), call.session, "write")
+        # If there are offsets, the first one gives the topic, group and member for all of them.
         for first in state.offsets[:1]:
             services.readable(first.topic, call.session)
             partitions = [item.partition for item in state.offsets]

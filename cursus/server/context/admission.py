@@ -40,6 +40,7 @@ class Admission:
     def __init__(self, max_requests: int, max_bytes: int) -> None:
         self.max_requests = max_requests
         self.max_bytes = max_bytes
+        #: The number of admitted requests that their handlers have not checked yet.
         self.requests = 0
         #: The bytes of admitted requests, and the bytes of arriving requests.
         self.bytes = self.arriving = 0
@@ -47,6 +48,7 @@ class Admission:
         self.rejected = self.abandoned = 0
         #: For each connection that must not read now, its callback and the missing bytes.
         self.paused: dict[Callable[[], None], int] = {}
+        #: The size and the ``on_admitted`` callback of each complete request that is queued.
         self._waiting: deque[tuple[int, Callable[[], bool]]] = deque()
 
     @property
@@ -114,6 +116,7 @@ class ResponseBudget:
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
         self.bytes = 0
+        #: The size that each waiter wants, by the future that is completed when it is reserved.
         self._waiting: dict[asyncio.Future[None], int] = {}
 
     @property

@@ -41,6 +41,7 @@ class Security:
 
     def __init__(self, config: Config) -> None:
         self.enabled = config.enable_sasl
+        #: For each host, the number of failed logins and the time of the last one.
         self._failures: dict[str, tuple[int, float]] = {}
         self._users = {user.principal: user for user in config.sasl_users}
 
@@ -80,10 +81,11 @@ class Security:
         host = session.peer.rpartition(":")[0]
         if len(self._failures) >= _MAX_HOSTS:
             self._failures.clear()
-        count, since = self._failures.get(host, (0, now))
-        if now - since > _RESET_SECONDS:
+        count, last_failure = self._failures.get(host, (0, now))
+        if now - last_failure > _RESET_SECONDS:
             count = 0
         self._failures[host] = count + 1, now
+        # Log only the first failure, and the first one that is delayed.
         if count in {0, _FREE_FAILURES}:
             log.warning("failed login from %s", session.peer)
         return _DELAYS[min(count, len(_DELAYS) - 1)]

@@ -46,10 +46,13 @@ class Counters:
         #: Number of responses by command and error code. The code is ``""`` for a success.
         self.commands: Counter[tuple[Command, str]] = Counter()
         self.durations: defaultdict[Command, Durations] = defaultdict(Durations)
+        #: The results of PUBLISH, by acks mode and "success" or "failure".
         self.acknowledged: Counter[tuple[str, str]] = Counter()
         self.protocol_failures: Counter[str] = Counter(dict.fromkeys(get_args(FailureReason), 0))
         self.write_failures: Counter[str] = Counter(timeout=0, error=0)
+        #: Clients that were disconnected for sending a request or reading a response too slowly.
         self.too_slow: Counter[str] = Counter(request=0, answer=0)
+        #: The number of records that were accepted.
         self.records = 0
         #: Repeated records by topic and partition, and sequence gaps by these and the producer.
         self.duplicates: Counter[tuple[str, int]] = Counter()

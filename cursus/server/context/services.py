@@ -35,7 +35,7 @@ class OpenStream(Protocol):
 class Services:
     """The objects that all command handlers share.
 
-    ``door`` runs functions that would block the event loop. ``random`` is used to create member
+    ``executor`` runs functions that would block the event loop. ``random`` is used to create member
     names.
     """
 
@@ -52,6 +52,7 @@ class Services:
         self.loop = loop
         self._executor = executor
         self.security = Security(config)
+        #: The memory budget for responses that have not been sent yet.
         self.responses = ResponseBudget(config.max_inflight_response_bytes)
         #: Host and port that clients use to connect to this broker.
         self.address = config.advertised_address
@@ -60,9 +61,12 @@ class Services:
         self.request_warnings = RequestWarnings(loop.time)
         machine = storage.machine
         session_ns = config.consumer_session_timeout_ms * 1_000_000
+        # The members of all consumer groups. ``ticks_ns`` is the monotonic clock, and ``moment`` is
+        # the wall clock for timestamps.
         self.members = Membership(
             storage.groups, machine.ticks_ns, machine.moment, random, session_ns
         )
+        # Operations on topics ask this callback how many members a group has.
         storage.lifecycle.members = self.members.count
         #: Round-robin counters by topic name. They select the partition for the next record.
         self.partition_counters: Counter[str] = Counter()
@@ -87,6 +91,7 @@ class Services:
     def refuse_if_unavailable(self, topic: str) -> None:
         """Refuse a command if its topic is being deleted or truncated."""
         try:
+            # The storage marks a topic while it is unavailable.
             self.storage.topics.refuse_if_marked(topic)
         except StoreError as error:
             if error.code == "storage_closed":

@@ -104,6 +104,7 @@ class GroupWarnings:
             )
 
     def _offsets_beyond_log_end(self) -> Iterator[tuple[str, str, int, int]]:
+        """Yield the group, topic, partition and offset of each commit beyond the end of its log."""
         for name, group in self._storage.groups.states.items():
             for topic, offsets in group.offsets.items():
                 for partition, offset in offsets.items():
@@ -116,11 +117,13 @@ class GroupWarnings:
         definition = topics.definitions.get(topic)
         if definition is None or partition >= definition.partitions:
             return None
+        # The tuple has the log start offset, the high watermark and the log end offset.
         return topics.offsets((topic, partition))[2]
 
     def report_added_partitions(self, topic: str, partitions: int) -> None:
         """Warn about the groups that do not get the new partitions of a topic."""
         groups = self._storage.groups
+        # ``may_refer`` gives the groups that may have offsets for the topic.
         states = (groups.get(name) for name in sorted(groups.may_refer(topic)))
         names = [state.name for state in states if state and state.partition_count < partitions]
         if names:

@@ -46,28 +46,38 @@ class DiskUsage:
         """Return the current totals."""
         topics, usage, yielder = self._storage.topics, Usage(), LoopYielder()
         cache: dict[Key, tuple[object, int]] = {}
+        # The partitions to measure again: topic and number, base offsets of the segments, and
+        # version.
         changed: list[tuple[Key, tuple[int, ...], object]] = []
         for definition in list(topics.definitions.values()):
             topic = definition.name
             for number in range(definition.partitions):
                 key = topic, number
-                bases, active_bytes, log = topics.segments(key)
-                usage.segments += len(bases)
+                base_offsets, active_bytes, log = topics.segments(key)
+                usage.segments += len(base_offsets)
                 usage.bytes += active_bytes
                 if log is not None:
                     usage.pending_writes += log.next - log.hwm if log.writable else 0
                     usage.active_readers += log.readers
                     usage.unwritable_partitions += not log.writable or log.stalled is not None
-                if active_bytes or bases != (0,):
-                    version, cached = (bases, log, log and log.compacted), self._cache.get(key)
+                # Skip a partition that has never had a record: its only segment is empty and begins
+                # at 0.
+                if active_bytes or base_offsets != (0,):
+                    # The version changes when a segment is added, deleted or compacted. ``log`` is
+                    # ``None`` while the partition is not in use.
+                    version, cached = (
+                        (base_offsets, log, log and log.compacted),
+                        self._cache.get(key),
+                    )
                     if cached is not None and cached[0] == version:
                         cache[key] = cached
                         usage.bytes += cached[1]
                     else:
-                        changed.append((key, bases, version))
+                        changed.append((key, base_offsets, version))
             if yielder.should_pause:
                 await yielder.pause()
         for start in range(0, len(changed), _PARTITIONS_PER_JOB):
+            # ``beside`` runs the function in a disk thread.
             await self._storage.beside(
                 partial(
                     self._measure_files, changed[start : start + _PARTITIONS_PER_JOB], usage, cache
@@ -82,9 +92,10 @@ class DiskUsage:
         usage: Usage,
         cache: dict[Key, tuple[object, int]],
     ) -> None:
-        """Read the sizes of files. This runs as a file job."""
+        """Read file sizes in a disk thread, and add them to ``usage`` and ``cache``."""
         for key, bases, version in changed:
             paths, size, failures = PartitionPaths(self._storage.log_dir, *key), 0, 0
+            # The log of the last segment is left out, because its size is known.
             for path in (*map(paths.log, bases[:-1]), *map(paths.index, bases)):
                 try:
                     status = self._storage.machine.files.status(path)

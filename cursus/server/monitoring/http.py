@@ -62,6 +62,7 @@ class _Connection(H11Protocol):
 
     def check_timeouts(self, now: float, silent_seconds: float) -> None:
         """Close the connection if it exceeds a time limit."""
+        # ``cycle`` is uvicorn's object for the current request and its response.
         responding = self.cycle is not None and not self.cycle.response_complete
         busy = responding or self.transport.get_write_buffer_size()
         if now - self._since >= (_RESPONSE_SECONDS if busy else silent_seconds):
@@ -101,6 +102,7 @@ class HttpServer:
             self._socket,
             lambda: _Connection(self._server, self._on_connection_change),
             HTTP_CONNECTIONS,
+            # No TLS context.
             lambda: None,
             "HTTP clients",
         )

@@ -4,6 +4,9 @@ The Prometheus library creates several objects for each line, and a thread that 
 with the event loop. This module writes these gauges itself, in short steps on the event loop. Their
 lines are the same in the text format and in OpenMetrics.
 
+A *row* has the values for one set of labels, and a *table* is a list of rows with the same metrics.
+*Markers* are the commit and abort records of transactions, which no consumer receives.
+
 Source: docs/spec/broker.md, sections 5.2 and 5.3.
 """
 
@@ -62,6 +65,7 @@ class Rows:
 
     partitions: list[Row] = field(default_factory=list)
     groups: list[Row] = field(default_factory=list)
+    #: Two rows for each group, for the states ``stable`` and ``empty``. The current one has a 1.
     states: list[Row] = field(default_factory=list)
     #: The committed offset, the lag with and without markers, and 1 if it is outside the log.
     offsets: list[Row] = field(default_factory=list)
@@ -87,13 +91,18 @@ class Rows:
         yield "cursus_consumer_group_offset_out_of_range", self.offsets, 4
 
     async def text(self, meanings: Mapping[str, str]) -> AsyncIterator[bytes]:
-        """Yield the lines in pieces."""
+        """Yield the lines in pieces.
+
+        ``meanings`` has the help text of each metric.
+        """
         yielder = LoopYielder()
         for name, rows, column in self._gauges():
             yield f"# HELP {name} {meanings[name]}\n# TYPE {name} gauge\n".encode()
             # Values are floats, as the library writes them. Only the times are no integers.
             end = "\n" if name.endswith("_seconds") else ".0\n"
             for start in range(0, len(rows), _STEP_LINES):
+                # Each line is the name, the labels, the value and ``end``. The join adds the first
+                # and last.
                 lines = [f"{row[0]}{row[column]}" for row in rows[start : start + _STEP_LINES]]
                 yield f"{name}{(end + name).join(lines)}{end}".encode(errors="replace")
                 if yielder.should_pause:
@@ -154,6 +163,7 @@ def _add_members(rows: Rows, services: Services, group: GroupState) -> None:
     if definition is None and "*" not in group.topic and "?" not in group.topic:
         rows.without_topic.append((group.topic, group.name))
     name, topic, count = _escape_label(group.name), _escape_label(group.topic), len(members.by_id)
+    # The labels, and then the values in the order of ``_GROUP_GAUGES``.
     rows.groups.append(
         (
             f'{{group="{name}",topic="{topic}"}} ',

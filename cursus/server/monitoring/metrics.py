@@ -3,6 +3,9 @@
 Gauges are read for each request, so the labels of deleted topics and groups disappear. The page
 can be large, so it is sent in pieces (``cursus.server.monitoring.metric_rows``).
 
+The *plan* is the result of the startup check, and *diagnostics* say why a broker did not start.
+*Upkeep* is the periodic maintenance, such as retention, compaction and checkpoints.
+
 Source: docs/spec/broker.md, section 5; docs/spec/README.md, decision 51.
 """
 
@@ -166,8 +169,10 @@ def collect(readiness: Readiness, runtime: Runtime, clients: Clients | None) -> 
 
 def _recovery_metrics(readiness: Readiness, runtime: Runtime) -> Iterator[Metric]:
     plan, diagnostics = runtime.plan, readiness.diagnostics
-    failed_at = diagnostics.step if diagnostics is not None else 0
-    topics_failed = failed_at in {1, 2}
+    # The startup step that failed, or 0. Steps 1 and 2 load the topic manifest and the topics'
+    # files, and step 3 loads the consumer metadata.
+    failed_step = diagnostics.step if diagnostics is not None else 0
+    topics_failed = failed_step in {1, 2}
     restored = 0 if topics_failed else len(plan.manifest.definitions or ())
     yield _single_gauge("cursus_topic_metadata_restored_topics", restored)
     yield _single_gauge("cursus_topic_metadata_manifest_load_failure", topics_failed)
@@ -177,9 +182,9 @@ def _recovery_metrics(readiness: Readiness, runtime: Runtime) -> Iterator[Metric
     if topics_failed:
         return
     status = plan.consumers.status
-    phase = status.phase if failed_at == 3 or not failed_at else "ready"
+    phase = status.phase if failed_step == 3 or not failed_step else "ready"
     ready = _gauge("cursus_consumer_metadata_recovery_ready", ["phase"])
-    ready.add_metric([phase], failed_at != 3 and status.ready)
+    ready.add_metric([phase], failed_step != 3 and status.ready)
     yield ready
     for name in (
         "restored_groups",
@@ -199,6 +204,7 @@ def _storage_metrics(storage: Storage) -> Iterator[Metric]:
     warning = manifest.durability_warning is not None
     yield _single_gauge("cursus_topic_metadata_durability_warning", warning)
     yield _single_counter("cursus_topic_metadata_durability_warnings", manifest.durability_warnings)
+    # ``holding`` is the set of partitions that have open files.
     yield _single_gauge("cursus_storage_handlers", len(storage.open_logs.holding))
     with suppress(OSError):  # the next metric reports that the free space cannot be read
         files, log_dir = storage.machine.files, storage.log_dir
@@ -259,9 +265,9 @@ def _traffic_metrics(counters: Counters, clients: Clients) -> Iterator[Metric]:
         if code:
             errors.add_metric([command.name, code], count)
     for command, durations in sorted(counters.durations.items()):
-        good = counters.commands[command, ""]
-        commands.add_metric([command.name, "ok"], good)
-        commands.add_metric([command.name, "error"], sum(durations.counts) - good)
+        succeeded = counters.commands[command, ""]
+        commands.add_metric([command.name, "ok"], succeeded)
+        commands.add_metric([command.name, "error"], sum(durations.counts) - succeeded)
     yield from (commands, errors)
     by_command = [
         ([command.name], durations) for command, durations in sorted(counters.durations.items())
@@ -367,6 +373,7 @@ class _MetricsPage:
         return StreamingResponse(pieces(), headers={"Content-Type": content_type})
 
     def _observation_failures(self, groups: Iterable[tuple[str, str]]) -> Metric:
+        """Count this scrape for each pair of topic and group whose topic does not exist."""
         self._without_topic = {key: self._without_topic.get(key, 0) + 1 for key in groups}
         family = _counter(
             "cursus_consumer_group_observation_failures", ["topic", "group", "reason"]

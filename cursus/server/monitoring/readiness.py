@@ -1,5 +1,8 @@
 """The phase of a broker and its problems, as shown by ``/ready`` and the metrics.
 
+``DIAGNOSTICS`` is the phase of a broker that cannot start on its log directory. It serves no
+clients, but keeps running to report the reason.
+
 Source: docs/spec/broker.md, sections 2.4, 4 and 9.
 """
 
@@ -42,6 +45,7 @@ class Readiness:
     def __init__(self) -> None:
         self.phase = Phase.STARTING
         self.diagnostics: Diagnostics | None = None
+        #: The result of the startup check, once it has finished.
         self.plan: Plan | None = None
         self.services: Services | None = None
         #: Returns the reason why clients cannot be accepted, or ``None``.
@@ -55,15 +59,17 @@ class Readiness:
     def checks(self) -> dict[str, str]:
         """Return the result of every check by name: ``ok``, or the problem."""
         if self.phase is Phase.STOPPING:
+            # "starting" is intended, even in a shutdown. Upstream Cursus has only a ready flag, and
+            # gives this response whenever the flag is off (docs/spec/broker.md, sections 3 and 4).
             return {"broker": "starting"}
         if self.phase is Phase.DIAGNOSTICS:
             assert self.diagnostics is not None
             return diagnostic_checks(self.diagnostics)
         if self.phase is Phase.STARTING or self.services is None:
             return {"broker_startup": _STARTING}
-        accepting = self.accepting()
+        accept_problem = self.accepting()
         return {
-            "broker_startup": OK if accepting is None else accepting,
+            "broker_startup": OK if accept_problem is None else accept_problem,
             "storage": _join_problems(_storage_problems(self.services)),
             "topic_metadata": _join_problems(_manifest_problems(self.services)),
             "consumer_metadata": OK,
@@ -76,11 +82,11 @@ def diagnostic_checks(diagnostics: Diagnostics) -> dict[str, str]:
 
     The result of the failed check contains the step, code and cause of the failure.
     """
-    *good, failed = _CHECKS_BY_STEP[diagnostics.step]
+    *passed, failed = _CHECKS_BY_STEP[diagnostics.step]
     text = describe_refusal(diagnostics)
     if failed == "topic_metadata":
         text = f"manifest load failure: {text}"
-    return {**dict.fromkeys(good, OK), failed: text}
+    return {**dict.fromkeys(passed, OK), failed: text}
 
 
 def describe_refusal(diagnostics: Diagnostics) -> str:
@@ -97,6 +103,7 @@ def _join_problems(problems: Iterator[str]) -> str:
 
 
 def _storage_problems(services: Services) -> Iterator[str]:
+    # Only partitions that were used since startup can have a write problem.
     for partition in services.storage.topics.used:
         cause = partition.log.failure
         if cause is not None:

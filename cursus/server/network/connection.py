@@ -13,6 +13,12 @@ therefore send many of them without waiting. If the client does not read its res
 connection stops reading requests. :meth:`Connection.check_timeouts` runs at intervals and closes
 connections that exceed a time limit.
 
+``_wire`` is the protocol's state machine, without I/O. It turns received frames into *events*: a
+``Request``, ``Announced`` (the header of a large request, before its payload), ``Negotiated`` (the
+end of the handshake) or ``Violation`` (a protocol error). A *slot* is a request's entry in the
+queue of responses. The connection is *blocked* while the transport has unsent data. After a STREAM
+command, it only sends records and handles no more requests.
+
 Source: docs/spec/wire-v2.md, sections 1 and 2.2; docs/spec/README.md, decisions 69, 76, 87.
 """
 
@@ -66,7 +72,7 @@ _LARGE_RESPONSE_BYTES: Final = 1 << 16
 
 
 class Frame(NamedTuple):
-    """A response that is ready to be sent."""
+    """A response that is ready to be sent. ``pieces`` are its header and its payload."""
 
     pieces: tuple[bytes, bytes | memoryview]
 
@@ -92,7 +98,7 @@ class _PendingRequest:
 
 
 class Connection(asyncio.BufferedProtocol):
-    """A client connection. It is also the :class:`Outlet` through which a stream sends records."""
+    """A client connection. It is also the ``StreamOutput`` through which a stream sends records."""
 
     def __init__(self, clients: Clients) -> None:
         self._clients = clients
@@ -105,7 +111,7 @@ class Connection(asyncio.BufferedProtocol):
         #: A large request that has not reached its handler, and a small one that has to wait.
         self._large_request: LargeRequest | None = None
         self._deferred: Request | None = None
-        #: True if the buffer for the payload of ``_arrival`` is allocated.
+        #: True if the buffer for the payload of ``_large_request`` is allocated.
         self._payload_allocated = False
         #: All bytes that were received, and all bytes that were passed to the transport.
         self._bytes_in = self._bytes_out = 0
@@ -113,10 +119,13 @@ class Connection(asyncio.BufferedProtocol):
         #: When the last response was sent, and when no partial frame was last seen.
         self._last_active = self._seen_idle = self._loop.time()
         self._reading = True
+        #: In this order: the client has closed its side; no more requests will be handled;
+        #: :meth:`_advance` is running; a thread is decompressing a request.
         self._ended_input = self._closing = self._advancing = self._decoding = False
         #: Since when the transport has had unsent data, and the bytes counted for responses.
         self._blocked_since: float | None = None
         self._unsent = 0
+        #: The future on which a stream waits until the transport has sent everything.
         self._drained: asyncio.Future[None] | None = None
         self._stream: asyncio.Task[None] | None = None
 
@@ -125,6 +134,7 @@ class Connection(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Called when the client has connected."""
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
+        # With a limit of 0, ``pause_writing`` is called as soon as any byte stays unsent.
         transport.set_write_buffer_limits(high=0)
         peer = transport.get_extra_info("peername")
         self.session.peer = f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else "?"
@@ -191,6 +201,7 @@ class Connection(asyncio.BufferedProtocol):
         self._loop.call_soon(self._advance)  # a transport must not be closed inside this callback
 
     def _release_unsent(self) -> None:
+        """Give the bytes of unsent responses back to the broker's memory budget for responses."""
         unsent, self._unsent = self._unsent, 0
         if unsent:
             self._clients.services.responses.release(unsent)
@@ -227,7 +238,7 @@ class Connection(asyncio.BufferedProtocol):
             return False
         if self._large_request is not None and not self._receive_large_request(self._large_request):
             return False
-        if self._wire.takes_long:
+        if self._wire.takes_long:  # a large compressed request
             self._decoding = True
             self._loop.create_task(self._decode())
             return False
@@ -280,15 +291,19 @@ class Connection(asyncio.BufferedProtocol):
             return False
         length = large_request.header.encoded_length
         if length > SMALL_BUFFER_BYTES and not self._payload_allocated:
+            # Counting 0 bytes only asks whether the whole payload would fit.
             self._payload_allocated = large_request.count(0)
             if not self._payload_allocated:
                 return False
             self._receiver.payload()  # allocates the buffer; its pages use no memory until filled
         received = self._payload_bytes(length)
+        # Count what has arrived. Once the payload is complete, ask for admission.
         return large_request.count(received) and received == length and large_request.enter()
 
     def _payload_bytes(self, length: int) -> int:
         """Return how many bytes have arrived of a payload with this length."""
+        # A large payload has a buffer of its own length. A smaller one is in the shared small
+        # buffer.
         free = len(self._receiver.get_buffer())
         return (
             length - free if length > SMALL_BUFFER_BYTES else min(SMALL_BUFFER_BYTES - free, length)
@@ -380,6 +395,7 @@ class Connection(asyncio.BufferedProtocol):
         outcome.accepted.when_durable(on_durable)
 
     def _task_done(self, slot: _PendingRequest, task: asyncio.Task[Any]) -> None:
+        """Turn the result of an asynchronous handler into a response, or wait for the disk."""
         if task.cancelled():
             code = "request_timeout" if slot.timed_out else "request_cancelled"
             without_effect = slot.request.command in _WITHOUT_EFFECT
@@ -402,8 +418,10 @@ class Connection(asyncio.BufferedProtocol):
         slots = self._slots
         while slots and slots[0].response is not None:
             self._finish(slots.popleft())
-        waits = self._receiver.in_frame or self._deferred is not None or not self._reading
-        if waits or self._closing or self._ended_input:
+        has_pending_input = (
+            self._receiver.in_frame or self._deferred is not None or not self._reading
+        )
+        if has_pending_input or self._closing or self._ended_input:
             self._advance()
 
     def _finish(self, slot: _PendingRequest) -> None:
@@ -436,6 +454,7 @@ class Connection(asyncio.BufferedProtocol):
             transport.write(pieces[1])
         self._bytes_out += len(pieces[0]) + len(pieces[1])
         if self._unsent or self._blocked_since is not None:
+            # From now on, only the bytes that the transport still holds count against the limit.
             counted, self._unsent = self._unsent, transport.get_write_buffer_size()
             self._clients.services.responses.release(counted - self._unsent)
 
@@ -454,7 +473,7 @@ class Connection(asyncio.BufferedProtocol):
         streaming.release()
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, ConnectionError):
-            error_reply_for(error, Command.STREAM)
+            error_reply_for(error, Command.STREAM)  # only to log an unexpected error
         self.close()
 
     async def send(self, payload: Payload, seconds: float) -> None:
@@ -492,10 +511,10 @@ class Connection(asyncio.BufferedProtocol):
         """Close the connection if no response is outstanding."""
         if self._slots or self._decoding or self._stream is not None or self._transport is None:
             return
-        waits = self._blocked_since is not None or (
+        waits_to_continue = self._blocked_since is not None or (
             self._large_request and self._large_request.waits
         )
-        if self._closing or (self._ended_input and not waits):
+        if self._closing or (self._ended_input and not waits_to_continue):
             self.close()
 
     def close(self) -> None:
@@ -540,9 +559,9 @@ class Connection(asyncio.BufferedProtocol):
         if self._is_too_slow(now):
             self.abort()
             return
-        times = self._clients.timeouts
+        limits = self._clients.timeouts
         if self._blocked_since is not None:
-            if now - self._blocked_since > times.request and self._stream is None:
+            if now - self._blocked_since > limits.request and self._stream is None:
                 self._clients.counters.write_failures["timeout"] += 1
                 self.abort()
             return
@@ -552,12 +571,12 @@ class Connection(asyncio.BufferedProtocol):
             self._check_request_timeouts(now)
             return
         if self._wire.state is State.NEGOTIATING:
-            deadline = self._last_active + min(times.idle, times.request)
+            deadline = self._last_active + min(limits.idle, limits.request)
         elif self._receiver.in_frame:
             deadline = max(self._last_active, self._seen_idle) + FRAME_SECONDS
         else:
             self._seen_idle = now
-            deadline = self._last_active + times.idle
+            deadline = self._last_active + limits.idle
         if now > deadline:
             self.close()
 
@@ -565,6 +584,7 @@ class Connection(asyncio.BufferedProtocol):
         """Does the client delay others, because it occupies memory that they are waiting for?"""
         clients, large_request, transport = self._clients, self._large_request, self._transport
         arriving = unsent = 0
+        # Memory counts only while others wait for it, and while the delay is this client's fault.
         if clients.admission.paused and large_request is not None and not large_request.waits:
             arriving = large_request.occupied
         if clients.services.responses.waiting and transport is not None:
@@ -579,11 +599,11 @@ class Connection(asyncio.BufferedProtocol):
 
     def _check_request_timeouts(self, now: float) -> None:
         """Enforce the time limits of the oldest unfinished request."""
-        times, first = self._clients.timeouts, self._slots[0]
-        age = now - first.started
-        if first.request.command == Command.PUBLISH and times.publish and age > times.publish:
+        limits, oldest = self._clients.timeouts, self._slots[0]
+        age = now - oldest.started
+        if oldest.request.command == Command.PUBLISH and limits.publish and age > limits.publish:
             # The client would mistake a late response for the response to its next request.
             self.abort()
-        elif first.task is not None and age > times.request and not first.timed_out:
-            first.timed_out = True
-            first.task.cancel()
+        elif oldest.task is not None and age > limits.request and not oldest.timed_out:
+            oldest.timed_out = True
+            oldest.task.cancel()

@@ -80,11 +80,13 @@ class Clients:
         self.loop = services.loop
         self.counters = services.counters
         self.timeouts = Timeouts.of(config)
+        #: The limits on the number and memory of large requests, across all connections.
         self.admission = Admission(config.max_inflight_requests, config.max_inflight_request_bytes)
         #: Called when a client has disconnected.
         self.notify_listener: Callable[[], None] = lambda: None
         self._connections: dict[Client, None] = {}
         self._throttle = LogThrottle(self.loop.time)
+        # A second timer removes the group members that have stopped sending heartbeats.
         self._expiry_seconds = config.consumer_heartbeat_check_ms / 1000
         self._expiry_timer = self.loop.call_later(self._expiry_seconds, self._expire_members)
         self._timer = self.loop.call_later(TIMEOUT_CHECK_SECONDS, self._check_timeouts)
@@ -135,7 +137,10 @@ class Clients:
         log.warning("closed the connection of %s: %.300s%s", peer, error, hint)
 
     def too_slow(self, peer: str, direction: str) -> None:
-        """Count a client that is disconnected, because others need the memory that it occupies."""
+        """Count a client that is disconnected, because others need the memory that it occupies.
+
+        ``direction`` is ``request`` or ``answer``.
+        """
         self.counters.too_slow[direction] += 1
         if self._throttle.is_due((direction, peer.rpartition(":")[0])):
             text = "closed the connection of %s: its %s is too slow, and others need the memory"

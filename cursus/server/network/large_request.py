@@ -1,6 +1,6 @@
 """Track one large request against the memory limits of ``cursus.server.context.admission``.
 
-A connection creates an :class:`LargeRequest` when a frame header announces a large payload. The
+A connection creates a :class:`LargeRequest` when a frame header announces a large payload. The
 request is *arriving* while the payload is read, and reading pauses if the rest would not fit. The
 complete request is then *admitted*, or queued until it fits.
 """

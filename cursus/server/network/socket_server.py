@@ -106,8 +106,9 @@ def storage_settings(config: Config) -> Settings:
     values["min_free_percent"] = config.storage_min_free_percent
     settings = Settings.from_settings(values)
     defaults = {"replication_factor": config.default_replication_factor, **settings.topic_defaults}
-    logs = descriptors.shares(descriptors.limit(), config.max_client_connections).logs
-    return Settings(settings.log, settings.startup, defaults, settings.upkeep, logs)
+    # The file descriptors are divided between client connections and open partition logs.
+    max_open_logs = descriptors.shares(descriptors.limit(), config.max_client_connections).logs
+    return Settings(settings.log, settings.startup, defaults, settings.upkeep, max_open_logs)
 
 
 def fit_to_descriptor_limit(config: Config) -> Config:

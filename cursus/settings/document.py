@@ -112,6 +112,7 @@ def _syntax_error(text: str, index: int, language: str, advice: str) -> ConfigEr
     """Create the error for position ``index``. Common paste mistakes get their own advice."""
     start = text.rfind("\n", 0, index) + 1
     number, line = text.count("\n", 0, index) + 1, text[start:].partition("\n")[0]
+    # A no-break space at the start of a line, or after a colon, comma or hyphen.
     if space := re.search("(^|[:,-]) *\u00a0", text[: start + len(line)], re.MULTILINE):
         # YAML takes it for a letter, and may fail only on a later line.
         where = text.count("\n", 0, space.end()) + 1
@@ -192,6 +193,7 @@ def _find_aliased_nodes(root: yaml.Node) -> set[yaml.Node]:
     """Return the nodes that aliases refer to, and check the size of the expanded document."""
     seen: set[yaml.Node] = set()
     shared: set[yaml.Node] = set()
+    # The stack has pairs of node and depth. Only an alias makes a node appear a second time.
     stack, count = [(root, 0)], 0
     while stack:
         node, depth = stack.pop()
@@ -214,6 +216,7 @@ def _yaml_node(node: yaml.Node, shared: set[yaml.Node]) -> Node:
             raise ConfigError(
                 f"{_format_position(node)}: YAML tags are not supported; quote the value"
             )
+        # A scalar has a ``style`` if it is quoted or a block.
         return Node(node.value, bool(node.style), node.tag == _TAG + "null", node in shared)
     if isinstance(node, yaml.SequenceNode):
         return Node([_yaml_node(item, shared) for item in node.value], shared=node in shared)
@@ -225,7 +228,7 @@ def _yaml_node(node: yaml.Node, shared: set[yaml.Node]) -> Node:
                 f"{_format_position(key)}: a name is expected; is this an unfilled template?"
             )
         child = _yaml_node(value, shared)
-        if key.tag == _TAG + "merge":
+        if key.tag == _TAG + "merge":  # the key ``<<``; earlier sources and own fields win
             for source in child.value if isinstance(child.value, list) else [child]:
                 merged = source.members(f"{_format_position(key)}: values to merge") | merged
         elif key.value.startswith("\u00a0"):

@@ -25,6 +25,7 @@ def _normalize(name: str) -> str:
     return re.sub(r"[\W_]", "", name.lower())
 
 
+#: The canonical key for each normalised name that a file may use.
 _KEYS: Final = {
     _normalize(name): key
     for name, key in (
@@ -69,6 +70,7 @@ def find_settings(
         elif unprefixed in _IGNORED or _CLUSTER_PREFIXES.match(unprefixed):
             warnings.append(f"{name} has no effect in this broker")
         elif not unprefixed:
+            # The key ``broker`` alone must be a section or empty. This call raises otherwise.
             node.members(f"{name}: settings by name")
         elif not (shared or node.shared):  # an anchor takes effect where its alias is
             if node.value and not node.null:
@@ -87,7 +89,10 @@ def refuse_misplaced(fields: Mapping[str, Node]) -> None:
 
 def _refuse_if_safety_related(name: str, letters: str) -> None:
     """Reject an unknown key that looks like a setting for retention or security."""
+    # Split the name into words, at punctuation and at the capitals of camelCase.
     words = " ".join(re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)).lower()
+    # At most one known key, with a similarity of at least 0.8. ``GUARDED`` has the settings that
+    # protect data or restrict access.
     similar = [_KEYS[match] for match in get_close_matches(letters, _KEYS, 1, 0.8)]
     if _SAFETY_WORDS.search(words) or set(similar) & {*GUARDED, CLUSTER}:
         advice = f"did you mean {similar[0]}?" if similar else "see docs/broker-reference.md"

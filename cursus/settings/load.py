@@ -76,8 +76,8 @@ def load(
     config = _reconcile(Config(**values))
     _validate(config)
     for name, text in sorted(environment.items()):
-        unread = text and name not in _VARIABLES and name not in _CLUSTER_VARIABLES
-        if unread and (warning := lookalikes.check_variable(name, text, config)):
+        is_ignored = text and name not in _VARIABLES and name not in _CLUSTER_VARIABLES
+        if is_ignored and (warning := lookalikes.check_variable(name, text, config)):
             warnings.append(warning)
     if config.sasl_users and sources["enable_sasl"] == "default":
         warnings.append("sasl_users is set, but without enable_sasl no client has to log in")
@@ -165,6 +165,7 @@ def _reconcile(config: Config) -> Config:
     session, check = config.consumer_session_timeout_ms, config.consumer_heartbeat_check_ms
     if check >= session:
         config = replace(config, consumer_heartbeat_check_ms=max(session // 2, 1))
+    # Streams must leave 16 connections for other requests.
     streams = min(config.max_stream_connections, max(config.max_client_connections - 16, 1))
     return replace(config, max_stream_connections=streams)
 
@@ -178,6 +179,7 @@ def _validate(config: Config) -> None:
     for name, count in Counter(user.principal for user in config.sasl_users).items():
         if count > 1:
             raise ConfigError(f"sasl_users has the principal {name!r} twice")
+    # The exporter's port counts only if the exporter is enabled.
     listening = ["broker_port", "health_check_port", *["exporter_port"] * config.enable_exporter]
     key_by_port: dict[int, str] = {}
     for key in (*listening, "advertised_broker_port"):
@@ -207,9 +209,9 @@ def _from_file(path: str, warnings: list[str]) -> Iterator[_SourcedValue]:
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
     names: dict[str, str] = {}
-    ignored = [] if members else ["the file has no settings"]
+    file_warnings = [] if members else ["the file has no settings"]
     with error_context(path):
-        for name, key, node in keys.find_settings(members, ignored):
+        for name, key, node in keys.find_settings(members, file_warnings):
             if key in names:
                 raise ConfigError(f"{key} is set twice, as {names[key]} and as {name}")
             names[key] = name
@@ -218,7 +220,7 @@ def _from_file(path: str, warnings: list[str]) -> Iterator[_SourcedValue]:
                     _refuse_cluster(node.text())
                 elif (value := from_node(SETTINGS[key], node)) is not None:
                     yield key, value, f"file {path}"
-    warnings += [f"{path}: {text}" for text in ignored]
+    warnings += [f"{path}: {text}" for text in file_warnings]
 
 
 def _from_environment(
@@ -242,6 +244,7 @@ def _from_environment(
 
 
 def _refuse_cluster(text: str) -> None:
+    """Raise :class:`ConfigError` if ``text`` switches cluster mode on."""
     if text and parse_boolean(text):
         raise ConfigError(
             "distribution_not_supported: this broker has no cluster mode; remove the setting"

@@ -18,6 +18,7 @@ DELETE: Final = "delete"
 COMPACT: Final = "compact"
 
 
+# Earlier releases had these keyword arguments. They are still accepted, and have no effect.
 @old_fields(
     linger_ms=None,
     disk_flush_batch_size=None,
@@ -86,6 +87,7 @@ class LogSettings:
         An event-sourcing topic has no retention limits, because aggregates are built from all of
         its events (docs/spec/manifest.md, section 2.4; docs/spec/segments.md, section 12).
         """
+        # -1 means no limit, and overrides the other values. 0 lets the next value apply.
         unlimited = -1 if event_sourcing else 0
         return replace(
             self,

@@ -16,6 +16,7 @@ from typing import Final
 from cursus.settings.table import VARIABLES_WITHOUT_EFFECT, Config, ConfigError
 from cursus.settings.values import parse_boolean
 
+#: Names that resemble settings, but do not clearly mean one. They only get a warning.
 _VAGUE: Final = re.compile(r"(LOG_)?(RETENTION|CLEANUP)_.*|ADVERTISED_.*")
 
 
@@ -68,6 +69,7 @@ def _is_harmless(intended: str, text: str, config: Config) -> bool:
         return config.log_retention_bytes <= 0 and config.log_retention_hours < 0
     if intended == "LOG_CLEANUP_POLICY":
         return text == config.log_cleanup_policy
+    # The feature is on anyway. Otherwise, the variable is harmless only if it says "off".
     if {"USE_TLS": config.use_tls, "ENABLE_SASL": config.enable_sasl}.get(intended):
         return True
     try:

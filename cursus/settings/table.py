@@ -21,6 +21,7 @@ T = TypeVar("T")
 #: default.
 Correction = Callable[[Any, Any], Any]
 
+#: The key under which a field of :class:`Config` has its description in its metadata.
 _KEY: Final = "setting"
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")
 COMPRESSIONS: Final = ("none", "gzip", "snappy", "lz4")
@@ -37,6 +38,8 @@ class Setting:
     ``json_key`` is its name in JSON files, ``flag`` is its command-line option, and ``variable`` is
     its environment variable. ``flag`` or ``variable`` is empty if there is none. ``form`` describes
     the format of the value.
+
+    ``meaning`` is its help text, and ``correct`` replaces an unusable value.
     """
 
     key: str
@@ -113,7 +116,11 @@ def _setting(
     json_key: str = "",
     form: str = "",
 ) -> T:
-    """Create a field of :class:`Config`."""
+    """Create a field of :class:`Config`.
+
+    The other arguments are stored in the field's metadata, from which :func:`_build_table` creates
+    the :class:`Setting`.
+    """
     facts = (json_key, flag, variable, form, meaning, correct)
     return field(default=default, metadata={_KEY: facts})
 
@@ -480,7 +487,7 @@ def corrected(key: str, value: T) -> T:
     return value if setting.correct is None else setting.correct(value, setting.default)
 
 
-#: Settings of upstream Cursus that this broker accepts but ignores.
+#: Settings of upstream Cursus, the original broker in Go, that this broker accepts but ignores.
 _WITHOUT_EFFECT: Final = """
     allow_insecure_cluster_transport bootstrap_cluster bootstrap_sole_voter
     broadcast_channel_buffer_size channel_buffer_size compression_type

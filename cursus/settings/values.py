@@ -3,6 +3,9 @@
 ``load`` calls :func:`from_text` and :func:`from_node`. Every function raises :class:`ConfigError`
 for invalid input.
 
+A :class:`Node` is a value from a YAML or JSON file that still has its original text. ``GUARDED``
+has the settings that protect data or restrict access, with advice for an invalid value.
+
 Source: docs/spec/broker.md, sections 6.2, 6.5 and 6.6; docs/spec/README.md, decision 88.
 """
 
@@ -84,6 +87,7 @@ def from_node(setting: Setting, node: Node) -> Any:
         return checked_policy(",".join(item.text() for item in node.value))
     text = node.text()
     value = from_text(setting, text)
+    # A quoted value with a unit, such as "30d", is allowed.
     if node.quoted and type(value) in {int, float} and text[-1].isdigit():
         raise ConfigError(f"{text!r} is not a number, because it is quoted; remove the quotes")
     return value
@@ -99,6 +103,7 @@ def parse_boolean(text: str) -> bool:
 
 def check_name(text: str) -> str:
     """Check a name or a path. An error does not repeat the text."""
+    # Refuse NUL and surrogates, except U+DC80 to U+DCFF, which stand for bytes that are not UTF-8.
     if re.search("[\0\ud800-\udc7f\udd00-\udfff]", text):
         raise ConfigError("the value contains a character that no name can have")
     if re.fullmatch("[“„‘].*[”“’]", text):
@@ -129,6 +134,7 @@ def _parse_integer(text: str) -> int:
 
 def _parse_hours(text: str) -> int:
     if unit := re.fullmatch(r"(\d{1,9}) ?(h|hours?|d|days?|w|weeks?)", text.lower()):
+        # The number, times the hours for the first letter of the unit.
         return int(unit[1]) * _HOURS[unit[2][0]]
     try:
         return _parse_integer(text)

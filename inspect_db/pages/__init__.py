@@ -7,6 +7,10 @@ any size. Long lists are truncated, and ``…_total`` is the full length of a li
 Each page has one module; start with ``overview``. This module has the query helpers that they
 share. Their argument ``rows`` is a connection to the database. :mod:`inspect_db.datasette` renders
 the documents.
+
+:mod:`inspect_db.values` defines the stored forms: a name that is not plain text is a blob, and a
+number beyond 64 signed bits is a text of ``DIGITS`` digits. The comments in ``schema/*.sql``
+describe each column.
 """
 
 from __future__ import annotations
@@ -127,7 +131,11 @@ def findings_where(rows: Rows, condition: str, values: Sequence[Any]) -> JsonObj
 
 
 def list_uncommitted(rows: Rows, where: str, values: Sequence[Any]) -> JsonObject:
-    """List the partitions that a group reads, but for which it has never committed an offset."""
+    """List the partitions that a group reads, but for which it has never committed an offset.
+
+    ``place`` says whether the partition has a log. ``disputed`` is 1 if the group has two
+    conflicting offset histories on disk.
+    """
     source = f"from group_partitions where committed_offset is null and {where}"
     return {
         "uncommitted": fetch_all(

@@ -2,6 +2,9 @@
 
 An aggregate is the sequence of events with one key in one partition. A snapshot stores the state of
 an aggregate at one version. :mod:`inspect_db.datasette.routes` calls these functions.
+
+``rows`` is the database connection, and ``reader`` reads bytes from the log directory, if the
+server has one. ``from_name`` converts a stored name to text.
 """
 
 from __future__ import annotations
@@ -40,7 +43,11 @@ def describe_aggregate(
     aggregate_id: tuple[SqlName, SqlNumber, SqlName],
     start: RecordLocation | None,
 ) -> JsonObject | None:
-    """The newest events and the snapshots of a key in a partition, or ``None`` if it has none."""
+    """The newest events and the snapshots of a key in a partition, or ``None`` if it has none.
+
+    The list of events begins at ``start``. In ``gaps``, the versions from ``expected`` up to, but
+    not including, ``found`` are missing. A snapshot is ``current`` if a broker uses it.
+    """
     topic, partition, key = aggregate_id
     current = fetch_one(rows, f"select version from aggregates {_WHERE_AGGREGATE}", aggregate_id)
     snapshots = fetch_all(

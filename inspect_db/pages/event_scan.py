@@ -7,6 +7,10 @@ chunk, in the table's own order. It reads a chunk again only if the page shows o
 Offset commits and ordinary transaction steps are *routine* events, which the page can fold.
 :mod:`inspect_db.pages.events` is the caller. The filters must match those of the named query
 ``timeline``.
+
+In the parameters of that query, ``who`` is a group name or a transactional ID. The table
+``snapshots`` has one row for each offset commit; its ``code`` says why a broker rejects the commit,
+and is otherwise null. ``rows`` is the database connection.
 """
 
 from __future__ import annotations
@@ -30,6 +34,8 @@ TIME_DTYPE: Final = "S30"
 _CHUNK_BYTES: Final = 4 << 20
 #: For a group with at most this many commits, the index by group is faster than the chunks.
 _FEW_COMMITS: Final = 50_000
+#: The journal frames that abort a transaction. In an older database, ``initialisation`` is null if
+#: a frame can be either an abort or the initialisation of a producer.
 _ABORT: Final = "(outcome is 'aborted' or initialisation is null)"
 
 
@@ -59,7 +65,10 @@ class Chunk:
 
 
 class Scan:
-    """The events that match the ``values`` of the query ``timeline``."""
+    """The events that match the ``values`` of the query ``timeline``.
+
+    With ``files``, the modification time of each file is an event too.
+    """
 
     def __init__(self, rows: Rows, values: Mapping[str, SqlValue], *, files: bool) -> None:
         self._rows, self._values = rows, dict(values)
@@ -92,6 +101,7 @@ class Scan:
             )
 
     def _count_commits(self) -> int:
+        # The table has one row for each epoch of a group.
         sql = "select total(commits) from group_lives where group_name = :who"
         return int(self._rows.execute(sql, self._values).fetchone()[0])
 
@@ -107,6 +117,7 @@ class Scan:
         if self._values["kind"] not in {None, "transaction", "abort"}:
             return
         where = self._where(
+            # A watermark frame belongs to no transaction.
             "kind <> 'watermark'",
             who="transactional_id = :who",
             topic="instr(',' || topics || ',', ',' || :topic || ',')",
@@ -151,6 +162,7 @@ class Scan:
             f"select cast(group_concat({chunk.time_column}, '') as blob) {self._from_clause(chunk)}"
         )
         (data,) = self._rows.execute(sql, self._values).fetchone()
+        # All times have the same length, so the joined text is an array of them.
         times = np.sort(np.frombuffer(data or b"", TIME_DTYPE), kind="stable")
         if len(times):
             chunk = replace(chunk, first=times[0].decode(), last=times[-1].decode())
@@ -192,6 +204,8 @@ class Scan:
     def _locate_events(
         self, chunk: Chunk, condition: str, values: Mapping[str, Any], count: int, newest: bool
     ) -> list[EventLocation]:
+        """Return the first ``count`` events of a chunk that match the SQL ``condition``."""
+        # The event of a file has no byte position, so it gets 0.
         columns = (chunk.time_column, "file_id", "0" if chunk.table == "files" else "position")
         order = ", ".join(f"{number}{' desc' * newest}" for number in (1, 2, 3))
         cursor = self._rows.execute(

@@ -4,6 +4,9 @@ The page lists the events of the named query ``timeline``, and optionally the mo
 files. Offset commits and ordinary transaction steps are *routine* events. The page can *fold* each
 *run* of adjacent routine events into one line, so that the other events stand out.
 :mod:`inspect_db.pages.event_scan` finds the events.
+
+``rows`` is the database connection. In an event, ``who`` is the group name or transactional ID. The
+table ``snapshots`` has the offset commits, and ``journal_frames`` has the transaction steps.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ _MAX_OFFSETS: Final = 4
 #: A run of at most this many routine events is not folded. It has only a first and a last one.
 _SHORT_RUN: Final = 2
 _NO_ZONE: Final = re.compile(r" *\d{4}-\d\d-\d\d[ T][\d:.]+ *")
+#: A time of day. Group 1 matches the seconds, and group 2 the start of a fraction.
 _CLOCK: Final = re.compile(r"\d:\d\d(:\d\d)?([.,]\d)?")
 _FILE: Final = """
 select modified_at as at, 'file_written' as event, topic, path, kind, file_id from files
@@ -104,13 +108,13 @@ def build_timeline(
     scan, histogram = Scan(rows, values, files=options.files), Histogram()
     folded = [chunk for chunk in scan.chunks if options.fold and chunk.routine]
     separate = [chunk for chunk in scan.chunks if chunk not in folded]
-    listed = [chunk for chunk, _ in _read_chunks(scan, separate, histogram)]
-    locations = scan.find_first(listed, start, limit, newest=newest)
+    separate_with_events = [chunk for chunk, _ in _read_chunks(scan, separate, histogram)]
+    locations = scan.find_first(separate_with_events, start, limit, newest=newest)
     runs, folded = _group_into_runs(_read_chunks(scan, folded, histogram), locations, newest)
     # Run n comes before locations[n]. The previous page has shown the run before this page's first
     # event, and the next page shows the runs after its own first event.
-    earliest = options.skip + bool(start or options.skip)
-    runs = {number: run for number, run in runs.items() if earliest <= number < limit}
+    first_run = options.skip + bool(start or options.skip)
+    runs = {number: run for number, run in runs.items() if first_run <= number < limit}
     short_run_times = [
         time for run in runs.values() if run.counts.total() <= _SHORT_RUN for time in run.edge_times
     ]
@@ -140,7 +144,7 @@ def build_timeline(
 
 
 def _assume_utc(parameters: Mapping[str, str]) -> dict[str, str]:
-    """Add the time zone to times that have none, because the form says that they are in UTC."""
+    """Add the time zone to ``since`` and ``until`` if they have none. The form says UTC."""
     return {
         key: f"{text.strip()}Z" if key in FIELDS[:2] and _NO_ZONE.fullmatch(text) else text
         for key, text in parameters.items()
@@ -150,6 +154,7 @@ def _assume_utc(parameters: Mapping[str, str]) -> dict[str, str]:
 def _end_of_period(text: str) -> str | None:
     """Return the last nanosecond of the day, minute or second that the user has entered."""
     clock = _CLOCK.search(text)
+    # The period is the smallest unit that the text has. A time with a fraction is exact.
     seconds = 86_400 if clock is None else 1 if clock[1] else 60
     nanoseconds = 0 if clock and clock[2] else seconds * timestamps.SECOND - 1
     return time_text(timestamps.parse_user_time(text) + nanoseconds)

@@ -2,6 +2,10 @@
 
 A finding is one observation of the startup check, such as a damaged record. Its code says which
 kind it is. The overview page also uses the summaries at the end of this module.
+
+``rows`` is the database connection. ``if_known`` returns ``None`` if the database was built from
+only a part of a log directory, and lacks a table that the query reads. The key ``places`` lists
+example rows with their path and position.
 """
 
 from __future__ import annotations

@@ -3,6 +3,14 @@
 A *lifecycle record* registers or deletes a group, and begins an *epoch*. Within an epoch, each
 commit writes a *snapshot* of the group's offsets with the next *revision* number. The page of a
 group shows both kinds of record, and whether a broker would apply each one.
+
+A record's ``disposition`` says how a broker uses it at startup, and its ``code`` why a broker
+rejects it. A group or snapshot is ``disputed`` if the disk has two snapshots with the same revision
+but different offsets. *Historical* offsets are in the formats of older upstream releases, which no
+current broker uses. ``group_lives`` has one row for each epoch.
+
+``rows`` is the database connection. ``if_known`` returns ``None`` if the database was built from
+only a part of a log directory, and lacks a table that the query reads.
 """
 
 from __future__ import annotations
@@ -63,6 +71,9 @@ _REASONS: Final = {
     "evidence": "a broker stops before it, or does not read this segment",
 }
 
+#: The list of groups. ``outside`` counts the committed offsets outside their log, ``unexplained``
+#: the lost offsets that no deletion of the group explains, and ``lost`` the partitions without a
+#: log.
 GROUPS: Final = Listing(
     "g.group_name, g.state, g.topic, g.epoch, g.disputed, s.lag, s.bytes, s.last_activity, "
     "s.outside, s.unexplained, s.lost, g.partition_count",
@@ -161,6 +172,7 @@ def list_historical_groups(rows: Rows) -> list[JsonObject] | None:
     )
 
 
+#: Matches the findings at the position of a lifecycle record or snapshot of a group.
 _OF_GROUP: Final = (
     "f.file_id is not null and f.position is not null and (exists (select 1 from "
     "lifecycle_records as l where l.file_id = f.file_id and l.position = f.position "
@@ -170,6 +182,7 @@ _OF_GROUP: Final = (
 
 
 def _list_committed(rows: Rows, name: SqlName) -> JsonObject:
+    """List the group's offsets. ``place`` says whether each is in, below or beyond its log."""
     return {
         "committed": fetch_all(
             rows,
@@ -214,6 +227,7 @@ def _oldest_shown(rows: Rows, name: SqlName) -> tuple[SqlNumber, SqlNumber]:
 
     This bound avoids sorting a long history.
     """
+    # A row of ``snapshot_runs`` summarises snapshots with consecutive revisions.
     histories = rows.execute(
         "select topic, epoch from snapshot_runs where group_name = ? group by topic, epoch "
         f"order by epoch desc, max(last_revision) desc limit {MAX_REVISIONS}",
@@ -245,6 +259,7 @@ def _list_epochs(
             (name, *_oldest_shown(rows, name)),
         )
     ]
+    # Go from old to new, to compute how far each offset has moved since the previous revision.
     previous_offsets: dict[tuple[object, ...], dict[object, int]] = {}
     for item in reversed(revisions):
         location = (item["file_id"], item["position"])

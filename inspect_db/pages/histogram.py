@@ -36,6 +36,7 @@ class Histogram:
         """Count times that are in ascending order."""
         if not len(times):
             return
+        # The first 19 characters are the time in whole seconds. Find where each second begins.
         texts = times.astype("S19")
         starts = np.flatnonzero(np.append(True, texts[1:] != texts[:-1]))
         seconds = texts[starts].astype("datetime64[s]").astype(np.int64)
@@ -55,6 +56,7 @@ class Histogram:
             candidate for candidate in _WIDTHS if last // candidate - first // candidate < _MAX_BARS
         )
         starts = range(first - first % width, last + 1, width)
+        # Row 0 counts the notable events of each bar, and row 1 the routine ones.
         counts = np.zeros((2, len(starts)), np.int64)
         for seconds, numbers, routine in self._seconds:
             np.add.at(counts[int(routine)], (seconds - starts[0]) // width, numbers)

@@ -3,6 +3,9 @@
 An *incident* is a sentence of the verdict that says what happened. The *impact* counts the records
 that are lost or redelivered. This module adds the findings, files, groups and topics that each one
 refers to, so that the page can link to them.
+
+The key ``place`` has such a link target: a file and a byte position. ``rows`` is the database
+connection, and ``name`` and ``number`` convert values to their stored form.
 """
 
 from __future__ import annotations
@@ -34,7 +37,10 @@ _DAMAGE_CODES: Final = ", ".join(
     f"'{code}'" for code, kind in INCIDENTS.items() if kind in {"damaged_bytes", "missing"}
 )
 _TORN_CODES: Final = ", ".join(f"'{code}'" for code in sorted(codes_with(Trait.TORN_WRITE)))
-#: Orphans come last, because a stray directory must not hide the damage of a live log.
+#: One row for each log with lost offsets or with a finding about damage. ``torn`` is 1 if the only
+#: damage is an interrupted write, and ``logs`` is the number of all such logs. Orphans (directories
+#: that the manifest does not declare) come last, because they must not hide the damage of a live
+#: log.
 _DAMAGED_LOGS: Final = f"""
 select topic, partition, min(finding_id) as finding_id, count(*) over () as logs,
     coalesce(min(torn), 0) as torn,
@@ -93,6 +99,7 @@ def _find_location(rows: Rows, sentence: str) -> JsonObject | None:
     A database stores only the sentence, which has the path, the position and the message.
     """
     data = (sentence.encode("utf-8", "surrogateescape"),)
+    # SQL that tests whether the sentence contains the beginning of the finding's message.
     quoted = "instr(?1, cast(rtrim(substr(f.message, 1, 30), '.') as blob))"
     return fetch_one(
         rows,

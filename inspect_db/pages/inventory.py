@@ -4,6 +4,14 @@ The inventory lists topics with their partitions and segments. It also lists *st
 whose files do not match the manifest: directories that it does not declare (orphans), and declared
 topics with missing partitions. The last section derives the reports of ``cursus-storage`` from the
 stored inventory.
+
+``rows`` is the database connection. ``name`` and ``number`` convert a value to its stored form, and
+``from_name`` converts a name back to text. A *partial* database was built from less than a whole
+log directory, for example from the saved output of ``cursus-storage``. There, ``if_known`` returns
+``None`` for a query that reads a missing table.
+
+In the documents, ``parts`` are partitions and ``data_records`` are records other than transaction
+markers. An *unreachable* record is intact, but follows damage at which a broker stops reading.
 """
 
 from __future__ import annotations
@@ -48,10 +56,13 @@ HAS_INVENTORY: Final = "typeof(inventory) <> 'null' as has_inventory"
 #: Directories that do not match the manifest. ``t`` is the table ``topics``.
 _STRAY: Final = "t.declared = 0 and t.segments > 0 or t.missing_partitions > 0"
 #: Sorts orphans by how important it is to keep them. A declared topic gets null, and comes first.
+#: ``only_here`` counts the orphan's records that no live log has. ``answer`` says whether the
+#: directory is safe to delete.
 _URGENCY: Final = (
     "(select case when only_here then 1 when answer in ('keep', 'unknown') then 2 else 3 end "
     "from orphan_contents as o where o.topic = t.topic)"
 )
+#: The files of the topic ``?1``, whose directory has the path prefix ``?2``.
 _FILES: Final = Listing(
     "f.file_id, f.path, f.kind, f.type, f.size, iif(f.mtime_ns > 0, f.modified_at, null) "
     "as modified_at, f.partition",
@@ -81,6 +92,7 @@ def list_inventory(rows: Rows, choice: ListOptions) -> JsonObject:
     }
 
 
+#: Which reports of ``cursus-storage`` the page can offer, and the size of the largest topic.
 _REPORTS: Final = (
     f"select {HAS_INVENTORY}, inventory_error, "
     "exists (select 1 from topics where declared) as has_manifest, "
@@ -89,6 +101,12 @@ _REPORTS: Final = (
 
 
 def _list_partitions(rows: Rows, topic: SqlName) -> JsonObject:
+    """List the first partitions of a topic, each with its newest segments.
+
+    ``torn_tail`` is 1 if the only damage is an unfinished last record. Of a segment, ``ends`` says
+    how the file ends (such as ``clean`` or ``torn``), and ``seam`` how its offsets follow those of
+    the previous segment (such as ``contiguous`` or ``gap``).
+    """
     partitions = fetch_all(
         rows,
         "select partition, log_start, log_end, live_records, live_segments + deleted_segments "
@@ -128,6 +146,7 @@ def list_strays(rows: Rows, limit: int = LIST_LIMIT) -> JsonObject:
             f"order by {', '.join((*by, 's.bytes desc', 't.topic'))} limit {limit}",
         )
 
+    # A partial database can lack ``orphan_contents``. Then sort by size only.
     topics = if_known(lambda: fetch_ordered(_URGENCY)) or fetch_ordered()
     for item in topics:
         item["contents"] = orphan_contents(rows, name(item["topic"]))
@@ -135,13 +154,20 @@ def list_strays(rows: Rows, limit: int = LIST_LIMIT) -> JsonObject:
 
 
 def orphan_contents(rows: Rows, topic: SqlName) -> JsonObject | None:
-    """The row of ``orphan_contents``, if the topic is an orphan and the evidence had its files."""
+    """Return what an orphaned directory contains, and whether it is safe to delete.
+
+    The result is ``None`` if the topic is no orphan, or if the build could not read its files.
+    """
     sql = "select * from orphan_contents where topic = ?"
     return next(iter(if_known(lambda: fetch_all(rows, sql, (topic,))) or ()), None)
 
 
 def describe_directory(rows: Rows, topic: SqlName, choice: ListOptions) -> JsonObject | None:
-    """Describe the files and missing partitions of a topic. Return ``None`` if it is unknown."""
+    """Describe the files and missing partitions of a topic. Return ``None`` if it is unknown.
+
+    ``lifecycle_epoch`` counts the truncations of the topic according to the manifest, and
+    ``marker_epoch`` according to the epoch file in its directory.
+    """
     summary = fetch_one(
         rows,
         "select topic, declared, state, declared_partitions, partitions_on_disk, "
@@ -163,6 +189,8 @@ def describe_directory(rows: Rows, topic: SqlName, choice: ListOptions) -> JsonO
     return {
         **summary,
         **_FILES.read(rows, choice, (topic, prefix)),
+        # ``coverage`` lists the tables of a partial database, and is None for a whole one. One
+        # without ``damage`` was built from reports, which list no other files of a topic.
         "only_segments": (coverage := coverage_of(rows)) is not None
         and "damage" not in coverage.tables,
         "contents": orphan_contents(rows, topic),
@@ -177,7 +205,7 @@ def _path_prefix(topic: SqlName) -> bytes:
 
 
 def findings_by_code(rows: Rows, topic: SqlName) -> list[JsonObject]:
-    """For each code, the number of findings in a directory and the first few of them."""
+    """For each code, the number of findings in a directory, and the first few as ``places``."""
     findings = fetch_all(
         rows,
         f"select {FINDING_COLUMNS}, n.total from (select finding_id, "

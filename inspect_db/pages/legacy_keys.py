@@ -3,6 +3,9 @@
 Programs that were written for release 8a1d6e4 still read these keys. The values come from the
 deprecated columns of the schema. :mod:`inspect_db.datasette.responses` adds them only to JSON
 responses, because the HTML pages do not use them.
+
+``rows`` is the database connection. A *path* such as ``group.epochs.records`` is the name of a
+page, followed by the keys that lead to objects in its document.
 """
 
 from __future__ import annotations
@@ -62,7 +65,7 @@ _PARAMETER: Final = re.compile(r":(\w+)")
 def add_old_keys(rows: Rows, page: str, document: JsonObject) -> None:
     """Add the keys to ``document``. A key is null if the database has no row for its object."""
     if coverage_of(rows) is not None:
-        return  # that release built no such database
+        return  # built from only a part of a log directory, which that release could not do
     for path, query in _OLD_KEY_QUERIES.items():
         page_name, *steps = path.split(".")
         if page_name != page:

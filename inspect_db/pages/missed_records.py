@@ -2,6 +2,8 @@
 
 It combines two named queries. ``never_received`` finds the offsets that the group cannot have read.
 ``forward_steps`` finds the largest jumps between two commits, which can come from an offset reset.
+
+Such a jump is called a *step*. ``rows`` is the database connection.
 """
 
 from __future__ import annotations
@@ -26,6 +28,8 @@ _SHORT_HISTORY: Final = 4_000
 #: fast.
 _STEP_DIVISOR: Final = 500
 #: The number of offsets that a group has committed, and its total progress in records.
+#: ``low`` and ``high`` are the first and last revision of a topic in one epoch. Each partition adds
+#: its offset at ``high`` to the progress, and subtracts its offset at ``low``.
 _HISTORY_SIZE: Final = """
 with histories as (
     select topic, epoch, min(first_revision) as low, max(last_revision) as high,

@@ -5,6 +5,11 @@ the sequence of snapshots for one topic in one epoch of the group.
 
 A group can have millions of snapshots. So the chart gets a sample of evenly spaced revisions, plus
 the snapshots that are rejected, disputed, or next to a loss.
+
+A snapshot is *rejected* if it has an error ``code``, and *disputed* if another one has the same
+revision but different offsets. A *loss* is a row of ``offset_losses``: a later commit was lower, or
+the group was registered again (``began_again``). ``rows`` is the database connection, and ``name``
+and ``number`` convert values to their stored form.
 """
 
 from __future__ import annotations
@@ -53,8 +58,9 @@ def list_offset_losses(rows: Rows, group: SqlName) -> JsonObject:
 def _find_snapshot_after(rows: Rows, group: SqlName, loss: JsonObject) -> JsonObject | None:
     """Find the first snapshot after a loss.
 
-    Offsets never decrease within a row of ``snapshot_runs``, so only the first revision of each
-    such row is a candidate.
+    A row of ``snapshot_runs`` covers consecutive revisions whose offsets never decrease, so only
+    the first revision of each row is a candidate. Unless the loss begins a new epoch (``?7``), the
+    previous snapshot must have the offset from before the loss (``?8``).
     """
     if loss["offset_after"] is None:
         return None
@@ -145,12 +151,12 @@ def _find_notable_snapshots(rows: Rows, group: SqlName, lost: list[JsonObject]) 
     snapshots = []
     for condition in ("code is not null", "disputed = 1"):  # each has an index of its own
         snapshots += fetch_all(rows, f"{_SNAPSHOT} and {condition} limit {LIST_LIMIT}", (group,))
-    after = dict.fromkeys(
+    snapshots_after_loss = dict.fromkeys(
         (name(loss["topic"]), number(loss["epoch_after"]), number(loss["snapshot"]["revision"]))
         for loss in lost
         if loss["snapshot"] is not None
     )
-    for key in after:
+    for key in snapshots_after_loss:
         sql = f"{_IN_HISTORY} and revision <= ? order by revision desc limit 2"
         snapshots += fetch_all(rows, sql, (group, *key))
     return snapshots
@@ -160,9 +166,9 @@ def _choose_series(
     rows: Rows, points: list[JsonObject], lost: list[JsonObject]
 ) -> tuple[list[tuple[str, int]], bool]:
     """The partitions to draw, and whether there are more. Those with a loss are preferred."""
-    last = {(point["epoch"], point["topic"]): point for point in points}
+    last_of_history = {(point["epoch"], point["topic"]): point for point in points}
     candidates = [(loss["topic"], loss["partition"]) for loss in lost]
-    for point in reversed(last.values()):
+    for point in reversed(last_of_history.values()):
         cursor = rows.execute(
             "select partition from snapshot_offsets where file_id = ? and position = ? "
             f"order by partition limit {MAX_SERIES + 1}",
@@ -174,6 +180,7 @@ def _choose_series(
 
 
 def _read_offsets(rows: Rows, point: JsonObject, series: list[tuple[str, int]]) -> list[int | None]:
+    """Return a snapshot's offset for each partition in ``series``, or ``None`` if it has none."""
     partitions = [partition for topic, partition in series if topic == point["topic"]]
     items = fetch_all(
         rows,

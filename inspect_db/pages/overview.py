@@ -3,6 +3,15 @@
 It has the verdict (whether a broker would start), its cause, and a summary of the log directory. A
 section is null if the database was built from reports or from one topic directory, and so has no
 data for it.
+
+In that case, ``coverage_of`` describes which tables the database has, and ``if_known`` returns
+``None`` for a query that reads another one. For a whole log directory, the coverage is ``None``.
+``rows`` is the database connection.
+
+In the document, ``word`` and ``sentence`` are the verdict's headline. ``way_out`` has the
+recovery steps for the operator, and ``steps`` the steps of a broker's startup. ``strays`` are
+topics whose files do not match the manifest. ``historical`` lists groups that only an older
+upstream release stored, and ``blocking`` the transactions at which read-committed consumers wait.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A page module declares the SQL of a list as a :class:`Listing`. The parameters of the URL arrive as
 a :class:`ListOptions`.
+
+``rows`` is the database connection.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ class ParameterError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ListOptions:
-    """The search text, filter name, sort order and page number that the user has requested.
+    """The search text, filter (``only``), sort order and page number that the user requested.
 
     A ``sort`` that begins with ``-`` is descending.
     """
@@ -69,17 +71,17 @@ class Listing:
             values = (*values, choice.text, choice.text)
         source = f"from {self.source} where ({') and ('.join(where)})"
         count = fetch_int(rows, f"select count(*) {source}", values)
-        position = locate_page(choice.page, count, self.size)
+        page_info = locate_page(choice.page, count, self.size)
         direction = "desc" if sort.startswith("-") else "asc"
         return {
             "items": fetch_all(
                 rows,
                 f"select {self.columns} {source} order by {order} {direction} nulls last, "
-                f"{self.key} limit {self.size} offset {position['skipped']}",
+                f"{self.key} limit {self.size} offset {page_info['skipped']}",
                 values,
             ),
             "items_total": count,
-            **position,
+            **page_info,
             "sort": sort,
             "only": choice.only,
             "search": from_name(choice.text),
@@ -91,7 +93,7 @@ def locate_page(page: int, count: int, size: int) -> JsonObject:
 
     A page after the end becomes the last page.
     """
-    pages = max(-(-count // size), 1)
+    pages = max(-(-count // size), 1)  # the division rounds up
     page = min(max(page, 1), pages)
     return {"page": page, "pages": pages, "skipped": (page - 1) * size}
 

@@ -3,6 +3,9 @@
 The bytes come from the log directory, and only if they still match the database
 (:mod:`inspect_db.db.record_reader`). Without a directory, a list shows what ``--payload-bytes`` has
 copied.
+
+``rows`` is the database connection, and ``reader`` reads the log directory. A *frame* is a record
+with its 4-byte length prefix.
 """
 
 from __future__ import annotations
@@ -69,6 +72,7 @@ def _read_payloads(rows: Rows, reader: EvidenceReader, batch: list[JsonObject]) 
     if span is None:
         return
     for item in batch:
+        # The file has grown since the build, and no stored digest confirms these bytes.
         if span.grown and not span.proven:
             read_frame(rows, reader, file_id, item["position"])  # compares it with the database
         begin = item["position"] - start
@@ -78,6 +82,8 @@ def _read_payloads(rows: Rows, reader: EvidenceReader, batch: list[JsonObject]) 
 
 
 def _extract_payload(frame: bytes) -> bytes:
+    """Return as much of the payload as the frame, which can be incomplete, contains."""
+    # The magic follows the length prefix, and ends in a version digit. Old formats have none.
     for field in fields_of(frame, unversioned=frame[4:7] != codec.MAGIC[:3]):
         if field.name in {"payload", "payload, cut off"}:
             return frame[field.start : field.end]

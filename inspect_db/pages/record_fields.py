@@ -4,6 +4,9 @@
 frame. In a damaged frame, it stops at the first field that would extend past the end of the frame,
 and marks the remaining bytes. Newer formats have additional fields, and older formats have no
 magic.
+
+*Layout A* is the oldest format. It has an *envelope* (topic, partition, offset, and the size of the
+rest) before the other fields. ``A.fields`` names its fields after the partition.
 """
 
 from __future__ import annotations
@@ -59,17 +62,20 @@ def fields_of(frame: bytes, *, unversioned: bool = False) -> Iterator[Field]:
     for name in names:
         if unversioned and position == end:
             return  # the last fields are optional
-        width, prefix, signed = FIELD_ENCODINGS[name]
+        # Each field begins with a number of ``width`` bytes: its value, or the length of its bytes.
+        width, is_length_prefix, signed = FIELD_ENCODINGS[name]
         if position + width > end:
             yield from _remaining_bytes(f"{name}, cut off", position, end, frame)
             return
         number = int.from_bytes(frame[position : position + width], "big", signed=signed)
-        yield Field(f"{name} length" if prefix else name, position, position + width, number)
+        yield Field(
+            f"{name} length" if is_length_prefix else name, position, position + width, number
+        )
         position += width
-        if prefix and position + number > end:
+        if is_length_prefix and position + number > end:
             yield from _remaining_bytes(f"{name}, cut off", position, end, frame)
             return
-        if prefix and number:
+        if is_length_prefix and number:
             yield Field(name, position, position + number, frame[position : position + number])
             position += number
     yield from _remaining_bytes("left over", position, end, frame)
@@ -77,10 +83,13 @@ def fields_of(frame: bytes, *, unversioned: bool = False) -> Iterator[Field]:
 
 def _has_envelope(frame: bytes) -> bool:
     """Does the number after the offset give the size of the rest, as in layout A?"""
-    topic = int.from_bytes(frame[4:6], "big")
-    position = 4 + 2 + topic + 12
+    topic_length = int.from_bytes(frame[4:6], "big")
+    # Skip the frame length, the topic with its length, the partition (4) and the offset (8).
+    position = 4 + 2 + topic_length + 12
     size = int.from_bytes(frame[position : position + 4], "big")
-    return 0 < topic < 256 and size > 0 and size == int.from_bytes(frame[:4], "big") - position
+    return (
+        0 < topic_length < 256 and size > 0 and size == int.from_bytes(frame[:4], "big") - position
+    )
 
 
 def _remaining_bytes(name: str, position: int, end: int, frame: bytes) -> Iterator[Field]:

@@ -2,6 +2,11 @@
 
 The database has no index of offsets or keys. An offset is found by bisecting the byte positions of
 a segment. A search for a key examines a limited number of records, and says where it can continue.
+
+``rows`` is the database connection, and ``reader`` reads payloads from the log directory. ``name``
+and ``number`` convert values to their stored form. The table ``damage`` lists ranges of lost
+offsets, and *unreachable* ranges, whose records are intact but follow damage. ``if_known`` returns
+``None`` if the database was built without that table.
 """
 
 from __future__ import annotations
@@ -60,6 +65,7 @@ def list_records(
     ``next`` is the location at which the list continues. ``searched_all`` is false if the list is
     short only because the search has stopped. ``lost`` has the lost offsets among the records.
     """
+    # ``stored`` says whether the build has loaded the records of this topic.
     summary = fetch_one(
         rows,
         "select topic, partition, log_start, log_end, live_records, unreachable_records, "
@@ -102,6 +108,7 @@ def _list_lost_ranges(
     A range between two pages is on the first one. A list of one key or transaction gets the ranges
     of the whole partition, because the keys of lost records are unknown.
     """
+    # ``items`` has one record more than the page shows. That record is where the page ends.
     offsets = [item["record_offset"] for item in items]
     start = selection.offset if selection.location is None else next(iter(offsets), None)
     end = offsets[LIST_LIMIT] if len(offsets) > LIST_LIMIT else None
@@ -119,6 +126,7 @@ def _list_lost_ranges(
         (*topic_partition, *(None if bound is None else number(bound) for bound in (low, high))),
     )
     for loss in losses:
+        # The indexes of the records that the page shows after this range, in either direction.
         later = (
             index
             for index, offset in enumerate(offsets[:LIST_LIMIT])
@@ -175,6 +183,7 @@ def _locate_offset(
             "where file_id = ? and position >= ? order by position limit 1",
             (number(offset), segment["file_id"], middle),
         ).fetchone()
+        # The row has a record's position, and whether that record is before the wanted position.
         low, high = (row[0] + 1, high) if row and row[1] else (low, middle)
     location = segment["file_id"], low - 1 if newest else low
     return _find_out_of_order(rows, segments, location, offset) or location
@@ -230,6 +239,11 @@ def _read_page(
 
 
 def _filter_clause(selection: RecordSelection) -> tuple[str, list[Any]]:
+    """Return the SQL conditions for the key and transaction, and their values.
+
+    In the query of :func:`_read_page`, ``?1`` is the file, and ``?2`` and ``?3`` are the byte
+    range.
+    """
     conditions, values = [], []
     if selection.key is not None:
         # The subquery skips most records without looking up their header, which is the slow part.

@@ -3,6 +3,11 @@
 The document has what the database knows about the record, and the positions of the previous and
 next records. If the server can read the log directory (``reader``), it also has the bytes of the
 record, split into fields.
+
+``rows`` is the database connection. A *frame* is a record, or an entry of the transaction journal,
+with its 4-byte length prefix. Bytes are ``proven`` if they match a digest from the build, and
+``grown`` means that the file has become longer since. A record's ``generation`` is its format
+version. ``if_known`` returns ``None`` if the database lacks a table that the query reads.
 """
 
 from __future__ import annotations
@@ -141,10 +146,10 @@ def _find_neighbours(rows: Rows, file: JsonObject, position: int) -> JsonObject:
 def _nearest_in_table(
     rows: Rows, table: str, file_id: int, position: int, *, back: bool
 ) -> JsonObject | None:
-    where, order = ("<", "desc") if back else (">", "asc")
+    comparison, order = ("<", "desc") if back else (">", "asc")
     return fetch_one(
         rows,
-        f"select file_id, position from {table} where file_id = ? and position {where} ? "
+        f"select file_id, position from {table} where file_id = ? and position {comparison} ? "
         f"order by position {order} limit 1",
         (file_id, position),
     )
@@ -163,6 +168,7 @@ def _nearest_in_partition(
     """The nearest record before or after a position, in this segment or in another one."""
     if nearest := _nearest_in_file(rows, file["file_id"], position, back=back):
         return nearest
+    # A position after the end, or before the start, of any file.
     edge = 1 << 62 if back else -1
     for other in _adjacent_segments(rows, file, back=back):
         if nearest := _nearest_in_file(rows, other["file_id"], edge, back=back):
@@ -172,12 +178,12 @@ def _nearest_in_partition(
 
 def _adjacent_segments(rows: Rows, file: JsonObject, *, back: bool) -> list[JsonObject]:
     """The previous or next live segments of the same partition, nearest first."""
-    where, order = ("<", "desc") if back else (">", "asc")
+    comparison, order = ("<", "desc") if back else (">", "asc")
     return fetch_all(
         rows,
         "select o.file_id from segments as s join segments as o on o.topic = s.topic "
         "and o.partition = s.partition and o.state = 'live' "
-        f"and o.base_offset {where} s.base_offset where s.file_id = ? "
+        f"and o.base_offset {comparison} s.base_offset where s.file_id = ? "
         f"order by o.base_offset {order} limit 8",
         (file["file_id"],),
     )
@@ -228,6 +234,7 @@ def _describe_partial_fields(raw: Excerpt) -> list[JsonObject]:
 
 
 def _why_no_record(raw: Excerpt) -> str | None:
+    """Explain why these bytes of a segment are no complete record. ``None`` for other files."""
     if not raw.file.segment:
         return None
     remaining = raw.file.size - raw.position
@@ -253,6 +260,7 @@ def _describe_frame(rows: Rows, file: JsonObject, frame: Excerpt) -> JsonObject:
         generation, decoded, reason = result.generation, result.extended or result.record, None
     except FormatError as error:
         generation, decoded, reason = None, None, f"{error.code}: {error}"
+    # The oldest upstream release stored no offsets, so take the one that the build counted.
     if decoded is not None:
         decoded = with_counted_offset(
             rows, file["file_id"], frame.position, frame.data[4:], decoded

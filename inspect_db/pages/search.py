@@ -3,6 +3,11 @@
 The named queries do the search (:mod:`inspect_db.sql.search`). This module sorts the hits into
 sections: logs, orphaned directories, the transaction journal and the internal topic. It adds the
 payload of each hit, the outcome of its transaction, and the groups that have committed past it.
+
+An *orphaned* directory is one that the manifest does not declare. A journal record is ``in_log`` if
+a live segment has it too, so that the search of the logs reports it. ``rows`` is the database
+connection, and ``reader`` reads the log directory. ``if_known`` returns ``None`` if the database
+lacks a table that the query reads.
 """
 
 from __future__ import annotations
@@ -45,6 +50,7 @@ _QUERIES: Final = (
     ("payload_search", "text", 1.0),
 )
 _SECTIONS: Final = ("logs", "orphans", "journal", "internal")
+#: Data that no search covers. The page lists it.
 _NOT_SEARCHED: Final = ("aggregate_snapshots", "metadata", "event_type")
 _RECORD: Final = """
 select file_id, length, key, payload, payload_bytes, transactional_id, transaction_marker
@@ -90,6 +96,7 @@ def search_records(
             notes.append(f"{subject} were not searched. {error}")
             complete = False
             continue
+        # ``gaps`` are the notes that say what was not searched.
         notes += [f"{subject}: {note}" if note in result.gaps else note for note in result.notes]
         complete = complete and not result.stopped and not result.gaps
         for hit in _decode_rows(result):

@@ -3,6 +3,10 @@
 A *staged* record is stored in the transaction journal until its transaction is decided. The
 database lists these records. Their payloads are decoded from the journal file, if the server can
 read the log directory (``reader``).
+
+``rows`` is the database connection. A *frame* is one entry of the journal. A record is identified
+by the ``position`` of its frame, and by ``item``, its index in the frame. A decoded frame
+(``envelope``) has either the whole state of a transaction, or a ``delta`` to the previous state.
 """
 
 from __future__ import annotations
@@ -117,9 +121,11 @@ def _decode_frame(
         raise ReadRefused("the frame is too large for this page; `inspect-db dump` prints it")
     excerpt = read(rows, reader, frame["file_id"], frame["position"], frame["length"])
     data = excerpt.data if excerpt else b""
+    # The payload is between a 4-byte length and a 4-byte checksum.
     payload = data[4:-4]
     if not payload or journal.checksum(payload) != int.from_bytes(data[-4:], "big"):
         raise ReadRefused(_CHANGED)
+    # Profile B accepts every known version of the payload.
     envelope = journal.decode(payload, versions=VERSIONS["B"])
     state = envelope.delta["metadata"] if envelope.delta else envelope.transaction
     if state and (state.epoch, state.revision) != (frame["producer_epoch"], frame["revision"]):

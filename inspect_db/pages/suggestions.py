@@ -1,4 +1,8 @@
-"""Suggest similar names, for the error page that says that a group, topic or file is unknown."""
+"""Suggest similar names, for the error page that says that a group, topic or file is unknown.
+
+``rows`` is the database connection. ``name`` and ``from_name`` convert a name to and from its
+stored form.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +32,7 @@ def find_similar_names(rows: Rows, kind: str, unknown_name: SqlName) -> list[str
     if kind not in _KEYS:
         return []
     text = from_name(unknown_name)[:_COMPARED_LENGTH].lower()
+    # A ratio from 0 to 1, plus 1 if the candidate contains the whole text.
     similarity = {
         candidate: SequenceMatcher(None, text, candidate[:_COMPARED_LENGTH].lower()).ratio()
         + (text in candidate.lower())

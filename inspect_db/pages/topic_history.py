@@ -2,6 +2,10 @@
 
 The named query ``topic_history`` infers when a topic was created, truncated or deleted. It returns
 one row for each such event, and one row for each group epoch that ended.
+
+The rows of events have no ``group_name``. In the row of a group, ``stood_at`` has its last
+committed offsets, and ``ended_with`` is the time of the topic event that ended it, if any. ``rows``
+is the database connection. ``name`` and ``from_name`` convert a name to and from its stored form.
 """
 
 from __future__ import annotations

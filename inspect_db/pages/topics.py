@@ -2,6 +2,15 @@
 
 They have the definition from the manifest, the segments, the damage and the consumer groups. A
 record is *unreachable* if it is intact, but comes after damage at which a broker stops reading.
+
+``rows`` is the database connection, and ``from_name`` converts a stored name to text. If the
+database was built from only a part of a log directory, ``if_known`` returns ``None`` for a query
+that reads a missing table, and ``partial_note`` adds a note that says so.
+
+In the documents, ``parts`` are partitions, and ``data_records`` are records other than transaction
+markers. ``blocking`` lists the transactions at which read-committed consumers wait. Of a segment,
+``ends`` says how the file ends (such as ``clean`` or ``torn``), ``previous_last`` is the last
+offset before it, and ``seam`` says how it follows that offset (such as ``contiguous`` or ``gap``).
 """
 
 from __future__ import annotations
@@ -29,6 +38,7 @@ from inspect_db.values import SqlName, from_name
 #: Maximum number of partitions or segments on one page.
 ROWS_PER_PAGE: Final = 100
 #: The only damage of a partition is an unfinished last record that was never acknowledged.
+#: ``cut_position`` is the byte at which a broker would truncate the last segment at startup.
 TORN_TAIL: Final = (
     "(cut_position is not null and damaged_offsets = 1 and readable and not missing_offsets "
     "and not unreachable_records and coalesce(hwm_checkpoint, 0) <= log_end)"
@@ -37,6 +47,8 @@ _DAMAGED_PARTITIONS: Final = (
     "from partitions as p where p.topic = t.topic "
     "and (p.damaged_offsets or p.missing_offsets or p.unreachable_records or not p.readable)"
 )
+#: The columns of a partition. ``hwm_checkpoint`` is the high watermark on disk, and
+#: ``hwm_effective`` the one after startup.
 _PARTITION: Final = (
     "topic, partition, log_start, log_end, next_offset, hwm_checkpoint, hwm_effective, "
     "live_segments, deleted_segments, live_records, unreachable_records, missing_offsets, "
@@ -44,6 +56,8 @@ _PARTITION: Final = (
 )
 
 
+#: The list of topics. ``lifecycle_epoch`` counts the truncations of a topic according to the
+#: manifest, and ``marker_epoch`` according to the epoch file in its directory.
 TOPICS: Final = Listing(
     "t.topic, t.state, t.declared, t.declared_partitions, t.partitions_on_disk, "
     "t.missing_partitions, t.segments, t.lifecycle_epoch, t.marker_epoch, t.cleanup_policy, "
@@ -99,13 +113,13 @@ def describe_topic(rows: Rows, name: SqlName, page: int = 1) -> JsonObject | Non
         if definition and definition[key] is not None:
             definition[key] = json.loads(definition[key])
     count = fetch_int(rows, "select count(*) from partitions where topic = ?", (name,))
-    position = locate_page(page, count, ROWS_PER_PAGE)
+    page_info = locate_page(page, count, ROWS_PER_PAGE)
     partitions = fetch_all(
         rows,
         f"select {_PARTITION}, {TORN_TAIL} as torn_tail, "
         "(select coalesce(sum(size), 0) from segments as s "
         "where (s.topic, s.partition) = (p.topic, p.partition)) as bytes from partitions as p "
-        f"where topic = ? order by partition limit {ROWS_PER_PAGE} offset {position['skipped']}",
+        f"where topic = ? order by partition limit {ROWS_PER_PAGE} offset {page_info['skipped']}",
         (name,),
     )
     if (
@@ -127,9 +141,9 @@ def describe_topic(rows: Rows, name: SqlName, page: int = 1) -> JsonObject | Non
         "parts": partitions,
         "parts_total": count,
         "missing": list_missing_partitions(rows, name)
-        if definition and definition["missing_partitions"] and not position["skipped"]
+        if definition and definition["missing_partitions"] and not page_info["skipped"]
         else [],
-        **position,
+        **page_info,
         "records": fetch_int(
             rows, "select coalesce(sum(live_records), 0) from partitions where topic = ?", (name,)
         ),
@@ -160,6 +174,7 @@ def list_missing_partitions(rows: Rows, topic: SqlName) -> list[int]:
 
 
 def _list_groups(rows: Rows, name: SqlName) -> JsonObject:
+    """List the groups of a topic. ``lost`` counts a group's partitions whose log is missing."""
     return {
         "groups": fetch_all(
             rows,
@@ -205,7 +220,7 @@ def describe_partition(
         summary |= {"partition": decode_stored("partition", number)}
     where = "s.topic = ? and s.partition = ?"
     count = fetch_int(rows, f"select count(*) from segments as s where {where}", topic_partition)
-    position = locate_page(page, count, ROWS_PER_PAGE)
+    page_info = locate_page(page, count, ROWS_PER_PAGE)
     return {
         **summary,
         "topic": from_name(name),
@@ -217,11 +232,11 @@ def describe_partition(
             "s.previous_last, s.seam, s.records - s.reachable_records as unreachable_records "
             f"from segments as s join files as f on f.file_id = s.file_id where {where} "
             f"order by s.state desc, s.base_offset "
-            f"limit {ROWS_PER_PAGE} offset {position['skipped']}",
+            f"limit {ROWS_PER_PAGE} offset {page_info['skipped']}",
             topic_partition,
         ),
         "segments_total": count,
-        **position,
+        **page_info,
         **(
             if_known(lambda: list_blocking(rows, "topic = ? and partition = ?", topic_partition))
             or _UNKNOWN_BLOCKING
@@ -260,6 +275,11 @@ _COMMITTED_KEYS: Final = ("committed", "committed_total", "uncommitted", "uncomm
 
 
 def _list_committed(rows: Rows, topic_partition: tuple[SqlName, int | str]) -> JsonObject:
+    """List the groups of a partition, with and without a committed offset.
+
+    ``place`` says whether the offset is in the log, below its start, or beyond its end.
+    ``disputed`` is 1 if the group has two conflicting offset histories on disk.
+    """
     source = "from committed_offsets where topic = ? and partition = ?"
     return {
         "committed": fetch_all(
@@ -292,6 +312,7 @@ MAX_DRAWN: Final = 5000
 def read_diagram_data(rows: Rows, name: SqlName, number: int | str) -> JsonObject:
     """The segments, damaged ranges and committed offsets that the diagram of a partition shows."""
     topic_partition = (name, number)
+    # Each query fills in the ``{}`` with its own sort order.
     where = f"where topic = ? and partition = ? order by {{}} limit {MAX_DRAWN}"
     damage = f"select kind, first_offset, last_offset from damage {where.format('first_offset')}"
     committed = f"select committed_offset from committed_offsets {where.format('committed_offset')}"

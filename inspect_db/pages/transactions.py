@@ -2,6 +2,11 @@
 
 The transaction journal has one *frame* for each change of state. An undecided transaction *blocks*
 a partition: read-committed consumers cannot get past its first record.
+
+*Staged* records and offsets are stored in the journal until their transaction is decided. An
+*initialisation* is the frame that gives a producer its epoch. A frame is ``after_damage`` if it
+follows a damaged part of the journal, so that no broker reads it. ``rows`` is the database
+connection, and ``name``, ``number`` and ``from_name`` convert values to and from their stored form.
 """
 
 from __future__ import annotations
@@ -101,12 +106,12 @@ def describe_transaction(
     )
     if not frame_count and not partition_count:
         return None
-    position = locate_page(page, frame_count, LIST_LIMIT)
+    page_info = locate_page(page, frame_count, LIST_LIMIT)
     history = fetch_all(
         rows,
         "select file_id, position, length, kind, state, producer_epoch, revision, updated_at, "
         "after_damage, initialisation, outcome from journal_frames where transactional_id = ? "
-        f"order by position desc limit {LIST_LIMIT} offset {position['skipped']}",
+        f"order by position desc limit {LIST_LIMIT} offset {page_info['skipped']}",
         key,
     )
     bytes_left = staged_records.MAX_DECODED_BYTES
@@ -127,7 +132,7 @@ def describe_transaction(
         else None,
         "frames": history,
         "frames_total": frame_count,
-        **position,
+        **page_info,
         "parts": fetch_all(
             rows,
             "select producer_epoch, topic, partition, outcome, written_records, first_offset, "

@@ -18,6 +18,7 @@ from cursus.console.display import safe_text
 from inspect_db.failure import Failure
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
+#: A ``Host`` header. Group 1 is an IPv6 address, and group 2 any other name.
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9_.-]+?)\.?)(?::[0-9]*)?")
 _FORWARDED_HOST: Final = re.compile(r'(?:^|[;,])\s*host="?([^";,]*)', re.IGNORECASE)
 _PROXY_HEADER: Final = re.compile(r"via|.*(forwarded|real-ip|client-ip|connecting-ip).*")

@@ -28,7 +28,8 @@ _BYTE_COLUMNS: Final = {
 _DIGEST_COLUMNS: Final = {"content", "sha256"}
 #: Columns with binary data that is not a name. In a query, Datasette offers it for download.
 _BLOB_COLUMNS: Final = {"payload", "inventory"}
-#: The journal stores an initialisation as an abort.
+#: The columns and values that show an abort. The transaction journal also stores the
+#: initialisation of a producer as an abort, and the column ``initialisation`` tells them apart.
 _ABORTS: Final = (("state", "aborted"), ("event", "transaction_aborted"))
 #: The number of bytes of a binary payload that a table shows.
 _FIRST_BYTES: Final = 16
@@ -90,6 +91,7 @@ def format_file_time(nanoseconds: int) -> str:
 
 def _printable(value: Any, limit: int | None) -> str:
     if isinstance(value, bytes):
+        # A character has at most four bytes.
         return safe_bytes(value if limit is None else value[: 4 * limit], limit)
     return safe_text(str(value), limit)
 
@@ -139,9 +141,10 @@ def _file_url(row: _Row, value: Any, urls: PageUrls) -> str | None:
 
 
 def _path_url(row: _Row, value: Any, urls: PageUrls) -> str | None:
+    """Link to the row of a file, by its ID if the row has one, and otherwise by its path."""
     if isinstance(row["file_id"], int):
         return urls.file(row["file_id"])
-    if row["present"] == 0:
+    if row["present"] == 0:  # a checkpoint file that does not exist
         return None
     return urls.place(value) if isinstance(value, str | bytes) else None
 
@@ -173,9 +176,10 @@ def _partition_url(row: _Row, value: Any, urls: PageUrls) -> str | None:
 
 
 def _offset_url(row: _Row, value: Any, urls: PageUrls) -> str | None:
-    """Link to the records of a forward step.
+    """Link to the records of a row of the query ``forward_steps``, a jump between two commits.
 
-    A step of an earlier epoch gets no link, because its offsets may belong to another log.
+    Only these rows have the column ``removed``. It is null for a jump in an earlier epoch of the
+    group, which gets no link, because its offsets may belong to another log.
     """
     if row["removed"] is None or not isinstance(value, int):
         return None
@@ -195,6 +199,7 @@ def _transaction_url(row: _Row, value: Any, urls: PageUrls) -> str | None:
 
 
 def _is_pattern(topic: str | bytes) -> bool:
+    """Is this a wildcard pattern that a group subscribes to, rather than the name of a topic?"""
     text = topic if isinstance(topic, bytes) else topic.encode()
     return b"*" in text or b"?" in text
 

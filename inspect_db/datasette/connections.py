@@ -10,6 +10,10 @@ file. It does not use private members. There are three differences:
   stopped.
 - The values in one response have at most :data:`MAX_RESPONSE_BYTES` bytes. The values in all
   unsent responses have at most :data:`MAX_UNSENT_BYTES` bytes.
+
+*Evidence* is the log directory from which a database was built. A *named query* comes with the
+program, and appears in Datasette as a table name that begins with ``QUERY_PREFIX``. *Remarks* are
+the notes that accompany a result, for example that it is incomplete.
 """
 
 from __future__ import annotations
@@ -67,6 +71,7 @@ _VIEW_KEYS: Final = {
 
 #: The thread pool of a request: our pages, Datasette's tables, or SQL from a client.
 PoolName = Literal["page", "table", "sql"]
+#: The device, inode, size and modification time of a file.
 Signature = tuple[int, int, int, int]
 
 
@@ -111,6 +116,7 @@ class RequestState:
     @property
     def statement(self) -> bool:
         """Is the request for SQL or a named query? These have no next page, unlike a table."""
+        # In the URL of SQL from a client, the table is empty (Datasette 0.65) or "-" (1.0).
         return self.query and (self.table in {"", "-"} or self.table.startswith(QUERY_PREFIX))
 
 
@@ -456,6 +462,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
         fetch_all = download and request is not None and request.csv and setting("allow_csv_stream")
         # Datasette 1.0, which has `allowed`, returns objects by default.
         object_shapes = {"objects", "object", "array", *[""] * hasattr(self.ds, "allowed")}
+        # Will each row become a JSON object with the column names as its keys?
         keyed = request is not None and request.shape in object_shapes
 
         def run(
@@ -521,6 +528,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
             )
             remarks.notes += statement.notes
             results = run(connection, statement, values)
+            # Reject SQL that uses a column for which a partial database has no data.
             if is_main_query and from_client:
                 queries.require_known(connection, str(self.path), sql)
             return results
@@ -531,6 +539,7 @@ class EvidenceDatabase(Database):  # type: ignore[misc]  # Datasette has no type
             is_row_count = (
                 request is not None and request.table.startswith(QUERY_PREFIX) and not truncate
             )
+            # ``added`` marks the targets whose tables we must check, because Datasette does not.
             ours = bool(visit and visit.added) and not is_row_count
             results = await self.execute_fn(run_query, milliseconds / 1000, ours=ours)
             if is_main_query and request is not None:

@@ -22,7 +22,9 @@ from cursus.console.display import cell_text
 Send = Callable[[Any], Awaitable[None]]
 #: A larger response is buffered in a temporary file, because a client can read slowly.
 _IN_MEMORY: Final = 1 << 20
+#: One cell of a CSV line. Group 1 is the content of a quoted cell.
 _CELL: Final = re.compile(r'"([^"]*(?:""[^"]*)*)"|[^,\r\n]+')
+#: A negative number begins like a formula, but must not be escaped.
 _NEGATIVE: Final = re.compile(r"-[0-9]+(?:\.[0-9]+)?(?:e[-+]?[0-9]+)?")
 _BLOB_CELL: Final = re.compile(r"\0((?:[0-9a-f]{2})*)")
 

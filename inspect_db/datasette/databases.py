@@ -54,9 +54,11 @@ _PRAGMAS: Final = {
 }
 #: Pragmas that may be set, because they affect only the connection.
 _SETTABLE: Final = {"cache_size", "recursive_triggers"}
+#: Pragmas whose argument names a table or index, and so sets nothing.
 _TABLE_PRAGMAS: Final = {
     *("foreign_key_list", "index_info", "index_list", "index_xinfo", "table_info", "table_xinfo"),
 }
+#: The schema version of each path, cached with the signature (identity, size, time) of its file.
 _versions: dict[str, tuple[Signature, int | None]] = {}
 
 
@@ -158,6 +160,11 @@ def _register_function(
 def _authorize(
     action: int, first: str | None, second: str | None, database: str | None, _: str | None
 ) -> int:
+    """Allow only reading. This is the callback of SQLite's authorizer.
+
+    For a function, ``second`` is its name. For a pragma, ``first`` is its name and ``second`` its
+    argument.
+    """
     if action == sqlite3.SQLITE_FUNCTION:
         return (
             sqlite3.SQLITE_DENY

@@ -34,6 +34,7 @@ _MAX_PAYLOAD_LENGTH: Final = 16_384
 #: Number of characters that are shown on each side of a text that was searched for.
 _CONTEXT_LENGTH: Final = 60
 _BYTES_PER_LINE: Final = 16
+#: The lone surrogates with which ``surrogateescape`` represents bytes that are not UTF-8.
 _HIGH_BYTES: Final = "".join(map(chr, range(0xDC80, 0xDD00)))
 
 #: Phrases of the advice that refer to ``inspect-db verdict``, and the links that replace them.
@@ -197,6 +198,7 @@ def render_payload(item: Mapping[str, Any], form: str) -> Markup:
 def render_match(item: Mapping[str, Any], search_text: SqlName) -> Markup:
     """Render the part of a payload around the search text, which is highlighted."""
     text = from_name(search_text)
+    # A JSON payload can contain the text with escapes.
     for form in (text, json.dumps(text)[1:-1]):
         before, match, after = item["payload"].partition(form)
         if match:
@@ -225,13 +227,17 @@ def escape_form_value(text: str) -> Markup:
 
 
 def fold_open_transactions(events: list[dict[str, Any]], order: str) -> Iterator[dict[str, Any]]:
-    """Join adjacent frames of an open transaction into the oldest."""
+    """Merge adjacent timeline events of one open transaction into the oldest of them.
+
+    ``who`` is the transactional ID. The merged event gets the topics and revision of the newest.
+    """
 
     def transaction_key(event: dict[str, Any]) -> object:
         is_open = event["event"] == "transaction_open"
         return (event["who"], event["epoch"]) if is_open else id(event)
 
     for _, group in groupby(events, transaction_key):
+        # Newest first, in either order of the page.
         frames = list(group)[:: 1 if order == "newest" else -1]
         yield frames[-1] | {"topics": frames[0]["topics"], "last_revision": frames[0]["revision"]}
 
@@ -263,7 +269,10 @@ def split_payload_lines(text: str) -> Iterator[Markup]:
 
 
 def _pretty(text: str) -> str | None:
-    """Change only white space. Decoding would round numbers and drop duplicate keys."""
+    """Indent JSON, or return ``None`` if the text is not a JSON object or array.
+
+    Only white space changes. Decoding would round numbers and drop duplicate keys.
+    """
     if text[:1] not in {"{", "["}:
         return None
     try:
@@ -288,6 +297,7 @@ def hex_dump(value: str, position: int) -> Iterator[tuple[str, str, str]]:
     data = bytes.fromhex(value)
     for index in range(0, len(data), _BYTES_PER_LINE):
         row = data[index : index + _BYTES_PER_LINE]
+        # Show printable ASCII except the backslash (0x5C), which would be escaped.
         text = "".join(chr(byte) if 32 <= byte < 127 and byte != 0x5C else "." for byte in row)
         yield f"{position + index:,}", row.hex(" "), text
 

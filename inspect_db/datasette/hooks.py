@@ -153,6 +153,8 @@ def extra_template_vars(
     request = current_request()
     section = "Queries" if request and request.table.startswith(QUERY_PREFIX) else "SQL"
     urls = page_urls(datasette, datasette.databases[name])
+    # The variables of the navigation bar: ``at`` creates the URLs of this database's pages, and
+    # ``list`` is the URL of the list of databases. ``occasions`` has the heading of each query.
     bar = {"at": urls, "section": section, "list": datasette.urls.path("/-/cursus")}
     notes = [safe_text(note) for note in request.remarks.notes] if request else []
     return {
@@ -201,6 +203,7 @@ def register_routes() -> list[tuple[str, Callable[..., Any]]]:
 @hookimpl
 def actor_from_request(request: Any) -> None:
     """Keep the request, to which Datasette adds the user afterwards."""
+    # The visit is the state of our permission checks for this request.
     if (visit := permissions.current_visit()) is not None:
         visit.request = request
 

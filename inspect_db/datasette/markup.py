@@ -30,7 +30,8 @@ def render_table(
     """A table with the rows of a ``call`` block. Each row must have a cell for every column.
 
     Each cell gets the heading of its column, which a narrow screen shows instead of the first row.
-    If the table is in the order ``sort``, then ``changed`` creates the links to other orders.
+    ``kind`` is the CSS class of the table, and ``sort`` its current order. If the table can be
+    sorted, ``changed`` is a function that returns the URL of this page with other parameters.
     """
     titles = [column if isinstance(column, str) else column[0] for column in columns]
     labels = cycle((escape(title.lstrip("#")), title.startswith("#")) for title in titles)

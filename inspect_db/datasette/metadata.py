@@ -8,6 +8,11 @@ metadata`` prints it as a file (:func:`build_metadata_file`).
 
 The ``units`` feature of Datasette is not used, because it evaluates arithmetic in filters, and
 ``9**9**9`` would block the server. Instead, :mod:`inspect_db.datasette.cells` adds the units.
+
+A *canned query* is Datasette's term for a stored query. ``coverage`` describes what a database has
+if it was built from only a part of a log directory, and is otherwise ``None``. A query's *occasion*
+is the subject under which it is listed, and its ``databases`` are the parameters that name a second
+database file.
 """
 
 from __future__ import annotations
@@ -148,6 +153,7 @@ def build_metadata_file(path: str) -> dict[str, Any]:
             version=int(version),
             coverage=coverage_of(rows),
         )
+        # ``rows`` can be a connection to a converted copy. ``stored`` always reads the file itself.
         with connect_as_stored(rows) as stored:
             for entry in canned.values():
                 entry["description_html"] += f"<p>{_NO_NOTES}</p>"

@@ -88,6 +88,7 @@ def create_wrapper(datasette: Any) -> Callable[[App], App]:
             with suppress(AttributeError, TypeError):  # reported at startup
                 databases.reopen_ours(datasette)  # databases can be added after startup
             target = _parse_target(datasette, scope)
+            # Is the target a query or table for which Datasette's own permission check is too weak?
             added = target is not None and permissions.is_added(target.table)
             with permissions.checking_as(permissions.Visit(added)):
                 await handle_http(target, scope, receive, send)
@@ -138,16 +139,17 @@ def _wrap_for_csv(datasette: Any, app: App, target: Target, request: RequestStat
     Datasette's link to the CSV file of a table returns only one page. Return all rows instead.
     """
     parameters = dict(target.parameters)
+    # Datasette's own link has ``_size=max``, and none of these other parameters.
     from_link = parameters.get("_size") == "max" and not parameters.keys() & {
         "_stream",
         "_next",
         "_trace",
     }
     streams = datasette.setting("allow_csv_stream")
-    heading = parameters.get("_header") != "off"
+    header_lines = parameters.get("_header") != "off"
 
     def record_truncation(lines: int) -> None:
-        request.remarks.truncated_at = max(lines - heading, 0)
+        request.remarks.truncated_at = max(lines - header_lines, 0)
 
     async def handle(scope: Any, receive: Any, send: Any) -> None:
         if not from_link or request.statement or target.row:
@@ -163,7 +165,9 @@ def _wrap_for_csv(datasette: Any, app: App, target: Target, request: RequestStat
             record_truncation,
             max_bytes=MAX_RESPONSE_BYTES,
             # Without a stream, a full page is the only sign of further rows.
-            max_lines=None if streams else datasette.setting("max_returned_rows") - 1 + heading,
+            max_lines=None
+            if streams
+            else datasette.setting("max_returned_rows") - 1 + header_lines,
             seconds=datasette.setting("sql_time_limit_ms") / 1000,
         )
 
@@ -178,6 +182,7 @@ def _parse_target(datasette: Any, scope: Any) -> Target | None:
     text = text[len(base) :] if text.startswith(base) else text.lstrip("/")
     parameters = parse_qsl(scope.get("query_string", b"").decode("latin-1"), keep_blank_values=True)
     first, _, rest = text.partition("/")
+    # The URLs of our pages are /-/cursus/DATABASE/PAGE.
     if first == "-":
         ours = rest.startswith("cursus")
         page = rest.split("/", 2)[-1].removesuffix(".json") if rest.count("/") == 2 else ""
@@ -209,6 +214,7 @@ def _without_base(scope: Any, base: str) -> Any:
         return scope  # this list of Datasette 1.0 does not add the prefix again
     path = path[len(prefix) - 1 :]
     if path.startswith(prefix):  # a database has this name, and Datasette would remove it too
+        # Write the first letter in Datasette's tilde encoding, so that the prefix differs.
         path = b"/~%02X%s" % (path[1], path[2:])
     return {**scope, "raw_path": path, "path": unquote(path.decode("latin-1"))}
 

@@ -9,6 +9,10 @@ It has rings instead, which link to its record.
 
 Horizontal positions are percentages, so the chart fills the page and its text keeps its size. Paths
 cannot use percentages, so the lines are in an inner SVG that is stretched.
+
+A snapshot is *rejected* if it has an error ``code``, and *disputed* if another one has the same
+revision but different offsets. ``series`` lists the partitions, and the ``offsets`` of each point
+are in that order.
 """
 
 from __future__ import annotations
@@ -113,6 +117,7 @@ def _times(timeline: JsonObject) -> list[datetime]:
 def _compute_axes(timeline: JsonObject, *, by_time: bool) -> _Axes:
     points = timeline["points"]
     max_offset = max((offset or 0 for point in points for offset in point["offsets"]), default=0)
+    # Choose a round grid step that needs at most five lines, and round the top up to a multiple.
     steps = (size * 10**power for power in range(21) for size in (1, 2, 5))
     step = next(step for step in steps if 5 * step >= max_offset)
     highest = max(-(-max_offset // step), 1) * step
@@ -150,6 +155,7 @@ def _draw_bands(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
             "current" if epoch["state"] == "current" else "over",
             *(start, max(end - start, 0.4), BOTTOM, name, safe_text(str(epoch["state"]))),
         )
+        # The widths are percentages. A narrow band gets only the number, or no label at all.
         if end - start >= 4:
             yield Markup('<text class="epoch" x="{:.2f}%" y="16">{}</text>').format(
                 (start + end) / 2, name if end - start >= 18 else truncate(str(epoch["epoch"]), 3)
@@ -221,6 +227,7 @@ def _draw_lines(timeline: JsonObject, axes: _Axes) -> Iterator[Markup]:
                 path = "M{:.2f} {:.1f}".format(*steps[0])
                 path += "".join(f"H{x:.2f}V{y:.1f}" for x, y in steps[1:])
                 path += f"h{axes.slot:.2f}"  # even with length 0, round ends show a single commit
+                # A flat line that is less than one percent wide is drawn as a dot.
                 is_dot = (
                     len({y for _, y in steps}) == 1 and steps[-1][0] + axes.slot < steps[0][0] + 1
                 )

@@ -7,6 +7,10 @@ Each segment is a bar. Missing and damaged offsets are marked over the full heig
 and unreachable records are hatched. Overlapping segments are drawn in separate rows. A segment with
 a wrong name is drawn twice: at the offset in its name, and in a lower row at the offsets of its
 records. Adjacent segments that are too narrow are drawn as one bar.
+
+A segment's ``seam`` says how it follows the previous one, for example ``overlap`` or ``misnamed``,
+and ``previous_last`` is the last offset before it. A record is *unreachable* if it is intact, but
+follows damage at which a broker stops reading. ``hwm`` is the high watermark.
 """
 
 from __future__ import annotations
@@ -43,6 +47,8 @@ class _Bar:
 
 @dataclass(frozen=True, slots=True)
 class _Scale:
+    """Converts an offset from ``low`` to ``high`` into a horizontal position."""
+
     low: int
     high: int
 
@@ -121,6 +127,7 @@ def _title(document: dict[str, Any], count: int) -> str:
 
 
 def _spans(segments: Sequence[dict[str, Any]]) -> Iterator[_Span]:
+    """Yield the offset range of each segment, and a second range for each misnamed one."""
     live = [item["base_offset"] for item in segments if item["state"] != "deleted"]
     following = dict(pairwise(live))
     misnamed = []
@@ -139,6 +146,7 @@ def _spans(segments: Sequence[dict[str, Any]]) -> Iterator[_Span]:
 
 
 def _kind(item: dict[str, Any]) -> str:
+    """Return the CSS class of a segment."""
     if item["state"] == "deleted":
         return "deleted"
     if item["active"]:
@@ -154,6 +162,8 @@ def _arrange_bars(spans: Iterable[_Span], scale: _Scale) -> tuple[list[_Bar], in
     for span in spans:
         if span.kind == "deleted" and first_deleted is None:
             first_deleted = len(row_ends)
+        # Deleted segments get rows below the live ones. Take the first row from ``base`` on in
+        # which the span overlaps nothing.
         base = first_deleted if span.kind == "deleted" and first_deleted is not None else span.row
         row = next(
             (index for index in range(base, len(row_ends)) if row_ends[index] <= span.start),

@@ -66,7 +66,11 @@ def checking_as(visit: Visit | None) -> Iterator[None]:
 def note_read(
     reads: set[str], action: int, first: str | None, second: str | None, view: str | None
 ) -> None:
-    """Add what a call of SQLite's authorizer says about a statement to ``reads``."""
+    """Add what a call of SQLite's authorizer says about a statement to ``reads``.
+
+    ``first`` is the table of a read, and ``second`` the name of a function. ``view`` is the view
+    through which the access happens.
+    """
     if action == sqlite3.SQLITE_FUNCTION and (second or "").lower() in FUNCTIONS:
         reads.add(EVIDENCE)
     names = (first if action == sqlite3.SQLITE_READ else None, view)
@@ -135,6 +139,7 @@ async def _prefetch_allowed(datasette: Any, actor: Any, database: str) -> set[st
 
     Checking each table separately would take longer than the page itself.
     """
+    # Only Datasette 1.0 has this method.
     if hasattr(datasette, "allowed"):
         allowed = await datasette.allowed_resources(
             "view-table", actor, parent=database, limit=1000
@@ -161,6 +166,7 @@ async def may_view(
     if not hasattr(datasette, "allowed"):  # 0.65, where the first rule that exists decides
         rules = [("view-table", (database, table)), ("view-database", database), "view-instance"]
         try:
+            # Begin with the most specific rule that applies.
             await datasette.ensure_permissions(actor, rules[0 if table else 1 if database else 2 :])
         except Forbidden:
             return False

@@ -6,6 +6,11 @@ So a query gives the same result in the browser as with ``inspect-db query``.
 A *note* warns that a result may be incomplete or misleading. Pages show the notes above the result.
 JSON has them in the key ``notes`` if it is an object with metadata, and every download has them in
 the header ``Cursus-Note``.
+
+``rows`` is the database connection. ``evidence`` says whether the user may read the files of the
+log directory. ``typed`` values were entered as text by a user, and ``escaped`` text can contain the
+backslash escapes that our pages print. A *partial* database was built from less than a whole log
+directory; for any other, ``coverage_of`` returns ``None``.
 """
 
 from __future__ import annotations
@@ -72,6 +77,7 @@ def prepare_named(
     :class:`QueryError`.
     """
     name = table.removeprefix(QUERY_PREFIX)
+    # A query can have a current form, and a deprecated one with the columns of an old release.
     variants = [
         variant
         for variant in (named_queries().get(name), deprecated_queries().get(name))
@@ -80,6 +86,8 @@ def prepare_named(
     if not table.startswith(QUERY_PREFIX) or not variants:
         return None
     reader = functions.reader_of(rows) if evidence else None
+    # Datasette was given a placeholder that only selects the message about missing data. If the log
+    # directory can supply that data, run the real query instead.
     if (problem := checks.why_unanswerable(rows, variants[0])) and sql == metadata.message_sql(
         problem
     ):
@@ -169,6 +177,7 @@ def _find_journal_notes(
 
 
 def _nulls(query: NamedQuery) -> dict[str, int | None]:
+    """Return placeholder values with which the query compiles, so that its columns are known."""
     return {item.name: 0 if item.kind == "integer" else None for item in query.parameters}
 
 
@@ -203,8 +212,7 @@ def prepare_statement(
 
 
 def require_known(rows: Rows, path: str, sql: str) -> None:
-    """Raise :class:`QueryError` if a statement uses a column that a partial database has no data
-    for.
+    """Raise :class:`QueryError` if a statement uses a column that a partial database lacks.
 
     The statement must have passed the authorizer, because it is compiled again without one.
     """

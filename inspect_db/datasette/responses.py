@@ -7,6 +7,9 @@ database is being replaced.
 Our pages need no scripts, and their content security policy forbids scripts. They have a separate
 template environment, so that the templates of other plugins cannot change them. This environment
 escapes every text automatically.
+
+``rows`` is the database connection. The *evidence* is the log directory, from which a ``reader``
+reads payloads. A *stored* name is text, or bytes if it is not UTF-8 or contains NUL.
 """
 
 from __future__ import annotations
@@ -157,7 +160,12 @@ class Page:
     def respond(
         self, template: str, document: JsonObject | None, status: int = 200, **more: Any
     ) -> Any:
-        """Return the document as an HTML page or as JSON."""
+        """Return the document as an HTML page or as JSON.
+
+        The template gets ``at``, which creates the URLs of this database's pages; ``twin``, the URL
+        of the JSON version; ``changed``, which returns this page's URL with other parameters; and
+        ``asked``, the parameters of the request.
+        """
         if document is None:
             raise PageNotFound("nothing in the database has this URL")
         document |= partial_note(self.rows)
@@ -264,6 +272,8 @@ def create_handler(
 
         try:
             database = _find_database(datasette, tilde_decode(request.url_vars["database"]))
+            # Only an EvidenceDatabase reports which tables a page reads. With any other, as for
+            # reading the log directory, the user must be allowed to view every table.
             unchecked = not isinstance(database, EvidenceDatabase)
             if unchecked or (evidence and databases.evidence_of(datasette, database.name)):
                 await permissions.require(datasette, database.name, [permissions.EVIDENCE])
@@ -322,7 +332,10 @@ def error_response(
     urls: PageUrls | None = None,
     suggestions: Iterable[tuple[str, str]] = (),
 ) -> Any:
-    """Create a response that explains why the page cannot be shown."""
+    """Create a response that explains why the page cannot be shown.
+
+    ``suggestions`` has the name and URL of each page that the user may have meant.
+    """
     if path.endswith(".json"):
         similar = {"nearest": [name for name, _ in suggestions]} if suggestions else {}
         return json_response({"ok": False, "error": message, **similar}, status)

@@ -4,6 +4,11 @@ A view reads the parameters of the request (``page``), gets a JSON document from
 :mod:`inspect_db.pages`, and renders it with a template. :data:`ROUTES`, at the end, maps the URLs
 to the views. It also lists the *optional* tables of each page: a user who may not view them gets
 the page without those sections.
+
+``page.rows`` is the database connection, and ``page.shows_optional`` is true if the user may view
+the optional tables. A route with ``evidence`` also gets ``page.reader``, which reads payloads from
+the log directory. ``if_known`` returns ``None`` if a query reads a table that the database lacks.
+In templates and tables, ``way_out`` means the recovery steps.
 """
 
 from __future__ import annotations
@@ -165,8 +170,10 @@ def _finding(page: Page) -> Any:
 
 def _inventory(page: Page) -> Any:
     document = inventory.list_inventory(page.rows, page.list_options)
-    unread = if_known(lambda: notes.on_unread_folders(page.rows)) if page.shows_optional else None
-    return page.respond("inventory.html", document | {"notes": list(unread or ())})
+    unread_folder_notes = (
+        if_known(lambda: notes.on_unread_folders(page.rows)) if page.shows_optional else None
+    )
+    return page.respond("inventory.html", document | {"notes": list(unread_folder_notes or ())})
 
 
 def _directory(page: Page) -> Any:
@@ -264,6 +271,7 @@ def _transaction(page: Page) -> Any:
 
 def _topics(page: Page) -> Any:
     document = topics.TOPICS.read(page.rows, page.list_options)
+    # Only test whether the table can be read. ``or 1`` keeps an empty table from giving None.
     has_groups = if_known(
         lambda: page.rows.execute("select 1 from consumer_groups").fetchone() or 1
     )
@@ -391,6 +399,7 @@ def _record(page: Page) -> Any:
 
 
 def _redirect_to_path(page: Page) -> Any:
+    """Redirect from the path of a file to its row, or to the record at a position in it."""
     path = page.name("path", "path")
     row = page.rows.execute("select file_id from files where path = ?", (path,)).fetchone()
     if row is None:

@@ -52,6 +52,7 @@ def open_or_build(paths: Sequence[str], evidence: str | None) -> Iterator[str]:
 
     If ``paths`` is not a database, a temporary one is built, and deleted when the block ends.
     """
+    # The temporary database lasts until the end, but the source only until it has been built.
     with ExitStack() as until_end:
         with ExitStack() as until_built:
             if list(paths) == [evidence]:
@@ -83,6 +84,7 @@ def evidence_option(database: str) -> str | None:
     if log_dir is None or not (os.path.isdir(log_dir) or sources.find_enclosing_archive(log_dir)):
         return None
     with read_connection(database) as rows:
+        # A database that was built from the JSON output of `cursus-storage` has no files to read.
         of_reports = rows.execute("select 1 from findings where code = ?", (REPORTS,)).fetchall()
     return None if of_reports else f"--evidence {quote(log_dir)}"
 

@@ -51,6 +51,7 @@ def arrange_columns(
     described = _find_table(table)
     if described is None or "_col" in request.args:
         return ArrangedTable(columns, rows)
+    # A filter in Datasette's URL has the form COLUMN__OPERATOR.
     used = {key.partition("__")[0] for key in request.args}
     used |= {request.args.get("_sort"), request.args.get("_sort_desc")}
     names = [column["name"] for column in columns]

@@ -8,6 +8,9 @@ followed by two hexadecimal digits.
 
 In a form, users type a name as our pages show it. Invisible characters are written as escapes, such
 as ``\n`` and ``\u202e``. ``\xff`` is a byte that is not UTF-8.
+
+The *stored* form of a name (``SqlName``) is text, or bytes if it is not UTF-8 or contains NUL.
+``name`` converts to this form, and ``from_name`` back to text. ``rows`` is the database connection.
 """
 
 from __future__ import annotations
@@ -105,6 +108,7 @@ def typed_name(text: str) -> SqlName:
 
 def as_typed(value: SqlName) -> str:
     """Convert a stored name to text for a form. :func:`typed_name` is the inverse."""
+    # Write these characters as \u escapes, because a \x escape would mean a raw byte.
     return "".join(
         f"\\u{ord(character):04x}" if "\x80" <= character <= "\xad" else safe_text(character)
         for character in from_name(value)

@@ -29,6 +29,7 @@ async def queries(datasette: Any, database: str) -> dict[str, dict[str, Any]]:
         coverage = await datasette.get_database(database).execute_fn(coverage_of)
     records, payload_bytes, version = build.first()
     if databases.evidence_of(datasette, database):
+        # With a log directory, offer the queries that need payloads even if none are stored.
         payload_bytes = payload_bytes or 1  # a search then reads the files
     deprecated = _list_deprecated_queries(datasette)
     return metadata.canned_queries(

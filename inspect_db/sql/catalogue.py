@@ -23,6 +23,9 @@ data that a build can omit: ``records`` or ``payloads``. An older schema can nee
 are missing`` ends the note that the result gets after compaction (:mod:`inspect_db.sql.notes`).
 ``answer`` names the columns that a narrow terminal must not omit. The statement can use the macros
 of :mod:`inspect_db.schema`.
+
+The ``occasion`` is the subject under which a query is listed. ``name`` and ``number`` convert a
+value to the form in which the database stores it, and ``from_name`` converts a name back to text.
 """
 
 from __future__ import annotations
@@ -54,6 +57,7 @@ _FIELD: Final = re.compile(
     r"-- (title|question|occasion|how to read|answer|needs|if commits are missing): (.+)"
 )
 _OLDER_NEED: Final = re.compile(r"-- needs in schema (\d+): (records|metadata)")
+#: The groups are the name, the help text, "required", the default, and the kind.
 _PARAMETER: Final = re.compile(
     r"-- parameter (\w+): (.+?)(?: \((?:(required)|default (.+))\))?"
     r"(?: \[(integer|time|database)\])?"

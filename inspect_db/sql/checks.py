@@ -2,6 +2,10 @@
 
 Every front end calls this module. A misspelt name, or data that the build omitted, would otherwise
 give an empty result that looks like "there are none".
+
+``rows`` is the database connection. ``coverage_of`` lists the available tables and queries if the
+database was built from only a part of a log directory, and otherwise returns ``None``. ``escaped``
+text can contain the backslash escapes that the web pages print.
 """
 
 from __future__ import annotations
@@ -20,7 +24,8 @@ from inspect_db.values import SqlName, SqlValue
 
 _NO_COLUMN: Final = re.compile(r'no such column: "?([\w.]{1,100})')
 #: Parameters whose value must exist in the database. Each has a noun for messages, and SQL that
-#: returns all valid values.
+#: returns all valid values. ``group_lives`` has the epochs of groups, ``_histories`` their commits,
+#: and ``historical_offsets`` the commits in the formats of older upstream releases.
 _NAME_PARAMETERS: Final[dict[str, tuple[str, str]]] = {
     "group": (
         "group",
@@ -97,6 +102,7 @@ def _lookup_statements(rows: Rows, query: NamedQuery, parameter: str) -> list[st
         return [f"{_valid_values_sql(rows, parameter)} where name = ?"]
     column = {"key": ["key"], "text": ["payload"]}.get(parameter)
     table = "staged_records" if query.name == "journal_records" else "records"
+    # Look in the one column that the parameter searches, or else in all that the query mentions.
     return name_lookup.lookups_in(["from", table, *column] if column else words_of(query.sql))
 
 
@@ -112,6 +118,7 @@ def _valid_values_sql(rows: Rows, parameter: str) -> str:
     """SQL that returns all valid values of a parameter."""
     names = _NAME_PARAMETERS[parameter][1]
     if coverage := coverage_of(rows):
+        # Keep only the parts of the union whose table, their last word, is available.
         selects = names.split(" union ")
         names = " union ".join(
             select for select in selects if select.split()[-1] in coverage.tables

@@ -5,6 +5,11 @@ note about them.
 
 In doubt, a table counts as incomplete. So the lists name the exceptions, and a new table or a new
 cause of a refusal is reported until somebody has checked it.
+
+``rows`` is the database connection, and ``schema`` the name of an attached database. A *finding* is
+one observation of the startup check. Its ``effect`` says what it does to a broker's startup:
+``refuses`` means that the broker does not start. ``layout.INTERNAL_TOPIC`` is
+``__consumer_offsets``.
 """
 
 from __future__ import annotations
@@ -32,6 +37,8 @@ def _names(names: str) -> frozenset[str]:
     return frozenset(names.split())
 
 
+#: The tables that are filled from the log directory. The next four sets group them by source: the
+#: manifest, the transaction journal, the internal topic, and the logs of any topic.
 _ALL: Final = frozenset(schema_objects()) - _names(
     "build findings finding_codes recovery_steps recovery_actions"
 )
@@ -158,6 +165,7 @@ def _unreadable_gaps(rows: Rows, schema: str, findings: Sequence[Finding]) -> It
     links = rows.execute(f"select path, class from \"{schema}\".files where type = 'symlink'")
     for stored, class_ in links:
         path = from_name(stored)
+        # A link matters only where a broker reads a file: original data, or data derived from it.
         if class_ in {"authoritative", "derived"} or path in refused | {layout.INTERNAL_TOPIC}:
             reasons[path] = "is a symbolic link, which is not followed"
     for path, reason in reasons.items():
@@ -188,6 +196,7 @@ def _finding_gaps(findings: Sequence[Finding]) -> Iterator[Gap]:
         if item.code in _LOSSES:
             tables = _LOSSES[item.code] | _group_tables_of(item.path)
         elif item.effect in {"refuses", "data_missing"} or item.severity == "error":
+            # Startup step 4 recovers the transactions.
             tables = _JOURNAL if item.step == 4 else _tables_filled_from(item.path)
         elif id(item) in loss_ids or item.code == "reported_problem":
             tables = _tables_filled_from(item.path)

@@ -13,11 +13,13 @@ import apsw
 
 from inspect_db.schema import schema_objects
 
+#: A comment, or in group 1 a token: quoted text, a word or parameter, or an operator.
 _TOKEN: Final = re.compile(
     r"""--[^\n]*|/\*.*?(?:\*/|\Z)|('[^']*(?:''[^']*)*'|"[^"]*"|`[^`]*`|\[[^\]]*\]"""
     r"|[:@$]?\w[\w$]*|[<>!=]=|<>|<<|>>|->>?|\|\||\S)",
     re.DOTALL,
 )
+#: The keywords that end a ``from`` clause.
 _AFTER_FROM: Final = frozenset(("select", "where", "group", "order", "limit", "window", "values"))
 
 

@@ -6,6 +6,10 @@ cause.
 
 A new query is covered through its parameter ``limit``, and through the tables that it reads. Only
 compaction needs a line in its header (``if commits are missing``).
+
+``rows`` is the database connection, and ``values`` has the query's parameters. ``from_name``
+converts a stored name to text, and ``listed`` formats the first few names for a message.
+``coverage_of`` is ``None`` unless the database was built from only a part of a log directory.
 """
 
 from __future__ import annotations
@@ -62,8 +66,14 @@ group by transactional_id
 having min(revision) > 1 and coalesce(:since < min(updated_at), true)
 order by transactional_id
 """
-#: This continues the common table expressions of ``offsets_at``. All snapshots of a run have the
-#: same partitions, so the last one stands for the one at that time.
+#: The partitions without a commit at the time of the query ``offsets_at``. A row has the group, the
+#: topic, the number of partitions and those with a commit. A group that did not exist has only its
+#: name.
+#:
+#: This continues the common table expressions of that query. ``lives`` has each group's epoch at
+#: that time. ``begun`` has, in ``at_most``, the last revision of the *run* of consecutive offset
+#: snapshots that had begun by then. All snapshots of a run have the same partitions, so the last
+#: one stands for the one at that time.
 _UNCOMMITTED: Final = """,
 subscriptions as materialized (
     select group_name, epoch, topic, max(partition_count) as partition_count
@@ -139,6 +149,7 @@ def on_gaps(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, ...]:
         relevant_gaps = [
             gap
             for gap in gaps.gaps_of(rows, schema)
+            # Keep the gaps that affect these tables. A search has its own note on lost offsets.
             if gap.cuts(tables, topic if isinstance(topic, str) else None)
             if gap.unread or not has_own_note
         ]
@@ -169,6 +180,7 @@ def on_rewritten_journal(rows: Rows, query: NamedQuery, values: Values) -> tuple
         return ()
     if values.get("kind") not in {None, "transaction", "abort"} or coverage_of(rows):
         return ()
+    # In the timeline, ``who`` is a group name or a transactional ID.
     filters = {"id": values.get("transaction", values.get("who")), "since": values.get("since")}
     names = [from_name(name) for (name,) in rows.execute(_COMPACTED_IDS, filters)]
     note = (
@@ -217,6 +229,7 @@ def on_uncommitted(rows: Rows, query: NamedQuery, values: Values) -> tuple[str, 
     """The note on the groups and partitions that had no commit at the time of ``offsets_at``."""
     if query.name != "offsets_at":
         return ()
+    # Replace the final select of the query, and keep its common table expressions.
     sql = named_queries()[query.name].sql.partition("\nselect ")[0] + _UNCOMMITTED
     cursor = rows.execute(sql, {"group": values.get("group"), "moment": values["moment"]})
     by_group: dict[str, list[str]] = {}

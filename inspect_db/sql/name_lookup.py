@@ -7,6 +7,11 @@ the database contains too. Most texts have only one reading, and need no lookup.
 readings.
 
 A *lookup* is a statement with one parameter that returns a row if the database contains that value.
+
+``rows`` is the database connection. The *stored form* of a name is text, or bytes if it is not
+UTF-8 or contains NUL. ``unescaped`` undoes the backslash escapes of our tables. ``NumberText`` and
+``CollectionText`` are the texts of a number and of a collection that a Python program has passed;
+``spelled`` is the number as the program wrote it.
 """
 
 from __future__ import annotations
@@ -38,12 +43,14 @@ _PAYLOAD_CONTAINS: Final = "instr(cast(payload as blob), cast(? as blob))"
 
 def to_stored_name(value: str | bytes) -> SqlName:
     """The stored form of a name, even if ``value`` spells valid UTF-8 byte by byte."""
+    # The first call turns escaped bytes into bytes, and the second decodes them if they are UTF-8.
     return name(name(value))
 
 
 def _decode_printed(text: str) -> Iterator[str | bytes]:
     """The values that a table, CSV, Python or JSON would print as ``text``."""
     yield unescaped(text)
+    # CSV output puts an apostrophe before a value that looks like a formula.
     if text.startswith("'") and cell_text(unescaped(text[1:])) == text:
         yield unescaped(text[1:])
     if match := _PYTHON_BYTES.fullmatch(text):
@@ -181,6 +188,7 @@ def on_comparisons(rows: Rows, lookups: Sequence[str], words: Sequence[str]) -> 
     """Notes on comparisons that are always false in SQLite, because the two types differ."""
     words = [*words, "", "", ""]
     for index, word in enumerate(words[:-3]):
+        # ``other`` is the word after the operator, or after the bracket of ``in (``.
         operator, other = words[index + 1], words[index + 2 + (words[index + 2] == "(")]
         column_lookups = [sql for sql in lookups if sql.endswith(f" {word} = ?")]
         if (
@@ -201,6 +209,7 @@ def on_comparisons(rows: Rows, lookups: Sequence[str], words: Sequence[str]) -> 
                 yield f"{operator} can miss a binary {word}. Use instr({word}, …) instead."
         if (word, operator) == ("payload", "(") and ")" in words[index:]:
             end = words.index(")", index)
+            # After the call come the operator and the other operand: a literal or a parameter.
             is_text = words[end + 2].startswith(("'", ":"))
             if words[end + 1] in _PATTERNS or (words[end + 1] in _EQUAL and is_text):
                 yield "payload() returns bytes, which match no text. Use cast(payload(…) as text)."

@@ -3,6 +3,12 @@
 Every front end calls the ``on_…`` functions, each of which returns the notes on one subject. They
 warn about data that the build omitted, that is lost, or that no consumer receives.
 :mod:`inspect_db.sql.limit_notes` adds the checks that apply to all named queries.
+
+``rows`` is the database connection, and ``words`` are the lower-case tokens of a statement.
+*Evidence* is the log directory. ``coverage_of`` describes a database that was built from only a
+part of one, and is otherwise ``None``. An *orphan* is a topic directory that the manifest does not
+declare. *Staged* records are those in the transaction journal. ``from_name`` converts a stored name
+to text, and ``listed`` formats the first few names for a message.
 """
 
 from __future__ import annotations
@@ -27,7 +33,7 @@ from inspect_db.values import SqlValue, from_name
 #: The groups with missing commits. The revisions of a group, topic and epoch are consecutive, and
 #: so are the epochs of a group. So a gap shows that commits are gone, and the records around the
 #: gap show when they were made. Without a span of time, every gap counts. An unknown time never
-#: rules out a gap.
+#: rules out a gap. A row of ``snapshot_runs`` summarises commits with consecutive revisions.
 _GROUPS_WITH_GAPS: Final = """
 with runs as (
     select *, max(last_revision) over (
@@ -71,6 +77,7 @@ where s.largest_record > :size and s.topic is not :omitted and r.payload_bytes >
 _STAGED: Final = "staged_records"
 _LONGER_STAGED: Final = 'select 1 from "{0}".staged_records where payload_bytes > :size'
 _WITH_PAYLOADS: Final = frozenset((*RECORD_VIEWS, _STAGED))
+#: The tables and views with the column ``unread``, the records that a group still has to read.
 _WITH_UNREAD: Final = frozenset(("committed_offsets", "consumer_lag", "group_partitions"))
 #: Words that end a comparison.
 _COMPARISON_ENDS: Final = frozenset(
@@ -103,6 +110,9 @@ OLDER_SETTINGS: Final = (
     "topics, min_in_sync_replicas and retention_time. Build it again from the log directory."
 )
 #: Before schema 9, an ended epoch had no loss unless the next commit was lower, or was missing.
+#: This finds the groups for which ``offset_losses`` therefore lacks rows. ``_histories`` has a row
+#: for each group, topic and epoch with commits. Groups with two conflicting histories
+#: (``disputed``) never have losses. ``began_again`` marks a loss through a new registration.
 _OMITTED_LOSSES: Final = """
 select distinct h.group_name
 from _histories as h
@@ -147,6 +157,7 @@ def on_query(rows: Rows, query: NamedQuery, values: Mapping[str, SqlValue]) -> t
 
 
 def _has_older_frames(rows: Rows) -> bool:
+    """Was the journal loaded before schema 7, which stores more about each frame?"""
     return coverage_of(rows) is None and why_no_staged_records(rows) is not None
 
 
@@ -319,6 +330,7 @@ def missing_commits(rows: Rows, query: NamedQuery, values: Mapping[str, SqlValue
     """The note on commits that are missing from the result, or ``None`` if there is no gap."""
     if query.if_commits_are_missing is None:
         return None
+    # A query has either a span of time or one ``moment``, and a ``group`` or a ``who``.
     filters = {key: values.get(key, values.get("moment")) for key in ("since", "until")}
     filters |= {"group": values.get("group", values.get("who")), "topic": values.get("topic")}
     cursor = rows.execute(_GROUPS_WITH_GAPS, filters)
@@ -331,6 +343,7 @@ def missing_commits(rows: Rows, query: NamedQuery, values: Mapping[str, SqlValue
 
 
 def _on_evidence(rows: Rows, others: list[str]) -> Iterator[str]:
+    """Yield a note for each database that was built from only a part of a log directory."""
     for schema in ("main", *others):
         if coverage := coverage_of(rows, schema):
             yield coverage.note if schema == "main" else f"{schema}: {coverage.note}"
@@ -381,6 +394,7 @@ def _on_records(rows: Rows, words: list[str], attached: set[str]) -> Iterator[st
 
 
 def _reads_with_default_limit(words: Sequence[str]) -> bool:
+    """Is ``payload()`` or a similar function called without its third argument, the limit?"""
     calls = (words[at + 1 : at + 16] for at, word in enumerate(words) if word in FUNCTIONS)
     return any(
         call[:1] == ["("] and list(takewhile(")".__ne__, call)).count(",") < 2 for call in calls
@@ -388,6 +402,7 @@ def _reads_with_default_limit(words: Sequence[str]) -> bool:
 
 
 def _on_view(rows: Rows, schema: str, view: str, words: Sequence[str]) -> str | None:
+    """Return the note on a view of records, if the build left out records or payloads."""
     built = rows.execute(f'select records, payload_bytes from "{schema}".build')
     ((records, stored_bytes),) = built.fetchall()
     if records != "all":

@@ -21,6 +21,11 @@ A value in ``coalesce()`` and similar expressions is compared with what the whol
 
 A program chooses the types of its values. These are adapted only beside a column of a known kind.
 A key is stored as text or as a blob, depending on its bytes, so ``key = :k`` finds both forms.
+
+The kinds are ``name`` and ``bytes`` (text or binary data from a log directory), ``word`` (text that
+the build chooses), ``time``, and the kinds in ``NUMBERS``. ``index``, ``first`` and ``last`` are
+indexes into the words. ``rows`` is the database connection, and a *lookup* is a statement that
+tests whether the database contains a value (:mod:`inspect_db.sql.name_lookup`).
 """
 
 from __future__ import annotations
@@ -70,6 +75,7 @@ _BEFORE_BRACKET: Final = frozenset(
     ("and", "or", "not", "is", "where", "on", "having", "when", "then", "else", "select", "between")
 )
 _TYPES: Final = frozenset(("text", "blob", "integer", "int", "real", "numeric"))
+#: How each word changes the nesting depth.
 _DEPTH: Final = {"(": 1, "case": 1, ")": -1, "end": -1}
 _NAME_KINDS: Final = frozenset(("name", "bytes"))
 _NOT_A_TIME_NOTE: Final = (
@@ -229,6 +235,7 @@ def adapt_statement(
         if new == token[0]:
             continue
         start = tokens[first].start()
+        # The comment makes each replacement unique, so that ``named`` can undo it in column names.
         marked = f"/*{index}*/{new}"
         parts += [sql[copied:start], marked]
         originals[marked] = originals[new] = sql[start : token.end()]
@@ -319,6 +326,8 @@ def _compared_with(words: Sequence[str], index: int, aliases: Mapping[str, int])
             return sibling_kind
         if words[last + 1] == "as" and words[last + 2] not in {*_TYPES, ""}:
             return _kind_from_alias_uses(words, last + 2)
+        # A branch of ``case`` widens to the whole ``case``. An item of a list widens to its
+        # brackets.
         if words[first - 1] in {"then", "else"} and words[last + 1] in {"when", "else", "end"}:
             first, last = (
                 _matching_bracket(words, first, -1, -1),
@@ -336,6 +345,7 @@ def _compared_with(words: Sequence[str], index: int, aliases: Mapping[str, int])
             if function in _SELECTING_FUNCTIONS or (function == "iif" and item_number):
                 others = (
                     item_start
+                    # The first argument of iif() is the condition, and not a possible result.
                     for item_start in items[function == "iif" :]
                     if _is_bare_column(words, item_start)
                 )
@@ -407,6 +417,7 @@ def _kind_from_alias_uses(words: Sequence[str], alias: int) -> OperandKind:
     """The kind of what a value is compared with under another name, as in ``select :k as k``."""
     uses = [index for index, word in enumerate(words) if word == words[alias] and index != alias]
     kinds = {
+        # In ``table.alias``, the operand begins two words earlier.
         _kind_of_other_side(words, index - 2 * (words[index - 1] == "."), index, {})
         for index in uses[:_MAX_LOOKAROUND]
     }
@@ -438,6 +449,7 @@ def _item_starts(words: Sequence[str], start: int) -> list[int]:
 
 def _is_bare_column(words: Sequence[str], first: int) -> bool:
     """Is the item of a list that begins at ``first`` only a column?"""
+    # A qualified column has three words.
     return words[first + (3 if words[first + 1] == "." else 1)] in {",", ")"}
 
 
@@ -453,6 +465,8 @@ def _kind_until(words: Sequence[str], last: int, aliases: Mapping[str, int]) -> 
 
 def _kind_from(words: Sequence[str], first: int, aliases: Mapping[str, int]) -> OperandKind:
     """The kind of the operand that begins at ``first``."""
+    # Each round skips two words: a qualifier and its dot, or a function such as max() and its
+    # bracket.
     for index in range(first, min(first + _MAX_LOOKAROUND, len(words) - 2), 2):
         word, call = words[index], words[index + 1] == "("
         last = _matching_bracket(words, index + 1, 1) if call else index
@@ -478,6 +492,7 @@ def _kind_from(words: Sequence[str], first: int, aliases: Mapping[str, int]) -> 
 
 def _writes_space(call: Sequence[str]) -> bool:
     """Does this call put a space between date and time? Modifiers have spaces of their own."""
+    # Look at the format of strftime(), or at the last argument of replace().
     return call[0] == "datetime" or " " in call[2 if call[0] == "strftime" else -2]
 
 

@@ -6,6 +6,11 @@ The database says where the records are. Their bytes come from the log directory
 are unchanged (:mod:`inspect_db.db.record_reader`). Where the files cannot be read, the beginnings
 of the payloads in the database take their place. So a search with evidence never finds less than
 one without.
+
+A *frame* is one record of a log, or one entry of the transaction journal, with its 4-byte length
+prefix. A journal frame can hold many records. An *excerpt* is a range of bytes from a file. It is
+``proven`` if it matches a digest from the build, and ``grown`` if the file has become longer since.
+The argument ``rows`` is the database connection, unless a docstring says otherwise.
 """
 
 from __future__ import annotations
@@ -41,6 +46,7 @@ class TextFilter:
         self.needles = needles
         self.escaped = bool(unescaped)
         characters = unescaped[:_CHARACTERS]
+        # Matches the escape of any one character. ``_whole`` matches the text, escaped or not.
         self._any = re.compile(rb"\\(?:%s)" % b"|".join(map(_escapes, set(characters))))
         self._whole = re.compile(b"".join(map(_spellings, characters)))
 
@@ -65,6 +71,7 @@ def _escapes(character: str) -> bytes:
 
 
 def _spellings(character: str) -> bytes:
+    """A pattern for a character in JSON, written as itself or as an escape."""
     # In JSON, a backslash never stands for itself. That choice would take exponential time.
     plain = b"" if character == "\\" else re.escape(character.encode()) + b"|"
     return rb"(?:%s\\(?:%s))" % (plain, _escapes(character))
@@ -145,6 +152,7 @@ class ChunkReader:
     def each(self, text_filter: TextFilter) -> Iterator[Chunk]:
         """Yield the chunks with their payloads."""
         for chunk in self.ranges():
+            # The file is needed only if a payload can be longer than what the database stores.
             reader = self.reader if chunk.largest > self._stored_bytes else None
             yield from self._read_candidates(chunk, reader, text_filter)
 
@@ -186,6 +194,8 @@ class ChunkReader:
         yield chunk
 
     def _from_database(self, chunk: Chunk, text_filter: TextFilter) -> None:
+        # SQL preselects the payloads with a needle, or with a backslash that may begin an escape.
+        # An empty needle matches every payload.
         needles = [*text_filter.needles, *[b"\\"] * text_filter.escaped]
         tests = " or ".join("instr(cast(payload as blob), ?)" for _ in needles)
         cursor = self.rows.execute(
@@ -266,6 +276,7 @@ def _payload_bounds(excerpt: Excerpt, positions: list[int]) -> list[tuple[int, i
     start = position - excerpt.position
     # The length of a record that damaged bytes follow is wrong here, so the columns end before it.
     length = np.diff(start, append=len(excerpt.data))
+    # The magic (4 bytes), the topic with its length (2) and the partition (4).
     record_prefix = first[: 10 + int.from_bytes(first[4:6], "big")]
     payload = decode_frames(data, start, length, position, record_prefix)[0].payload
     return list(zip(payload.start.tolist(), (payload.start + payload.length).tolist(), strict=True))
@@ -274,7 +285,10 @@ def _payload_bounds(excerpt: Excerpt, positions: list[int]) -> list[tuple[int, i
 def _journal_payloads(
     excerpt: Excerpt, rows: list[tuple[int, int, int]]
 ) -> Iterator[tuple[Address, bytes]]:
-    """The payloads of the journal. It stores them in JSON, so each frame must be decoded."""
+    """The payloads of the journal. It stores them in JSON, so each frame must be decoded.
+
+    ``rows`` has the frame position, the index in the frame and the payload size of each record.
+    """
     records: Sequence[journal.StagedRecord] = ()
     current = None
     for position, item, size in rows:
@@ -284,6 +298,7 @@ def _journal_payloads(
             if journal.checksum(frame) != int.from_bytes(excerpt.data[end : end + 4], "big"):
                 raise _changed_error(excerpt, position)
             try:
+                # Profile B accepts every known version of the payload.
                 records = journal.records_in(journal.decode(frame, versions=VERSIONS["B"]))
             except FormatError:
                 raise _changed_error(excerpt, position) from None

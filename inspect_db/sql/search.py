@@ -8,6 +8,11 @@ with their payloads (:mod:`inspect_db.sql.payload_scan`). The SQL of the query t
 the same SQL decides what matches, whether a payload comes from the database or from a file.
 
 The journal has records that no log has. :func:`on_journal` counts them for a note.
+
+``rows`` is the database connection, and ``reader`` reads the *evidence*, the files of the log
+directory. A *chunk* is a range of a few MiB in one file. A *needle* is the search text as bytes.
+``escaped`` text can contain the backslash escapes that the web pages print. ``name`` converts a
+value to its stored form, and ``in_log`` marks the journal records that a log has too.
 """
 
 from __future__ import annotations
@@ -132,10 +137,12 @@ def _run_by_chunks(
     max_rows: float,
     deadline: float,
 ) -> tuple[list[tuple[SqlValue, ...]], tuple[str, ...]]:
-    """Run a query that needs no payloads, chunk by chunk. Return its rows, and a note if it
-    stopped.
+    """Run a query that needs no payloads, chunk by chunk.
+
+    Return its rows, and a note if a limit has stopped it.
     """
     table, position = chunks.table.name, _result_columns(query).index("position")
+    # The common table expression hides the real table, so that the query sees only one chunk.
     sql = (
         f"with {table} as (select * from main.{table} where file_id = :file_id "
         f"and position >= :start and position < :end and {chunks.only}) "
@@ -204,6 +211,7 @@ def _resolve_text(
     ]
     needles = [form for form in dict.fromkeys(map(name_bytes, forms)) if form]
     is_ambiguous = len(needles) > 1 or "…" in text or isinstance(text, CollectionText)
+    # One payload for each needle, and for whether the needle is the whole payload.
     examples: dict[tuple[bytes, bool], bytes] = {}
     timeout_notes = []
     for chunk in chunks.each(TextFilter(needles)) if is_ambiguous and needles else ():
@@ -234,7 +242,11 @@ def _resolve_text(
 
 @dataclass
 class _Search:
-    """A search for one text. ``stop_note`` is the note that says where a limit has ended it."""
+    """A search for one text. ``stop_note`` is the note that says where a limit has ended it.
+
+    ``_grown`` has the IDs of the files that have grown since the build. For each file that could
+    not be read, ``_missed`` counts the payloads that were not searched, and ``_reasons`` says why.
+    """
 
     chunks: ChunkReader
     query: NamedQuery
@@ -295,6 +307,7 @@ class _Search:
             f"where file_id = ? and position in ({', '.join('?' * _POSITIONS_PER_STATEMENT)})"
         )
         positions = list({position for position, _ in chunk.payloads})
+        # Pad the list to whole statements with a position that no record has.
         positions += [-1] * (-len(positions) % _POSITIONS_PER_STATEMENT)
         stored_rows = chain.from_iterable(
             self.chunks.rows.execute(
@@ -362,6 +375,7 @@ def on_logs(
     if "topic" not in given:
         return note(rows, None)
     topic = {"topic": given["topic"]}
+    # Any query with only the parameter ``topic`` would do. It resolves the topic's name.
     _, values, _ = checks.validate_query(rows, named_queries()["damage"], topic, escaped=escaped)
     return note(rows, values["topic"])
 

@@ -3,6 +3,10 @@
 The command, the shell and Python programs only call :func:`run_query`. Datasette has its own
 connections, so :mod:`inspect_db.datasette.queries` calls the same checks, conversion of parameters
 and notes.
+
+A *note* warns that a result may be incomplete or misleading. The ``on_…`` functions each return the
+notes on one subject. *Partial evidence* is less than a whole log directory, so that the database
+lacks some tables and columns.
 """
 
 from __future__ import annotations
@@ -61,6 +65,7 @@ def _open_reader(log_dir: str | sources.Source | None) -> Iterator[EvidenceReade
         yield None
         return
     with sources.open_source(log_dir) as source:
+        # Fail now if the directory cannot be opened.
         open_directory(source.files(), walk=False).close()
         with closing(EvidenceReader(source.files())) as reader:
             yield reader
@@ -143,7 +148,7 @@ def run_each_statement(
                 has_result = True
                 yield result
             else:
-                deque(result.rows, 0)
+                deque(result.rows, 0)  # run the statement to its end, and discard the rows
         result = _run_statement(connection, last, arguments, typed)
         if result.columns or not has_result:
             yield result
@@ -191,6 +196,7 @@ def _run_statement(
         *notes.on_statement(connection, sql),
     )
     messages += notes.on_committed(connection, sql)
+    # If a table has a named query of the same name, take the important columns from that query.
     same_named_queries = (named_queries().get(table) for _, table in tables_of(words_of(sql)))
     key_columns = tuple(column for query in same_named_queries if query for column in query.answer)
     return QueryResult(adapted.named(columns), rows, tuple(dict.fromkeys(messages)), key_columns)

@@ -39,6 +39,8 @@ class Rows(Protocol):
 def _minus(a: str, b: str) -> str:
     # Numbers that do not fit in 64 signed bits are subtracted in two halves of ten digits.
     half = 10**10
+    # Such a number is stored as a text of 20 digits. N stands for x or y, the larger and the
+    # smaller operand. The low half always borrows 1 from the high half, so it is never negative.
     high = f"iif(typeof(N) = 'text', substr(N, 1, 10), N / {half})"
     low = f"iif(typeof(N) = 'text', substr(N, 11), N % {half})"
     highs, lows = (f"{part.replace('N', 'x')} - {part.replace('N', 'y')}" for part in (high, low))

@@ -10,6 +10,9 @@ not have are null. :mod:`inspect_db.schema.partial` makes both changes.
 
 Tables and named queries are listed if they *are* known. So a new one is refused until somebody has
 checked it. The first finding of the database records what the evidence was.
+
+*JSON reports* are the saved output of the ``inspect`` commands of ``cursus-storage``. ``rows`` is a
+database connection.
 """
 
 from __future__ import annotations
@@ -55,6 +58,7 @@ _ALWAYS: Final = _Provided(
     "build files findings finding_codes recovery_steps _file_blocks _scans _batches _assessed",
     "findings_by_code recovery_steps",
 )
+#: What the files of a topic provide.
 _TOPIC_FILES: Final = _Provided(
     "topics partitions segments damage largest_records _record_headers _record_rows producers "
     "producer_gaps checkpoints aggregates aggregate_gaps aggregate_snapshots unreachable_runs "
@@ -63,6 +67,7 @@ _TOPIC_FILES: Final = _Provided(
     "keys_with_most_versions largest_records other_files payload_search producer_gaps "
     "producers_only_in_checkpoint records_of_key segment_seams",
 )
+#: What the records of ``__consumer_offsets`` provide, from files or from reports.
 _GROUPS: Final = _Provided(
     "consumer_recovery _histories _consumer_records _base_offsets lifecycle_records "
     "initial_offsets consumer_groups group_lives committed_offsets offset_losses _group_totals",
@@ -74,16 +79,19 @@ _GROUPS: Final = _Provided(
         ("group_partitions", "unread unreachable"),
     ),
 )
+#: What these records provide only if they come from files.
 _GROUP_FILES: Final = _Provided(
     "historical_offsets later_consumer_records later_consumer_items",
     "historical_offsets late_commits offsets_at rejected_records",
 )
+#: What stays unknown about groups if the logs that they read are absent.
 _WITHOUT_LOGS: Final = _Provided(
     unknown=(
         ("committed_offsets", "place log_start log_end"),
         ("group_partitions", "place lag log_start log_end"),
     )
 )
+#: What no report has.
 _REPORTED: Final = _Provided(
     unknown=(
         ("build", "in_use"),
@@ -98,6 +106,7 @@ _REPORTED: Final = _Provided(
         ("offset_losses", "committed_before committed_after repeated_at_most explanation"),
     )
 )
+#: What a report that lists topics and segments provides.
 _REPORTED_LOGS: Final = _Provided(
     "topics partitions segments _topic_totals",
     unknown=(
@@ -143,9 +152,13 @@ class Coverage:
                 parts += [_GROUPS, _GROUP_FILES, _WITHOUT_LOGS]
         elif code == INCREMENTAL:
             evidence, parts = "an incremental archive", [_TOPIC_FILES]
+            # ``within`` lists the directories from which the archive omits files.
             if INTERNAL_TOPIC not in detail["within"]:
                 parts += [_GROUPS, _GROUP_FILES, _WITHOUT_LOGS]
         else:
+            # Flags say what the reports have: a list of ``topics``, consumer ``records``, the whole
+            # ``inventory``, and the names that the manifest has ``declared``. A list times a flag
+            # is empty if the flag is false.
             evidence, parts = "JSON reports", [_REPORTED]
             parts += [_REPORTED_LOGS] * detail["topics"] + [_GROUPS] * detail["records"]
             if not detail["inventory"]:
@@ -222,7 +235,7 @@ def statement_refusal(connection: apsw.Connection, sql: str) -> str | None:
         return previous_authorizer(operation, *arguments) if previous_authorizer else apsw.SQLITE_OK
 
     cursor = connection.cursor()
-    cursor.exec_trace = lambda *_: False
+    cursor.exec_trace = lambda *_: False  # compile the statement, but do not run it
     connection.authorizer = authorize
     try:
         with suppress(apsw.Error, ValueError):  # the real run reports a wrong statement

@@ -3,6 +3,10 @@
 The verdict and the web pages call this module when they show a stored finding. The tables keep what
 the earlier release wrote. But that advice can contradict the current recovery steps, and some of it
 deletes data before anything has been saved.
+
+The *advice* of a finding says what to do about it. A *clean bootstrap* empties the log directory
+and starts the broker again. The table ``way_out`` has the recovery steps, and ``rows`` is the
+database connection.
 """
 
 from __future__ import annotations

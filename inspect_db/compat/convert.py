@@ -10,6 +10,10 @@ To add a schema, raise ``SCHEMA_VERSION``, add its predecessor to ``READABLE_VER
 ``_STEPS``, and store a database of the last release in ``tests/released/databases``. A table that
 has become a view can stay as it is, because a table or view that a step leaves in place of the
 other kind is kept.
+
+*Partial evidence* is less than a log directory, such as one topic directory or the JSON reports of
+``cursus-storage``. In such a database, ``coverage_of`` lists the available tables, and each other
+table is a view that fails with a message.
 """
 
 from __future__ import annotations

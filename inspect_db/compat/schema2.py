@@ -5,6 +5,11 @@ schema 2 did not store: the ranges of damaged offsets, and the number of records
 not read. It rebuilds the runs of consecutive offsets of each segment from the stored rows, because
 the log directory may be gone, and passes them to the code that a build uses
 (:mod:`inspect_db.offsets.partition_offsets`).
+
+In the tables, ``place`` says whether a committed offset is in its log, below its start or beyond
+its end, or whether there is ``no_log``. A record is *unreachable* if it is intact, but follows
+damage at which a broker stops reading. ``number`` and ``from_number`` convert a number to and from
+its stored form.
 """
 
 from __future__ import annotations
@@ -83,6 +88,7 @@ order by 1
 def convert(copy: apsw.Connection) -> None:
     """Move the data of schema 2 into the tables of schema 4."""
     for (view,) in _fetch_all(copy, "select name from sqlite_schema where type = 'view'"):
+        # Drop the views of schema 2 that no longer exist.
         if re.fullmatch(r"check_q\d+|cm_[a-z_]+", view):
             copy.execute(f"drop view {view}")
     copy.execute(_WORK_TABLES)
@@ -99,6 +105,7 @@ def convert(copy: apsw.Connection) -> None:
     for name, function in functions.items():
         copy.create_scalar_function(name, function, 1, deterministic=True)
     statements = script("compat", "from_2.sql")
+    # The script reads each table that it replaces under the name ``_old_NAME``.
     replaced_tables = sorted(set(re.findall(r"\b_old_([a-z_]+)", statements)))
     for table in replaced_tables:
         copy.execute(f"alter table {table} rename to _old_{table}")
@@ -163,6 +170,7 @@ def _convert_partition(
             gaps_allowed=compacted,
             internal=False,
         )
+        # The other fields of the scan stay empty.
         scan = SegmentScan(ref, end_state, end_position, None, None, 0, 0, ())
         byte_ranges = copy.execute(
             _RECORDS if has_records and not is_one_run else _OUTLINE, (file_id,)
@@ -222,6 +230,7 @@ def _join_runs(byte_ranges: Iterator[Any], first_damage: int) -> OffsetRuns:
         else:
             runs.append(_Run(first, last, position, is_control, follows_damage))
         end = position + length
+    # One array for each field of _Run. ``is_control`` becomes the index into the list of kinds.
     firsts, lasts, positions, kinds, after_damage = np.array(runs, np.uint64).reshape(-1, 5).T
     return OffsetRuns(
         [RecordKind(), RecordKind(control=True)],

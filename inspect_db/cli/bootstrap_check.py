@@ -132,6 +132,7 @@ def command(
         )
     except CursusError as error:
         raise Failure(with_hint(error)) from error
+    # ``found`` has one row for each check that was run.
     results = [
         {"check": name, "result": result, "detail": detail} for name, result, detail in checks.found
     ]

@@ -86,11 +86,14 @@ def command(
     with read_connection(output) as rows:
         print_message(": ".join(stored_headline(rows, result.verdict)))
         if result.verdict in {"refuses", "undetermined"}:
+            # The notice says if another release of Cursus wrote the storage.
             if notice := stored_release(rows).notice:
                 print_message(notice)
+            # There is a coverage only if the input was less than a whole log directory.
             if coverage := coverage_of(rows):
                 print_message(f"note: {coverage.note}")
         breakdown = _describe_records(rows, result.records)
+    # ``full`` is the reason why an update became a full build.
     if result.full:
         print_message(f"{output}: rebuilt from scratch, because {result.full}")
     records_read = counted(result.records, "record")

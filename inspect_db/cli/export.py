@@ -99,6 +99,8 @@ def command(
         options = BuildOptions(as_of, records, payload_bytes, config=config)
         result = export(opened_source, folder, options, broker, force=force)
     rows = f"{counted(sum(result.rows.values()), 'row')} in {counted(len(result.rows), 'table')}"
+    # ``judged`` is the result of the startup check. ``lacks`` has the incomplete tables, and
+    # ``unread`` says which files of the source could not be read.
     state: str = result.judged.verdict
     if state == "starts_clean" and result.judged.holds_nothing:
         state = "empty (no manifest and no topics)"

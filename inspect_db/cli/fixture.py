@@ -154,6 +154,7 @@ def check(directory: str, as_json: bool, update: bool) -> int:
             click.echo(f"{word}  {safe_text(outcome.name)}")
             for line in outcome.lines():
                 click.echo(f"  {line}")
+            # What case.json has but no code checks: ``must_not`` sentences, and other keys.
             for text in outcome.sentences:
                 click.echo(f"  not checked: must_not {safe_text(repr(text))}")
             if outcome.members:

@@ -193,6 +193,7 @@ def _run_tasks(
 
         results = on_cluster(tasks, scheduler, timeout)
     with closing(results):
+        # A line is the result for one source: its status and the reason.
         lines = board.worst_first(_with_progress(results, len(tasks)))
     if as_json:
         write_json([asdict(line) for line in lines])

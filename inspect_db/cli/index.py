@@ -86,8 +86,11 @@ def _check_indexes(log_dir: str) -> Iterator[_IndexReport]:
             by_path[item.path].append(item)
         for entry in evidence.entries:
             if entry.kind is FileKind.SEGMENT_INDEX and entry.type == "file":
+                # Startup step 2 only labels the findings of this call.
                 index = load_index(evidence, entry, active=False, step=2)
                 assert index is not None
+                # A finding can say how many entries are ``usable``. Otherwise, count the
+                # ``prefix``: the entries at the start of the index that are in ascending order.
                 findings = by_path[entry.path] or index.found
                 ascending = len(index.prefix.offsets) if index.prefix else 0
                 usable = [item.detail.get("usable") for item in findings]

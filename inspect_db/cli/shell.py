@@ -45,7 +45,9 @@ _SQL_WORDS: Final = (
     *("select", "from", "where", "group", "by", "order", "limit", "and", "or", "not"),
     *("null", "join", "left", "on", "as"),
 )
+#: Only white space and comments.
 _NO_STATEMENT: Final = re.compile(r"(?:\s|--[^\n]*|/\*.*?\*/)*+", re.DOTALL)
+#: The start of a parameter of ``.query``. Group 1 is an optional ``-p``, and group 2 the name.
 _PARAMETER: Final = re.compile(r"(?<!\s)\s+(-p\s+)?(\w+)=")
 _AFTER_SEMICOLON: Final = re.compile(r"(?<=;)")
 #: Spaces, dashes and quotes from word processors and web pages. SQLite takes them for letters.

@@ -92,6 +92,7 @@ def command(
         write_json(verdict.verdict_json(result))
     else:
         for line in verdict.page(result, everything=everything):
+            # A command is never wrapped, so that it can be copied.
             if isinstance(line, Command):
                 click.echo(line)
             else:

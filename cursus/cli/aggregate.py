@@ -147,6 +147,7 @@ def read(
 
 
 def _history_document(history: History) -> dict[str, object]:
+    """Return a history as JSON. ``data`` makes text of bytes, or Base64 if they are not UTF-8."""
     from cursus.formats.recovery.jsonl import data
 
     latest = history.snapshot

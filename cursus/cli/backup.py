@@ -90,6 +90,7 @@ def _exit_on_signals() -> Iterator[None]:
     with ExitStack() as stack:
         for number in (signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) is not signal.SIG_IGN:
+                # The inner call installs the handler and returns the old one, which is restored.
                 stack.callback(signal.signal, number, signal.signal(number, exit_on_signal))
         yield
 

@@ -124,6 +124,7 @@ async def _group_start(
         logs = (await client.offsets(topic))[: (await client.group(group)).partition_count]
         commits = [await client.committed(group, topic, item.partition) for item in logs]
         pairs = zip(commits, logs, strict=True)
+        # No warning is needed if the group already stands where ``--from`` points.
         if all(max(offset, item.earliest) == getattr(item, start) for offset, item in pairs):
             return "earliest"
     warn_no_effect(
@@ -135,6 +136,7 @@ async def _group_start(
 
 
 def _describe_held(consumer: Consumer) -> str:
+    """Say which partitions are assigned to other members of the consumer's group."""
     held = consumer.held_by_others
     which = f"partition{'s' if len(held) > 1 else ''} {', '.join(map(str, held))}"
     return f"other members of group {consumer.group} hold {which} of {consumer.topic}"
@@ -227,6 +229,7 @@ def consume(
             ),
             until="end" if until else None,
             committed_only=not uncommitted,
+            # The interval of automatic commits, in seconds.
             commit=5.0 if commit else None,
         )
         remaining = sys.maxsize if count is None else count

@@ -163,6 +163,7 @@ async def _topic_lags(client: Client, status: GroupStatus, topic: str) -> list[d
                 f"{topic} partition {log.partition} before group {name} committed them"
             )
         lag = None if is_beyond_end else log.latest - max(offset, log.earliest)
+        # A lag of 0 or ``None`` needs no request.
         record_lag = lag and await count_records(client, topic, log.partition, offset, log.latest)
         rows.append(
             {

@@ -1,4 +1,9 @@
-"""``cursus offset``: show the committed offsets of a group, and move them forward."""
+"""``cursus offset``: show the committed offsets of a group, and move them forward.
+
+``positions.json`` is the file in which a recovery leaves the offsets that the groups should get. It
+also describes the last restored record of each partition, so that a file from another recovery can
+be rejected.
+"""
 
 from __future__ import annotations
 
@@ -122,6 +127,7 @@ def reset(
     The exit code is 1 if a group cannot be moved. The other groups of the file are still moved,
     unless the file is from another recovery.
     """
+    # Exactly one source of offsets is needed. ``model`` is the group of ``--from-group``.
     if [to, file, model].count(None) != 2 or (file is None and group is None):
         raise click.UsageError("pass a group and --to or --from-group, or --from FILE")
     if to not in {None, "earliest", "latest"} and not (to and to.isdecimal()):
@@ -155,6 +161,7 @@ def reset(
                     refusals[name] = refusal
             except (NotFound, PermissionDenied) as error:
                 refusals[name] = f"error: {error}"
+        # Only a file can move several groups, so only then do the rows name their group.
         show([_move_row(file and name, move) for name in plans for move in plans[name]], as_json)
         for name, moves in plans.items():
             if execute and name not in refusals and (refusal := await _commit(client, name, moves)):
@@ -285,6 +292,7 @@ async def _file_matches_broker(
 
 
 def _join_first(texts: Sequence[str], separator: str) -> str:
+    """Join the first few texts, and say how many more there are."""
     more = [f"and {len(texts) - _MAX_LISTED:,} more"] * (len(texts) > _MAX_LISTED)
     return separator.join([*texts[:_MAX_LISTED], *more])
 

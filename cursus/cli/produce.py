@@ -200,6 +200,7 @@ class RecordSender:
     ) -> None:
         from cursus.client import Producer
 
+        # The producer accepts only "0", "1" and "all".
         checked = {"0": "0", "1": "1"}.get(acks, "all")
         self._producer = Producer(client, acks=checked, linger=0.005)  # type: ignore[arg-type]
         self._producer.on_answer = self._on_response
@@ -248,6 +249,10 @@ class RecordSender:
         return UNKNOWN if unknown else REFUSED
 
     def _report(self, reason: str, unknown: int) -> None:
+        """Print why sending has ended, and the line at which to continue.
+
+        ``unknown`` counts the records that the broker may or may not have stored.
+        """
         next_line = self._line_after(
             self._sent_count - len(self._unconfirmed) + self._count_accepted()
         )
@@ -258,6 +263,7 @@ class RecordSender:
         )
 
     def _on_signal(self, number: signal.Signals) -> None:
+        """Stop reading at the first signal, and exit immediately at the second."""
         if self._signal is None:
             self._signal = number
             self._input.stop()
@@ -278,9 +284,9 @@ class RecordSender:
     def _read_all(self, parse: InputParser) -> None:
         """Read until the input ends or a record fails. Runs in the thread."""
         try:
-            keep = self._unsent.append
+            add_unsent = self._unsent.append
             for item in parse(self._input):
-                keep(item)
+                add_unsent(item)
         finally:  # the records before an invalid line are sent too
             self._hand_to_event_loop()
 

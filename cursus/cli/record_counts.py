@@ -44,6 +44,7 @@ async def find_start_of_last_records(
     span = count
     while unfinished:
         starts |= {n: max(log.earliest, log.latest - span) for n, log in unfinished.items()}
+        # By partition number. A log with at most ``count`` offsets is wanted whole, and not read.
         offsets_read = {
             n: array("Q") for n, log in unfinished.items() if log.latest - log.earliest > count
         }

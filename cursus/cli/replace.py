@@ -86,6 +86,7 @@ def replace(
             config=None if config is None else _load_config(config),
             config_file=config_file,
         ) as job:
+            # An earlier run with the same arguments has already finished the job.
             repeated = job.stage == "done"
             plan = [] if repeated else _plan_lines(job, executing=execute)
             if execute:
@@ -104,6 +105,7 @@ def replace(
     else:
         _show([*plan, *replace_plan.describe_directory_fix(job)])
         _show(["Nothing was changed. To do this, add --execute."])
+    # These warnings are about the owners and modes of the archived and the installed files.
     paths = job.paths
     for warning in (*job.archived.warnings(paths.archive), *job.placed.warnings(paths.log_dir)):
         say(f"warning: {warning}")

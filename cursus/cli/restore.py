@@ -1,4 +1,10 @@
-"""``cursus restore``: send the records that ``inspect-db salvage`` saved to a new broker."""
+"""``cursus restore``: send the records that ``inspect-db salvage`` saved to a new broker.
+
+A *salvage* is the directory that this command reads. *Positions* are consumer offsets, translated
+to the new logs. The restore plan has three kinds: ``positions`` are exact, ``dated`` ones are from
+earlier commits and only redeliver records, and ``unproven`` ones may skip records. In the plan,
+``wanted`` is the definition that a topic should get.
+"""
 
 from __future__ import annotations
 
@@ -170,6 +176,7 @@ async def _execute(client: Client, plan: Plan) -> bool:
     from cursus.restore import RestoreError, execute
 
     parts = [item for topic in plan.topics for item in topic.partitions]
+    # ``log`` is the saved log, and ``end`` the number of its records that the broker already has.
     totals = {
         "sending": sum(item.log.records - item.end for item in parts),
         "comparing": sum(item.log.records for item in parts if item.end < item.log.records),
@@ -217,6 +224,7 @@ def _plan_document(plan: Plan) -> dict[str, Any]:
 
 
 def _messages(plan: Plan) -> Iterator[str]:
+    """Yield the plan's notes, and what the restore cannot carry over."""
     yield from (f"note: {text}" for text in plan.notes)
     for group, reason in plan.unknown.items():
         yield f"note: no consumer offsets were salvaged for group {group}: {reason}"
@@ -245,12 +253,16 @@ def _write_positions(
 
     names = {topic.wanted.name for topic in plan.topics}
     earlier = read_file(str(file), decode) if file.exists() else Positions(1, ())
-    kept = [item for item in earlier.positions if item.topic not in names]
-    ends = [item for item in earlier.last_records or () if item.topic not in names]
+    other_offsets = [item for item in earlier.positions if item.topic not in names]
+    other_last_records = [item for item in earlier.last_records or () if item.topic not in names]
     temporary = file.with_name(f".{file.name}.{os.getpid()}")
     try:
         with temporary.open("wb") as output:
-            output.write(encode([*kept, *positions], [*ends, *plan.last_records], unknown))
+            output.write(
+                encode(
+                    [*other_offsets, *positions], [*other_last_records, *plan.last_records], unknown
+                )
+            )
             output.flush()
             sync_to_disk(output.fileno())
         temporary.replace(file)
@@ -278,6 +290,7 @@ def _finish(plan: Plan, file: Path) -> None:
             "it does not show whether such a group was deleted later"
         )
     moved = {item.topic for item in (*(plan.positions or ()), *plan.dated)}
+    # In ``outrun_topics``, a committed offset was beyond the end of the old log.
     if beyond_end := sorted(moved.intersection(plan.outrun_topics)):
         say(f"warning: {warn_of_new_records(beyond_end)}")
     if plan.unproven:
@@ -289,6 +302,7 @@ def _finish(plan: Plan, file: Path) -> None:
         f"{counted(sum(row['records'] for row in rows), 'record')} and "
         f"{counted(sum(row['snapshots'] for row in rows), 'snapshot')}"
     )
+    # ``whole``: the salvage is complete and unedited, and all its topics were restored.
     if plan.whole:
         say(f"complete: restored and compared {counts}")
     else:

@@ -60,6 +60,7 @@ def _with_settings(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def _without_unit(key: str, text: str) -> str:
     """Convert ``5s`` or ``1GB`` to the unit of a setting. The settings check all other values."""
+    # The last word of a key is its unit, as in ``transaction_timeout_ms``.
     amount = {"ms": option_types.MILLISECONDS, "bytes": option_types.BYTES}.get(
         key.rpartition("_")[2]
     )

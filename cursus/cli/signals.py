@@ -57,6 +57,7 @@ async def cancelled_by_signals(work: Awaitable[int]) -> int:
         try:
             return await work
         except asyncio.CancelledError:
+            # ``uncancel`` is nonzero if something else has cancelled the task too.
             if task is None or not received or task.uncancel():
                 raise
             return exit_code(received[0])
@@ -78,6 +79,7 @@ def killable_blocking_call() -> Iterator[None]:
             timer.start()
 
         for number in filter(_can_handle, (signal.SIGTERM, signal.SIGHUP)):
+            # The inner call installs the handler and returns the old one, which is restored.
             stack.callback(signal.signal, number, signal.signal(number, end_soon))
         yield
 

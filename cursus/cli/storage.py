@@ -7,6 +7,11 @@ problems), 1 failed, 2 usage, 130 interrupted.
 Flags have the syntax of upstream's tool: one dash or two, ``--name value`` or ``--name=value``.
 The flags end at the first word that is not a flag.
 
+*Upstream* is the original Cursus broker, whose tool this program replaces. An *orphan* is a topic
+directory that the manifest does not declare. A *clean bootstrap* is a new start on an empty
+directory. A ``Concern`` is a problem that must be confirmed, because a running broker may only have
+been in the middle of a write.
+
 Source: docs/spec/manifest.md, sections 8.1, 8.8 and 9.
 """
 
@@ -143,6 +148,8 @@ def _set_switch(enabled: set[str], name: str, value: str) -> None:
 
 
 def _inspect(document: Callable[[Inventory], Mapping[str, Writable]], arguments: Arguments) -> int:
+    """Take the inventory of the log directory, and print ``document`` of it."""
+
     def concerns(inventory: Inventory) -> list[Concern]:
         return [Concern(item.path, item.message) for item in inventory.problems]
 
@@ -287,7 +294,10 @@ def _merge_similar(problems: Iterable[ProblemView]) -> list[ProblemView]:
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """A command: its function and its flags."""
+    """A command: its function, its required flags (``names``) and its boolean ``switches``.
+
+    Both map the name of a flag to its help text.
+    """
 
     run: Callable[[Arguments], int]
     names: Mapping[str, str]

@@ -175,6 +175,7 @@ def resolve(
 
     if options.get("token") and options.get("token_file"):
         warn_no_effect("--token-file", "with --token")
+    # ``--token-file`` overrides a token from the environment or the profile, but not ``--token``.
     token = (options.get("token") if options.get("token_file") else lookup("token")) or ""
     if not token and lookup("token_file"):
         token = _read_token_file(Path(os.path.expanduser(lookup("token_file"))))

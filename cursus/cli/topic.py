@@ -283,6 +283,7 @@ async def _describe_loss(client: Client, name: str) -> str:
             count = await count_records(client, name, item.partition, 0)
             records += item.latest - item.earliest if count is None else count
     except PermissionDenied:
+        # Without the right to read, the high watermarks still give an upper bound.
         records = sum(item.hwm for item in (await client.describe(name)).partitions)
     groups = [
         group for group in await client.groups() if (await client.group(group)).topic_name == name

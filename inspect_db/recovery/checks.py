@@ -6,6 +6,9 @@ of the runbook.
 The check creates a topic and a group for a test commit, and deletes both at the end. It never
 commits an offset for an existing group, because a committed offset cannot be lowered again.
 
+The *runbook* is the manual procedure for moving data to a new, empty broker. ``Expectations`` are
+the topics and groups that this broker should have, as ``expected.json`` lists them.
+
 Source: docs/spec/runbook.md, "Clean bootstrap".
 """
 
@@ -38,6 +41,7 @@ class Checks:
     """The results of the checks, in the order in which they were done."""
 
     def __init__(self) -> None:
+        #: The name, outcome and detail of each check.
         self.found: list[tuple[str, CheckOutcome, str]] = []
 
     def add(self, name: str, problems: Iterable[str], detail: str = "") -> None:
@@ -103,6 +107,7 @@ def check_recovery(checks: Checks, url: str, seconds: float = _HTTP_SECONDS) -> 
     except OSError as error:
         checks.skip("recovery errors", f"{url}: {error}; metrics may be off")
         return
+    # Each line of the Prometheus format is ``name{labels} value``. The labels are ignored.
     values = dict(re.findall(r"^(\w+)(?:\{[^}]*\})? (\S+)$", text, re.MULTILINE))
     if status != 200 or not {_READY, _CORRUPT} <= values.keys():
         checks.skip("recovery errors", f"{url} has no recovery metrics")
@@ -158,7 +163,7 @@ async def _check_groups(
     from cursus.client import PermissionDenied
     from cursus.formats.topic_pattern import topic_matches
 
-    problems, hidden = [], {}
+    problems, unreadable_topics = [], {}
     existing = await client.groups()
     for group in expected.groups:
         name = group.group
@@ -175,9 +180,11 @@ async def _check_groups(
                         where = f"partition {partition} is at offset {offset} in {topic}"
                         problems.append(f"group {name} {where}")
             except PermissionDenied:
-                hidden[name] = topic
-    checks.add("groups", problems, f"{len(expected.groups) - len(hidden)} without offsets")
-    for name, topic in hidden.items():
+                unreadable_topics[name] = topic
+    checks.add(
+        "groups", problems, f"{len(expected.groups) - len(unreadable_topics)} without offsets"
+    )
+    for name, topic in unreadable_topics.items():
         checks.skip(f"offsets of {name}", f"this client may not read {topic}")
 
 

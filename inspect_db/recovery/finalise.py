@@ -2,6 +2,10 @@
 
 ``run`` calls this to sync the files, write a checksum list as a backup has one, verify the contents
 against the restore plan, and give the directory to the broker's account.
+
+The *private broker* is the temporary one that has received the salvaged records. ``evidence`` is a
+read-only view of the directory. The *restore plan* says what was sent to the broker (``wanted`` is
+a topic's definition), and the *startup plan* what a broker finds in the files.
 """
 
 from __future__ import annotations
@@ -65,7 +69,9 @@ def _used_by_index(file: BinaryIO) -> int:
     """
     used = 0
     while size := len(file.read(_INDEX_PIECE).rstrip(b"\0")):
+        # ``size`` is the part of this piece before its trailing zeros. Add where the piece starts.
         used = (file.tell() - 1) // _INDEX_PIECE * _INDEX_PIECE + size
+    # Round up to whole entries, because the last one can end with zero bytes.
     return -(-used // ENTRY_BYTES) * ENTRY_BYTES
 
 
@@ -99,6 +105,7 @@ def _validate(evidence: LogDirectory, plan: Plan | None = None) -> str | None:
         problem = validate_backup(evidence, plan).problem
     except InventoryError as error:
         return str(error)
+    # The second item of a problem is its message.
     return problem[1] if problem else None
 
 

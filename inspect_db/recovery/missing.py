@@ -2,6 +2,10 @@
 
 ``run`` puts these entries into the report of a recovery, the most serious first. ``report`` is that
 of the salvage, and ``restore_plan`` says what was sent to the new broker.
+
+A group's ``doubt`` is the reason why its exact offsets (*positions*) are unknown. It may then have
+``dated`` offsets, from an earlier commit, or ``unproven`` ones, which may skip records.
+``report.unknown`` lists what an old release never recorded, which is no sign of a loss.
 """
 
 from __future__ import annotations
@@ -71,6 +75,7 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
         if count := sum(item.unresolved for item in partitions):
             text += f", such as {count:,} whose transaction is undecided (saved in undecided/)"
         yield Missing("possibly_lost", None, text, signs)
+    # Doubtful records may be corrupt, and conflicting ones share an offset with another record.
     if count := sum(item.doubtful + item.conflicting for item in partitions):
         files = (
             path for it in partitions for path in (it.doubtful_file, it.conflicting_file) if path
@@ -78,6 +83,7 @@ def _list_missing_records(report: Report) -> Iterator[Missing]:
         text = f"Left out {counted(count, 'possibly corrupt record')}, which the salvage keeps"
         yield Missing("doubtful", count, text, tuple(files))
     differing_files = {(it.topic, it.partition): it.differing_file for it in partitions}
+    # The records that differ from a backup, and were not replaced with its version.
     if kept := [
         f"{_name_partition(it)}, old "
         f"{describe_choice(it, differing_files.get((it.topic, it.partition)))}"
@@ -123,13 +129,13 @@ def _list_missing_groups(report: Report, restore_plan: restore.Plan) -> Iterator
 def _describe_offsets(inexact: Sequence[str], earlier: Collection[str]) -> str:
     """Say where the ``inexact`` groups start. Those in ``earlier`` have an earlier commit."""
     unknown = [name for name in inexact if name not in earlier]
-    fates = {
+    groups_by_consequence = {
         "may reprocess records": [name for name in inexact if name in earlier],
         "will read from the beginning": [name for name in unknown if name != DEFAULT_GROUP],
     }
     named = ", and ".join(
-        f"{counted(len(names), 'group')} {fate} ({listed(names)})"
-        for fate, names in fates.items()
+        f"{counted(len(names), 'group')} {consequence} ({listed(names)})"
+        for consequence, names in groups_by_consequence.items()
         if names
     )
     # The broker creates this group itself, so most applications have never heard of it.

@@ -2,6 +2,9 @@
 
 It is ``cursus.server.child_broker`` in a child process. It listens on free local ports, and accepts
 only a random login, so it is *private*. ``run`` creates it, and ``restore_step`` uses it.
+
+``staging`` is the temporary directory in which the recovery builds its outputs. A *salvage* is the
+set of readable records, saved from the damaged log directory.
 """
 
 from __future__ import annotations
@@ -83,10 +86,12 @@ class PrivateBroker:
         self.principal = f"recover-{secrets.token_hex(8)}"
         self._token = secrets.token_hex(32)
         self._child: PrivateChild | None = None
+        #: The process that :meth:`prespawn` has started for the next :meth:`start`.
         self._next_child: PrivateChild | None = None
         #: ``None`` unless the broker serves, because another program may get its ports next.
         self._ports: list[int] | None = None
         self._problem: str | None = None
+        #: The task that reads the broker's output.
         self._listening: asyncio.Task[None] | None = None
         self.failed = False
 
@@ -119,11 +124,11 @@ class PrivateBroker:
             raise self.failure("did not start") from None
         self._next_child = None
         child.control_socket.setblocking(False)
-        order = encode_start_request(
+        start_request = encode_start_request(
             settings=self._settings, principal=self.principal, token=self._token
         )
         with suppress(ConnectionError):
-            await asyncio.get_running_loop().sock_sendall(child.control_socket, order)
+            await asyncio.get_running_loop().sock_sendall(child.control_socket, start_request)
         while child.ports is None and await self._read_output():
             pass
         if child.ports is None or self._problem is not None:
@@ -142,6 +147,9 @@ class PrivateBroker:
         return is_running and self._problem is None
 
     async def _listen(self) -> None:
+        """Read the broker's output until it ends or has a problem. Set ``failed`` if it should
+        serve.
+        """
         while await self._read_output():
             pass
         self.failed = self.failed or self._ports is not None
@@ -177,8 +185,8 @@ class PrivateBroker:
     def failure(self, what: str | None = None) -> Failure:
         """An error with the broker's problem, or else with the last line that it has printed."""
         what = what or ("cannot continue" if self._problem else "has ended")
-        last_words = self._child.last_stderr_line if self._child else ""
-        cause = self._problem or last_words or "it may have run out of memory"
+        last_line = self._child.last_stderr_line if self._child else ""
+        cause = self._problem or last_line or "it may have run out of memory"
         if "can't start new thread" in cause:
             cause = PROCESS_LIMIT
         parent_dir = os.path.dirname(os.path.dirname(self._staging.log_dir))
@@ -226,6 +234,7 @@ class PrivateBroker:
         """The addresses of ``/ready`` and ``/metrics``. They contain the token."""
         if self._ports is None:
             raise self.failure()
+        # The ports are those of the clients, the health check and the metrics.
         _, health, metrics = (f"http://127.0.0.1:{port}/{self._token}" for port in self._ports)
         return f"{health}/ready", f"{metrics}/metrics"
 

@@ -1,6 +1,9 @@
 """The arguments of ``inspect-db recover``, with checks of their paths and of the free space.
 
 The command builds a request, and ``run`` carries it out.
+
+A recovery saves the readable records of ``source`` (the *salvage*), and sends them to a temporary
+*private broker* on a new directory. ``fill_from`` lists the backups that may supply lost records.
 """
 
 from __future__ import annotations
@@ -51,10 +54,11 @@ class RecoveryRequest:
     def require_separate_paths(self) -> None:
         """Raise :class:`Failure` if an output path overlaps the source or a backup."""
         for input_path in (self.source, *self.fill_from):
-            evidence = Path(sources.find_enclosing_archive(input_path) or input_path).resolve()
+            input_root = Path(sources.find_enclosing_archive(input_path) or input_path).resolve()
+            # ``made`` are the final outputs, and ``unfinished`` is their staging directory.
             for path in (*self.beside.made, self.beside.unfinished):
-                require_outside(path, str(evidence))
-                if is_inside(evidence, path):
+                require_outside(path, str(input_root))
+                if is_inside(input_root, path):
                     raise Failure(f"{input_path} is inside {path}; choose another name with -o")
 
     def digest(self) -> str:
@@ -72,10 +76,10 @@ class RecoveryRequest:
     def require_free_space(self, size: int) -> None:
         """Raise :class:`Failure` unless ``size`` bytes fit besides the minimum free space."""
         parent, limits = os.path.dirname(self.beside.new_dir), self.limits
-        room = DiskSpace.at(parent)
-        if not room.holds(size + (reserve := room.reserve(limits))):
+        disk = DiskSpace.at(parent)
+        if not disk.holds(size + (reserve := disk.reserve(limits))):
             raise Failure(
-                f"{parent} has {format_mib(room.free)} free, but the recovery "
+                f"{parent} has {format_mib(disk.free)} free, but the recovery "
                 f"needs about {format_mib(size)}, "
                 f"and it runs a broker there, which keeps {format_mib(reserve)} free "
                 "(storage_min_free_bytes and storage_min_free_percent). Free some space, or choose "

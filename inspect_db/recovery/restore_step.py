@@ -2,6 +2,9 @@
 
 ``run`` calls this step of a recovery. The private broker is a temporary child process on the new
 log directory. Its login gets access to protected topics only while records are sent.
+
+A *salvage* is the directory of records that were saved from the damaged storage. In the restore
+plan, ``wanted`` is the definition that a topic should get.
 """
 
 from __future__ import annotations
@@ -59,6 +62,7 @@ async def restore_salvage(
             work.cancel()
             await asyncio.wait([work], timeout=_POLL_SECONDS)
         if not work.cancelled():
+            # Retrieve the exception, so that asyncio does not log it.
             work.exception()
         await broker.close()
         await client.close()
@@ -75,9 +79,11 @@ async def _restore_and_check(
         plan = await restore.plan(client, salvage, expected=expected, progress=advance)
     # Access for this login, which nobody else has, is not worth a note.
     plan.notes = [text for text in plan.notes if broker.principal not in text]
+    # Remember the real definitions, and restore with ones that also admit the private login.
     final = [topic.wanted for topic in plan.topics]
     for topic in plan.topics:
         topic.wanted = with_access_for(topic.wanted, broker.principal)
+    # Two passes: each record is sent, and then read back.
     with _show_progress("restoring", salvage, 2) as advance:
         await restore.execute(client, plan, advance)
     with stage("checking the new broker"), broker.prespawn():
@@ -97,6 +103,7 @@ async def _check(
     await checks.check_definitions(results, client, interim)
     for topic, definition in zip(plan.topics, final, strict=True):
         if topic.wanted != definition:
+            # The end of this block gives the topic on the broker its final definition.
             async with temporary_access(client, definition):
                 topic.wanted = definition
 

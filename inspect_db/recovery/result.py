@@ -1,6 +1,9 @@
 """The report of a recovery: the file ``NEW_DIR-report.json``, and the output of ``--json``.
 
 docs/salvage-reference.md describes the fields. A reader ignores those that it does not know.
+
+The fields ``salvage``, ``positions`` and ``expected`` are paths: of the saved records, of the file
+with the new consumer offsets, and of the file in which the operator can correct topic settings.
 """
 
 from __future__ import annotations
@@ -80,6 +83,7 @@ class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
     logins: dict[str, tuple[str, ...]] = {}
     #: What the comparison with the backups has found. The offsets are the old ones.
     differences: tuple[Difference, ...] = ()
+    #: The keys of compacted topics that only a backup had.
     lost_keys: tuple[LostKeys, ...] = ()
 
 

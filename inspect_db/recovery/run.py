@@ -2,6 +2,12 @@
 
 ``inspect-db recover`` calls :func:`recover`. Everything is built in a staging directory, with a
 temporary private broker, and renamed at the end. ``paths`` has the final names of the outputs.
+
+The *salvage* is the directory of saved records, and ``report`` describes it. *Positions* are
+consumer offsets, translated to the new logs. The restore plan has three kinds: ``positions`` are
+exact, ``dated`` ones are from earlier commits and only redeliver records, and ``unproven`` ones may
+skip records. Its ``unknown`` says why a group has no exact ones, and ``wanted`` is the definition
+that a topic gets. ``borrowed`` are warnings about settings that come from backups.
 """
 
 from __future__ import annotations
@@ -114,7 +120,7 @@ def _build(
 ) -> RecoveryReport:
     """Salvage, restore and validate in the staging directory, and return the report."""
     paths, in_use = request.beside, _is_in_use(source)
-    state = _read_source_state(source)
+    source_state = _read_source_state(source)
     report = salvage_with_report(
         source, staging.salvage, fill_from=request.fill_from, settings=request.settings
     )
@@ -122,6 +128,7 @@ def _build(
     files = (os.path.join(staging.salvage, item.file) for item in report.partitions if item.records)
     size = sum(map(os.path.getsize, files))
     request.require_free_space(size)
+    # A topic's definition comes from the salvage or from ``--expect``, or else it is inferred.
     from_file = request.expected or expectations.Expectations()
     defined_topics = {it.topic for it in report.topics if it.definition} | {
         it.topic for it in from_file.topics
@@ -149,6 +156,7 @@ def _build(
     def staged_path(path: str) -> str:
         return os.path.join(staging.salvage, os.path.basename(path))
 
+    # Write one file for each kind of consumer offsets.
     if restore_plan.positions is not None:
         content = positions.encode(
             restore_plan.positions, restore_plan.last_records, restore_plan.unknown
@@ -159,36 +167,45 @@ def _build(
             staged_path(restore_plan.dated_name),
             positions.encode(restore_plan.dated, restore_plan.last_records),
         )
+    # The steps may use a combined file, with the exact and the dated offsets.
     if _sum_offsets(report, restore_plan).file_name == positions.ALL_NAME:
-        moved = [*(restore_plan.positions or ()), *restore_plan.dated]
-        names = {item.group for item in moved}
-        rest = {name: why for name, why in restore_plan.unknown.items() if name not in names}
+        combined_offsets = [*(restore_plan.positions or ()), *restore_plan.dated]
+        names = {item.group for item in combined_offsets}
+        groups_without_offsets = {
+            name: why for name, why in restore_plan.unknown.items() if name not in names
+        }
         write_durably(
             staged_path(positions.ALL_NAME),
-            positions.encode(moved, restore_plan.last_records, rest),
+            positions.encode(combined_offsets, restore_plan.last_records, groups_without_offsets),
         )
     if restore_plan.unproven:
         write_durably(
             staged_path(positions.UNPROVEN_NAME),
             positions.encode(restore_plan.unproven, restore_plan.last_records),
         )
+    # Find the topics whose settings are guessed or may admit more clients than before. For these,
+    # draft an ``expected.json`` that the operator can correct for another run.
     guessed = expected_topics(
         it.wanted for it in restore_plan.topics if it.wanted.name not in defined_topics
     )
-    unknown, expected, repeat = sorted(item.topic for item in guessed), None, None
+    unknown_topics, expected_path, rerun_command = (
+        sorted(item.topic for item in guessed),
+        None,
+        None,
+    )
     policies = access_risks.policies_by_topic(item.wanted for item in restore_plan.topics)
     risks = report.risks(policies, {access_risks.EXPECTATIONS: from_file.policies})
     if risky_topics := {item.topic for item in risks}:
-        expected = paths.expected
+        expected_path = paths.expected
         added = risky_topics.difference(from_file.policies)
         drafted = expected_topics(
             it.wanted for it in restore_plan.topics if it.wanted.name in added
         )
         draft = expectations.Expectations((*drafted, *from_file.topics), from_file.groups)
-        write_durably(staged_path(expected), expectations.encode(draft))
-        repeat = _format_rerun_command(request, expected)
+        write_durably(staged_path(expected_path), expectations.encode(draft))
+        rerun_command = _format_rerun_command(request, expected_path)
     logins = _list_logins(restore_plan, policies)
-    losses = tuple(list_missing(report, restore_plan, topics, unknown))
+    losses = tuple(list_missing(report, restore_plan, topics, unknown_topics))
     notes = [
         text.replace(staging.salvage, paths.salvage) for text in _list_notes(report, restore_plan)
     ]
@@ -202,15 +219,15 @@ def _build(
         topics=topics,
         groups=groups,
         open_topics=tuple(sorted(item.topic for item in guessed if item.auth_policy == "open")),
-        expected=expected,
-        repeat=repeat,
+        expected=expected_path,
+        repeat=rerun_command,
         missing=losses,
         notes=tuple(dict.fromkeys(notes)),
         steps=tuple(
             _list_steps(request, source, report, restore_plan, logins, in_use or _is_in_use(source))
         ),
         request=digest,
-        source_state=state,
+        source_state=source_state,
         borrowed=report.borrowed,
         warnings=tuple(warnings),
         checksum_list=finalise.hash_checksum_list(staging.log_dir),
@@ -266,6 +283,7 @@ def _list_notes(report: Report, restore_plan: restore.Plan) -> Iterator[str]:
     for item in report.partitions:
         name = f"{item.topic} partition {item.partition}"
         # Expired records are no loss, so an unused backup of them is worth no note.
+        # ``unfilled`` has the reasons why a backup did not fill a gap.
         unfilled = (it for it in item.unfilled if item.lost or not it.endswith(MAY_HAVE_EXPIRED))
         yield from (f"{name}: {text}" for text in unfilled)
         yield from (f"{name}: {text}" for text in describe_repairs(item))
@@ -316,6 +334,7 @@ def _list_steps(
     )
     offset_warnings = warn_from_report(report) + login_warning
     for step in steps:
+        # ``owner`` is true only for the step that restores the consumer offsets.
         text = step.text + offset_warnings * step.owner
         # Without the replacement, a script would apply the new positions to the old log.
         if source.archive and step.command:

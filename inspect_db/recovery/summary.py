@@ -1,6 +1,12 @@
 """Format the report of a recovery for the terminal and for ``NEW_DIR-report.txt``.
 
 To fit one screen, it drops notes and details, but never totals, access warnings or steps.
+
+In the report, ``missing`` has one entry for each kind of loss, the most serious first. ``expected``
+is the path of a file in which the operator can correct topic settings, and ``repeat`` the command
+that recovers again with it. ``borrowed`` are warnings about settings that come from backups, and
+``salvage`` is the directory of the saved records. A ``Command`` is a line that the reader is meant
+to copy into a shell.
 """
 
 from __future__ import annotations
@@ -17,7 +23,10 @@ from inspect_db.check.assessment import Step, split_sentences
 from inspect_db.recovery.result import Missing, RecoveryReport
 
 _MOST_DETAILS: Final = 3
+#: The kinds of loss that concern records. ``doubtful`` ones may be corrupt, ``left_out`` ones were
+#: saved but not restored, and ``differing`` ones have another version in a backup.
 _RECORD_KINDS: Final = frozenset({"lost", "possibly_lost", "doubtful", "left_out", "differing"})
+#: Groups have lost their exact offsets (``positions``), or whole ``groups`` may be lost.
 _OFFSET_KINDS: Final = frozenset({"positions", "groups"})
 _METADATA_KINDS: Final = _OFFSET_KINDS | {"settings"}
 #: In the text of a step, this precedes a command that a person must adapt.
@@ -26,17 +35,19 @@ EXAMPLE: Final = " For example: "
 
 def format_screen(result: RecoveryReport) -> list[str]:
     """Return the lines to print. If they exceed one screen, the last ones repeat the result."""
-    # First the notes give way, then the details of one kind after the other, except the worst.
-    kinds = len(result.missing)
-    choices = [(_MOST_DETAILS, kinds, notes) for notes in range(_MOST_DETAILS, -1, -1)]
-    choices += [(1, explained, 0) for explained in range(kinds, 0, -1)]
-    for choice in choices:
-        if fits_one_screen(lines := list(_format_lines(result, *choice))):
+    # Try ever shorter layouts: first with fewer notes, then with details for fewer kinds of loss.
+    # A layout is ``(max_details, detailed_kinds, max_notes)``.
+    kind_count = len(result.missing)
+    layouts = [(_MOST_DETAILS, kind_count, max_notes) for max_notes in range(_MOST_DETAILS, -1, -1)]
+    layouts += [(1, detailed_kinds, 0) for detailed_kinds in range(kind_count, 0, -1)]
+    for layout in layouts:
+        if fits_one_screen(lines := list(_format_lines(result, *layout))):
             return lines
-    return [*_format_lines(result, 1, kinds, 0), *_repeat_result(result)]
+    return [*_format_lines(result, 1, kind_count, 0), *_repeat_result(result)]
 
 
 def _repeat_result(result: RecoveryReport) -> Iterator[str]:
+    """Yield the access warnings and the headline again, for the end of a long text."""
     yield from _list_access_warnings(result)
     totals = (f" {item.text}." for item in result.missing if item.kind in _RECORD_KINDS)
     more_above = result.expected or result.warnings or result.borrowed
@@ -45,10 +56,13 @@ def _repeat_result(result: RecoveryReport) -> Iterator[str]:
 
 
 def _list_access_warnings(result: RecoveryReport) -> Iterator[str]:
+    """Yield a warning for each risk that comes from lost or changed topic settings."""
     # Reports of earlier releases have no field ``access``.
-    unknown = (name for it in result.missing if it.kind == "settings" for name in it.details)
+    unknown_topics = (name for it in result.missing if it.kind == "settings" for name in it.details)
+    # The last argument of ``Risk`` says whether the topic is now open to every client.
     risks = result.access or [
-        access_risks.Risk(name, "unknown_settings", name in result.open_topics) for name in unknown
+        access_risks.Risk(name, "unknown_settings", name in result.open_topics)
+        for name in unknown_topics
     ]
     return (f"{safe_text(text)}." for text in access_risks.risk_warnings(risks))
 
@@ -90,7 +104,7 @@ def _format_lines(
         yield f"{safe_text(item.text)}."
         if number < detailed_kinds:
             yield from _list_details(item, max_details)
-    # Otherwise the step that restores the offsets says where the groups start.
+    # ``owner`` marks the step that restores the offsets, which itself says where the groups start.
     if result.groups and not any(step.owner for step in result.steps):
         yield "Consumer groups start at the first record."
     yield "Producer sequence numbers and transaction epochs restart, as on a new broker."
@@ -130,14 +144,18 @@ def _list_details(item: Missing, limit: int) -> Iterator[str]:
 
 def _format_steps(steps: Sequence[Step]) -> Iterator[str]:
     """Yield each step's action, then a line for each condition or warning, then its command."""
-    # The source was not in use. Only the operator knows whether that is still so.
-    done = 2 if tuple(steps[:2]) == (STOP, BUILT) else 0
-    if done:
+    # The first two steps, to stop the broker and to build the directory, are already done. But only
+    # the operator knows whether the broker is still stopped.
+    steps_done = 2 if tuple(steps[:2]) == (STOP, BUILT) else 0
+    if steps_done:
         yield "Make sure that the broker and applications are stopped. Continue with step 3."
-    for number, step in enumerate(steps[done:], done + 1):
-        text, lead, example = step.text.partition(EXAMPLE)
+    for number, step in enumerate(steps[steps_done:], steps_done + 1):
+        text, example_label, example = step.text.partition(EXAMPLE)
         action, *warnings = split_sentences(text)
         yield f"{number}. {action}"
-        yield from (f"   {line}" for line in (*warnings, step.without, lead.strip()) if line)
+        # ``without`` says what happens if the step is skipped.
+        yield from (
+            f"   {line}" for line in (*warnings, step.without, example_label.strip()) if line
+        )
         if command := step.command or example:
             yield Command(f"   {command}")

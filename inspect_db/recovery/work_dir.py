@@ -36,14 +36,18 @@ from inspect_db.bootstrap.cutover import RecoveryPaths
 from inspect_db.failure import Failure
 
 _LOCK, _NAMING, _BROKER_LOG = "recover.lock", "naming", "broker.log"
-#: In the order of ``Beside.made``.
+#: In the order of ``RecoveryPaths.made``, which has their final paths.
 _OUTPUTS: Final = ("salvage", "report.txt", "report.json", "log")
 #: The children of a killed command need a moment to end.
 _LOCK_SECONDS: Final = 5.0
 
 
 class StagingDirectory:
-    """The locked staging directory. ``lock`` is the descriptor that holds the lock."""
+    """The locked staging directory. ``lock`` is the descriptor that holds the lock.
+
+    ``salvage`` (the saved records), ``screen`` (the report as text), ``report`` (the same as JSON)
+    and ``log_dir`` are the paths of the outputs in it.
+    """
 
     def __init__(self, paths: RecoveryPaths, lock: int) -> None:
         self._paths, self.lock = paths, lock
@@ -140,6 +144,7 @@ def _remove_if_unused(folder: str) -> None:
 
 
 def _is_ignorable(name: str) -> bool:
+    """Is this a stray file of the operating system or of a tool, which holds no data?"""
     return layout.is_litter(name, directory=False)
 
 
@@ -156,6 +161,7 @@ def _acquire_lock(folder: str) -> int:
         lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         with suppress(BlockingIOError, FileNotFoundError):
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            # The previous holder may have deleted the file that we have just locked.
             if os.path.samestat(os.fstat(lock), os.stat(path)):
                 sync_folder(folder)
                 return lock

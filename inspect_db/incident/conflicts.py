@@ -21,6 +21,7 @@ from cursus.layout import FileClass, FileKind
 from cursus.replay.interfaces import Evidence
 from inspect_db.check.assessment import Impact, Incident, Step
 
+#: Matches before the extension of a file name, or at the end of a name without one.
 _BEFORE_ENDING: Final = r"(?=\.[^.]*$|$)"
 #: Syncthing; ownCloud; Dropbox, Nextcloud and Seafile, in several languages; Resilio.
 _MARKED: Final = re.compile(
@@ -29,6 +30,7 @@ _MARKED: Final = re.compile(
 )
 #: Google Drive and iCloud add a number, and OneDrive the name of a computer.
 _NUMBERED: Final = re.compile(rf"( \([0-9]+\)| [0-9]+|-[A-Z][\w'’ -]*){_BEFORE_ENDING}")
+#: The kinds of file whose names a broker does not use.
 _STRAY: Final = frozenset({FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG})
 _GROWING: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.JOURNAL, FileKind.AGGREGATE_SNAPSHOTS})
 _CHUNK: Final = 1 << 20
@@ -73,6 +75,7 @@ def compare_copies(evidence: Evidence, renamed: Collection[str]) -> list[Conflic
             copies[original].append(path)
     conflicts = []
     for original, paths in copies.items():
+        # ``best`` becomes the longest version that continues the original.
         kind, best = _classify(original).kind, original
         is_irreplaceable = layout.file_class(kind) in {
             FileClass.AUTHORITATIVE,

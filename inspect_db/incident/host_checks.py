@@ -4,6 +4,10 @@ The checks cover permissions, free space and an interrupted ``cursus replace``; 
 them. The results depend on this account and this machine, and an investigator's read-only copy is
 normal. So they are optional steps (``Offer``), which change no verdict and are never stored. The
 checks write nothing.
+
+``evidence`` reads the directory's files, and ``plan`` is the result of the startup check on them.
+An ``Offer`` has a kind, a text, and a command or ``None``. ``WRITE`` is the access that is needed
+to change a file, and ``WRITE_IN`` that to create files in a directory.
 """
 
 from __future__ import annotations
@@ -27,6 +31,7 @@ from cursus.replay.interfaces import Entry, Evidence, UnreadableError
 from cursus.replay.plan import Plan
 from inspect_db.check.assessment import Assessment, Incident, Offer, Step
 
+#: The kinds of the optional steps that this module creates.
 KINDS: Final = frozenset({"permissions", "space", "unfinished_replace"})
 #: A broker opens these files for writing. It replaces its other files, or only reads them.
 _OPENED_FOR_WRITING: Final = frozenset(
@@ -134,6 +139,8 @@ def _offer_unfinished_replace(
 
     A broker may have used the directory since, so only a person knows if it is still wanted.
     """
+    # ``cursus replace`` keeps a guard directory while it works. The record in it has the arguments,
+    # and the segment in it stops brokers from starting while files are being moved.
     path, segment = (
         layout.topic_file(layout.GUARD, name)
         for name in (layout.GUARD_RECORD, layout.GUARD_SEGMENT)
@@ -177,6 +184,7 @@ def _offer_free_space(
     from inspect_db.incident import output_folder  # a healthy directory does not need it
 
     size, df_command = output_folder.size_of(evidence), f"df {option} {quote(root)}"
+    # The broker's data is less than half of the used space, so other files can make room.
     if 2 * size < room.total - room.free:
         advice = "Free space first, or enlarge the disk. Do not delete any file of the broker."
         return Offer("space", f"{fact} {advice}", df_command)
@@ -236,6 +244,7 @@ def _offer_permissions(
         f"The account {account.name} cannot write {first}{more}, so a broker would fail under it."
     )
     # An unreadable file or directory hides what else is wrong.
+    # A recursive command is never offered for a ``forbidden_place``, such as ``/``.
     if len(denied) <= _MAX_LISTED_FILES and unreadable.keys().isdisjoint(denied):
         option, targets = "", " ".join(quote(paths[name]) for name in denied)
     elif forbidden_place(root):
@@ -244,10 +253,10 @@ def _offer_permissions(
     else:
         option, targets = " -R", quote(root)
     command = f"chmod{option} u+rwX {targets}"
-    foreign = any(_owner(paths[name]) not in {None, account.uid} for name in denied)
-    if foreign:
+    has_other_owner = any(_owner(paths[name]) not in {None, account.uid} for name in denied)
+    if has_other_owner:
         command = f"chown{option} -h {quote(account.name)} {targets} && {command}"
-    advice = f"If that is the broker's account, run{' as root' * foreign}:"
+    advice = f"If that is the broker's account, run{' as root' * has_other_owner}:"
     yield Offer("permissions", f"{text} {advice}", command)
 
 
@@ -260,11 +269,17 @@ def _list_needed_access(evidence: Evidence, plan: Plan) -> Iterator[tuple[str, i
         if entry.type == "directory" and entry.topic in topics and _is_known(entry):
             yield entry.path, WRITE_IN
         elif entry.type == "file" and _is_known(entry):
-            last = entry.kind in _SEGMENTS and (entry.topic, entry.partition, entry.base) in active
-            yield entry.path, WRITE if last or entry.kind in _OPENED_FOR_WRITING else os.R_OK
+            is_active_segment = (
+                entry.kind in _SEGMENTS and (entry.topic, entry.partition, entry.base) in active
+            )
+            yield (
+                entry.path,
+                WRITE if is_active_segment or entry.kind in _OPENED_FOR_WRITING else os.R_OK,
+            )
 
 
 def _is_known(entry: Entry) -> bool:
+    """Is this one of the broker's own lasting files or directories?"""
     return layout.file_class(entry.kind) not in {FileClass.FOREIGN, FileClass.TEMPORARY}
 
 

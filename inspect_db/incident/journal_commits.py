@@ -24,11 +24,13 @@ def read_commits(evidence: Evidence, plan: Plan) -> Commits:
     """Read the commits from all frames that have a valid checksum."""
     counts: Commits = defaultdict(dict)
     journal = plan.journal
+    # ``salvage`` has the valid frames that follow a damaged part of the journal.
     frames = [item for item in (*journal.frames, *journal.salvage) if item.state == "committed"]
     if journal.later_versions or not frames:
         return counts
     with suppress(OSError), evidence.open(layout.JOURNAL) as source:
         for frame in frames:
+            # Read the payload, which follows the 4-byte length field.
             data = source.pread(frame.length - transaction_journal.OVERHEAD, frame.position + 4)
             with suppress(FormatError):
                 if state := transaction_journal.decode(data).transaction:

@@ -4,6 +4,10 @@
 readable records. Such an offset may have been a transaction marker, or may have been compacted
 before. So the number of offsets is only an upper bound of the lost records, unless the files
 exclude both.
+
+``log`` locates the partition's records, with gaps filled from backups. ``checked`` is the startup
+check's result for the partition, and ``salvaged`` the salvage's. ``log.reasons.bases`` are the base
+offsets of all segments of which any file is left.
 """
 
 from __future__ import annotations
@@ -105,6 +109,7 @@ def loss_of(
     order = EventOrder()
 
     def visit_record(folder: str, item: Record, offset: int | None) -> None:
+        # A salvage puts uncommitted and possibly corrupt records into a subdirectory.
         if folder:
             if offset is not None:
                 loss.undecided.append(offset)
@@ -124,6 +129,7 @@ def loss_of(
         for item in salvaged.filled
     )
     loss.end, loss.holes = log.end, [(gap.first, gap.last + 1) for gap in salvaged.lost]
+    # The log end that indexes and committed offsets imply, and the one from indexes alone.
     implied, proven = log.implied_end(), log.implied_end(groups=False).offset
     # An offset index is written before the sync. And the higher offset of a group can also be from
     # an earlier epoch of the topic, so it never gives a lower bound.
@@ -143,6 +149,7 @@ def loss_of(
     pending = salvaged.from_journal + sum(
         it.state == "committing" and key in it.partitions() for it in states
     )
+    # ``longer`` has the end of each backup that continues after this log.
     certain_end = max([proven, *log.longer.values()])
     if max(certain_end, implied.offset) > loss.end + pending and not loss.markers:
         # In a log with transactions, any of the later offsets can be a marker.
@@ -176,6 +183,7 @@ def _find_first_unexpired(directory: DirectorySalvage, log: Log) -> int:
     first = 0 if log.files.files.logs else min(log.reasons.bases, default=0)
     ours = log.plan.partitions.get(log.key)
     own_end = ours.log.log_end if ours and ours.log.record_count else 0
+    # Each item compares the directory (``ours``) with one backup (``theirs``).
     for item in directory.named:
         theirs = item.copy.plan.partitions.get(log.key)
         # A backup that begins within the log can be from after the accident, and proves nothing.
@@ -225,10 +233,13 @@ def _count_beyond_end(log: Log, loss: Loss, *, stale: bool) -> Count:
             return Count()
         # Each record needs some of the unreadable bytes, unless the file has also become shorter.
         smallest = 4 + record.encoded_size(Record(topic=os.fsencode(loss.key[0])))
+        # The most records that fit into the damaged tail (rounded up), minus those already in
+        # holes.
         more = -(-tail.length // smallest) - max(0, loss.end - tail.start)
         return Count(0, more) if more >= 0 else UNKNOWN
     ahead = any(it.code == "producer_checkpoint_ahead_of_log" for it in checked.producers.findings)
     last = log.good[log.good["segment"] < len(log.own)][-1:]  # a salvage may have repaired it
+    # ``unreachable`` has the runs of readable records after damage, which no broker reads.
     ends = [run.last_offset + 1 for run in active.unreachable]
     own_end = max(active.expected_next, *ends, *(last["offset"] + last["size"]).tolist(), 0)
     # Damage before the last record does not explain why the log ends too early.

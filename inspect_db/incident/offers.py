@@ -3,6 +3,11 @@
 ``assess`` calls :func:`list_offers`. An ``Offer`` is an optional step: it has a drawback, or only a
 person can tell whether it is wanted. A ``Leftover`` is a topic, a group, settings or records that
 only a backup has.
+
+In identifiers, a ``copy`` is a backup, and ``directory.named`` has a comparison with each backup
+that the user has passed. ``number`` is a backup's position among them. ``leftovers(filled=True)``
+omits what a recovery takes from the backups. ``NoPlace`` is raised if no directory can take a
+command's output.
 """
 
 from __future__ import annotations
@@ -144,6 +149,7 @@ def _count_taken(
 
 
 def _is_taken(item: Leftover, taken: Mapping[str, int]) -> bool:
+    """Would a recovery take all records of this leftover?"""
     return item.kind == "more_records" and taken.get(item.topic) == item.records
 
 
@@ -180,6 +186,7 @@ def _is_of_another_history(comparison: Comparison, plan: Plan) -> bool:
     logs = comparison.copy.plan.partitions.items()
     shared = {key[0] for key, item in logs if item.log.record_count and key in plan.partitions}
     relations = set(map(comparison.relation, shared))
+    # An ``other`` log differs from its first record on, and a ``diverged`` one only later.
     return "other" in relations and relations.isdisjoint({"same", "diverged"})
 
 

@@ -5,6 +5,9 @@ The verdict needs these offsets to say how many records restoring them spares th
 A restore numbers the records of a partition from 0. So the new offset is the number of restored
 records before the old one, without markers and without what retention, compaction or damage has
 removed. :meth:`cursus.restore.source.SavedLog.scan` finds the same numbers in a written salvage.
+
+A *salvage* is the set of readable records that a restore sends, and ``salvage.wanted`` lists its
+partitions. ``readers`` are the consumer groups.
 """
 
 from __future__ import annotations
@@ -40,6 +43,7 @@ def new_offsets(
 def _is_simple_log(salvage: DirectorySalvage, partition: Partition) -> bool:
     """Is each offset a record to restore or a commit marker? Then the log is not read again."""
     log, index = partition.log, partition.transactions
+    # Each transaction with records in the log must have a commit marker.
     decided = all(
         key in index.markers and index.markers[key].kind == "commit" for key in index.open
     )
@@ -64,10 +68,13 @@ def _map_by_salvage(
 ) -> Iterator[int]:
     """Yield the new offsets in a partition by counting the records that a salvage would save."""
     log = salvage.log(key)
+    # An extent is a run of records with consecutive offsets. ``good`` has the trusted ones.
     records = extents.with_data(log.good)
     markers = blocks.marker_offsets(log, records)
+    # Only events, aborted records and other records of transactions can be left out by a restore.
     if loss is None and (records["special"] | records["transactional"]).any():
         loss = loss_of(salvage, key, {}, stale=False)
+    # The offsets of records that are readable, but that a restore does not send.
     unsent = np.unique(np.array([*loss.undecided, *loss.held_back] if loss else [], np.uint64))
     # If an offset has two records, the one that is left out is the second.
     duplicates = np.concatenate([log.doubtful, records[extents.overlapping(records)]])

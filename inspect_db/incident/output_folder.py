@@ -75,6 +75,7 @@ def choose(
     log directory.
     """
     folders, reasons = list(dict.fromkeys(list_candidates(log_dir))), []
+    # ``wanted`` is only for the error message. Without a disk, its reserve is the fixed minimum.
     wanted = need.written + need.moved + need.reserve * DiskSpace(0, 0).reserve(settings)
     for folder in reversed(folders) if above_first else folders:
         try:
@@ -82,6 +83,7 @@ def choose(
                 room, size = DiskSpace.at(folder), need.written
                 size += 0 if can_rename(log_dir, folder) else need.moved
                 size += need.reserve * room.reserve(settings)
+                # A step that writes nothing needs no space, and any other at least the minimum.
                 if room.holds(size and max(size, MIN_FREE_BYTES)):
                     return folder
                 reason, wanted = "has too little free space", max(wanted, size)
@@ -105,6 +107,7 @@ def why_unsuitable(folder: str, log_dir: str, copies: Sequence[str] = ()) -> str
         return "is in a backup"
     if not access.can_write_in(folder):
         return "is not writable"
+    # Storage that vanishes sooner than the log directory, such as a tmpfs, is unsuitable.
     where = mounts.ends_before(folder, log_dir)
     return where and f"is {where}"
 

@@ -3,6 +3,11 @@
 For an empty directory, which has nothing to lose, ``assess`` makes this the recovery steps.
 Otherwise ``offers`` makes it an optional step, because only the operator knows which of the two
 directories is the right one.
+
+In identifiers, a ``copy`` is a backup, an ``Offer`` an optional step, and a ``Leftover`` something
+that only a backup has. ``plan`` is the result of the startup check. A ``Comparison`` relates one
+backup to the directory: ``is_past`` means that the backup can be an earlier state of it, and
+``has_gone_on`` that one of its logs continues in the backup.
 """
 
 from __future__ import annotations
@@ -44,8 +49,10 @@ def can_replace(comparison: Comparison, context: CommandContext) -> bool:
     unpackable = source.location.path.endswith(_inside_archive(copy))
     faulty = select_faults(plan.findings) or changed_backup(plan.findings) or is_incremental(plan)
     # A broker finishes an interrupted truncation, which deletes the records that the backup shows.
-    opened = all(item.live or not item.log.record_count for item in plan.partitions.values())
-    usable = unpackable and opened and not (faulty or plan.in_use)
+    serves_all_logs = all(
+        item.live or not item.log.record_count for item in plan.partitions.values()
+    )
+    usable = unpackable and serves_all_logs and not (faulty or plan.in_use)
     return usable and comparison.has_all_of_the_directory()
 
 
@@ -177,6 +184,8 @@ def _describe_risk(plan: Plan, comparison: Comparison, context: CommandContext) 
     """Say why a broker on the backup may serve fewer records, deleted records, or more clients."""
     copy = comparison.copy
     ours, theirs = plan.manifest.by_name, copy.plan.manifest.by_name
+    # A ``newer`` topic has a higher lifecycle epoch in the backup. Each truncation raises that
+    # epoch.
     newer = [topic for topic in ours if topic in theirs and comparison.relation(topic) == "newer"]
     if newer and not comparison.has_gone_on:
         return f"it is unknown whether somebody has since deleted and created {listed(newer)} again"
@@ -184,6 +193,7 @@ def _describe_risk(plan: Plan, comparison: Comparison, context: CommandContext) 
         topic for topic in ours if topic in theirs and ours[topic].policy != theirs[topic].policy
     ]:
         return f"it has other settings for {listed(changed)}"
+    # Retention is certain to keep only the offsets from ``kept`` on.
     expiring = {
         key[0]
         for key, item in copy.plan.partitions.items()

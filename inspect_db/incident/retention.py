@@ -2,6 +2,9 @@
 
 ``verdict`` prints these warnings as optional steps (``Offer``). They depend on this machine, for
 example on the creation time of a file, so they change no verdict and are never stored.
+
+``plan`` is the result of the startup check. ``plan.after`` is the state after the startup, or
+``None`` if a broker would refuse to start.
 """
 
 from __future__ import annotations
@@ -67,6 +70,7 @@ def offer_backup(plan: Plan, *, has_config: bool, has_backups: bool) -> Iterator
     Retention leaves the same files as a person who deletes old segments, and only a backup tells
     them apart. So this is an offer, which changes no verdict and is never stored.
     """
+    # ``gone`` has, for each log, the most unread records that any group has lost.
     groups, gone = set[str](), dict[str, int]()
     for item in plan.findings if plan.after else ():
         if item.code == "committed_offset_out_of_range":

@@ -2,6 +2,10 @@
 
 An assessment has the incidents (what happened), the impact (one figure per row, such as the lost
 records of a partition) and the recovery steps. An ``Offer`` is an optional step.
+
+``way_out`` holds the recovery steps. A row's ``measure`` says what it counts, and its ``precision``
+is ``exact``, ``at_most``, ``at_least`` or ``unknown``. ``everything`` is the option ``--all``. A
+``Command`` is a line that the reader is meant to copy into a shell.
 """
 
 from __future__ import annotations
@@ -94,6 +98,7 @@ def format_totals(rows: Sequence[Impact]) -> str:
     for measure, words in _TOTALS.items():
         if not (figures := [item for item in rows if item.measure == measure]):
             continue
+        # The total lies between ``low`` and ``high``, but ``high`` is valid only if ``bounded``.
         bounded = all(item.precision in {"exact", "at_most"} for item in figures)
         high = sum(item.records or 0 for item in figures)
         low = sum(item.records or 0 for item in figures if item.precision in {"exact", "at_least"})
@@ -182,6 +187,7 @@ def format_assessment(
     if assessment.way_out:
         yield from ("", "Recovery steps")
     for number, step in enumerate(assessment.way_out, 1):
+        # ``without`` says what happens if the step is skipped.
         text = f"{step.text} {step.without}" if step.without else step.text
         yield from _format_step(f"{number}.", text, step.command)
 
@@ -233,6 +239,7 @@ def format_reminder(offers: Sequence[Offer]) -> str:
         sentences.append(
             f'Consumers can reprocess fewer records: see "{_OPTIONAL}" before you start them.'
         )
+    # ``copy`` is the backup that an optional step is about.
     elif any(item.copy for item in offers):
         sentences.append(f'A backup differs from the directory: see "{_OPTIONAL}".')
     return " ".join(sentences)
@@ -257,16 +264,19 @@ def summarize_impact(assessment: Assessment) -> str:
 
 def _find_offsets_step(assessment: Assessment) -> int | None:
     """Return the number of the step that restores the consumer offsets, if there is one."""
+    # Only that step says what happens ``without`` it.
     return next((number for number, step in enumerate(assessment.way_out, 1) if step.without), None)
 
 
 def pick_largest_impacts(rows: Sequence[Impact], count: int) -> list[Impact]:
     """Pick ``count`` rows, taking the largest of each measure in turn so that none is hidden."""
+    # A row's rank is its place within its measure: 1 for the largest figure.
     ranks, count_by_measure = {}, dict.fromkeys(MEASURES, 0)
     for index in sorted(range(len(rows)), key=lambda index: -(rows[index].records or 0)):
         ranks[index] = count_by_measure[rows[index].measure] = (
             count_by_measure[rows[index].measure] + 1
         )
+    # Take the best ranks, and keep the original order of the rows.
     return [rows[index] for index in sorted(sorted(ranks, key=ranks.__getitem__)[:count])]
 
 
@@ -279,6 +289,7 @@ def _format_table(rows: Sequence[Impact]) -> Iterator[str]:
         )
         for item in rows
     ]
+    # The widths of the three columns.
     left, middle, right = (max(display_width(row[column]) for row in cells) for column in range(3))
     for name, measure, number in cells:
         yield f"  {padded(name, min(left, _NAME_WIDTH))}  {measure:<{middle}}  {number:>{right}}"

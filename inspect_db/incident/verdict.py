@@ -24,6 +24,11 @@ The JSON format is stable::
                     "reason"}]}
 
 ``findings`` at the top level lists the findings of all steps, then the findings without a step.
+
+``plan`` is the result of the startup check, and a ``Judgement`` holds the full verdict. A ``copy``
+is a backup, and the ``Scrub`` is the record-by-record comparison with the backups. In a recovery
+step, ``owner`` marks the one that restores the consumer offsets, and ``without`` says what happens
+if it is skipped.
 """
 
 from __future__ import annotations
@@ -112,6 +117,7 @@ def check_and_assess(
                     plan, has_config=bool(config_file), has_backups=bool(fill_from)
                 )
             )
+        # Files that were unpacked from an archive say nothing about the broker's machine.
         if not evidence.location.is_copy:
             host_offers = list(host_checks.check_host(evidence, plan, settings or {}, config_file))
             if denial := host_checks.explain_denial(plan, result, host_offers):
@@ -310,27 +316,27 @@ def _format_report(judged: Judgement, *, everything: bool) -> Iterator[str]:
         if judged.built_at is not None and judged.verdict != "starts_clean":
             yield from ("", text.NOT_STORED)
         return
-    numbered = {step.command for step in result.way_out if step.command}
+    step_commands = {step.command for step in result.way_out if step.command}
     host_fixes = [
         item
         for item in judged.offers
-        if item.kind in host_checks.KINDS and item.command not in numbered
+        if item.kind in host_checks.KINDS and item.command not in step_commands
     ]
     overdue = [item for item in judged.offers if item.kind == retention.KIND]
-    section = text.format_overdue(overdue, retention.ADVICE, everything=everything)
-    compared = list(_describe_scrub(judged.scrub, judged.log_dir, everything=everything))
+    before_steps = text.format_overdue(overdue, retention.ADVICE, everything=everything)
+    comparison_lines = list(_describe_scrub(judged.scrub, judged.log_dir, everything=everything))
     # The differences must be read before the steps that decide them.
     if judged.scrub.has_findings:
-        section = chain(compared, section)
+        before_steps = chain(comparison_lines, before_steps)
     yield from text.format_assessment(
         result,
         everything=everything,
         host_fixes=host_fixes,
-        before_steps=section,
+        before_steps=before_steps,
         damaged=judged.verdict == "starts_with_damage",
     )
     if not judged.scrub.has_findings and (everything or not result.incidents):
-        yield from compared
+        yield from comparison_lines
     optional_steps = [
         item for item in judged.offers if item.kind not in {*host_checks.KINDS, retention.KIND}
     ]
@@ -341,6 +347,7 @@ def _format_report(judged: Judgement, *, everything: bool) -> Iterator[str]:
     else:
         incident_texts = " ".join(item.text for item in result.incidents)
         for line in verdict_text.summarize_findings(judged):
+            # A line reads "CODE in PATH". Omit the path if an incident above has already named it.
             code, _, where = line.partition(" in ")
             yield code if where and ", " not in code and f" {where}:" in incident_texts else line
 

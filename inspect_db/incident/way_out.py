@@ -3,6 +3,12 @@
 ``assess`` decides which procedure a directory needs, and calls these functions for its steps. There
 are two main procedures: keep the directory (perhaps after small repairs), or recover its records
 into a new directory and install that. Commands are for a POSIX shell with GNU tools.
+
+In a ``Step``, ``owner`` marks the one that restores the consumer offsets, and ``without`` says what
+happens if it is skipped. An *orphan* is a topic directory that the manifest does not declare. Only
+a recovery ends with the step ``cutover.NEW_BACKUP``, so that step identifies one.
+``addresses(settings)[0]`` is the option with the broker's address. Exit code 3 of ``inspect-db
+salvage`` means that it has saved what it could, so the commands accept it.
 """
 
 from __future__ import annotations
@@ -76,6 +82,7 @@ class CommandContext:
 
 
 RERUN_VERDICT: Final = Step("Run `inspect-db verdict` again.")
+#: A file with offsets from earlier commits, for groups whose exact offsets are lost.
 _DATED_POSITIONS_FILE: Final = re.compile(r"positions-([0-9-]+|undated)\.json")
 _FROM_START: Final = "If you skip this step, consumers read their topics from the beginning."
 #: For an in-progress marker that cannot be read. Nothing else has the path of the new directory.
@@ -164,6 +171,7 @@ def remove_empty(context: CommandContext, paths: Sequence[str]) -> Step:
 
 def revert_renames(context: CommandContext, renames: Sequence[Rename]) -> Step:
     """Return the step that reverts renames. Files with swapped names are moved aside first."""
+    # ``found`` is a file's present path, and ``original`` the one that it gets back.
     temp_suffix = ".renaming" * bool(
         {item.found for item in renames} & {item.original for item in renames}
     )
@@ -234,6 +242,7 @@ def archive_copy(context: CommandContext, folder: Orphan, size: int) -> Iterator
     The order is the reverse of :func:`archive_orphan`, because ``salvage`` trusts the topic name in
     the records only outside a log directory.
     """
+    # ``only_here`` counts the records that the live log lacks.
     saved, moved, move = _plan_archiving(context, folder.folder, folder.only_here, size)
     advice = "It is only a copy, so you may then delete it."
     if folder.answer != "only a copy":
@@ -326,8 +335,8 @@ def add_start_steps(initial_steps: Iterable[Step]) -> list[Step]:
             index for index, step in enumerate(steps) if step.owner or step == START_APPLICATIONS
         )
         steps.insert(next(after_start, len(steps)), START)
-    waiting = STOP in steps or any(step.owner for step in steps)
-    return steps + [START_APPLICATIONS] * (waiting and START_APPLICATIONS not in steps)
+    applications_wait = STOP in steps or any(step.owner for step in steps)
+    return steps + [START_APPLICATIONS] * (applications_wait and START_APPLICATIONS not in steps)
 
 
 def steps_for_obstacle(danger: str) -> Iterator[Step]:
@@ -431,6 +440,7 @@ def _list_offset_steps(context: CommandContext, paths: cutover.RecoveryPaths) ->
     with suppress(OSError, ValueError):
         data = read_limited(os.path.join(paths.salvage, salvage_report.FILE_NAME))
         report = salvage_report.decode(data)
+        # In ``outrun_topics``, a committed offset is beyond the end of a log.
         short_topics, warning = report.outrun_topics, warn_from_report(report)
     with suppress(OSError):
         names = filter(_DATED_POSITIONS_FILE.fullmatch, names_in(paths.salvage))

@@ -6,6 +6,13 @@ checksum list of its backup fills nothing.
 
 Only offsets that the directory itself shows as lost are filled, and those that retention cannot
 have removed. So nothing comes back that the broker has removed on purpose.
+
+In identifiers, a ``copy`` is a backup, and ``plan`` the result of the startup check. ``rows`` are
+NumPy arrays of *extents*: runs of ``size`` records with consecutive offsets, in ``length`` bytes. A
+log's ``good`` extents are the trusted ones, its ``own`` segments those of the directory, and
+``reasons.bases`` the base offsets of all segments that have left any file. ``limits`` says that
+offsets below ``expired`` have expired, and those from ``kept`` on have not. It is ``off`` if there
+is no retention limit, and ``by_age`` if there is only one of age.
 """
 
 from __future__ import annotations
@@ -47,6 +54,7 @@ def fill_gaps(
     storage = log.plan.topics.topics.get(log.key[0])
     # If somebody has deleted or truncated the topic, what the backups have is only counted.
     removed = storage is not None and storage.directory and storage.state != "live"
+    # The start, stop and description of each range that a backup may not fill.
     refusals: list[tuple[int, int, str]] = []
     fillers = []
     start, size = min(log.reasons.bases, default=None), sum(it.ref.size for it in log.own)
@@ -143,6 +151,7 @@ def _list_expired_ranges(log: Log) -> list[tuple[int, int]]:
 def _list_lost_ranges(log: Log) -> list[tuple[int, int]]:
     """The start and stop of each range without records. Damage at the end has an empty range."""
     spans = [(gap.first, gap.last + 1) for gap in log.gaps if gap.reason in {"damaged", "missing"}]
+    # Indexes and committed offsets can imply a later end. Item 1 is that offset.
     end = max(log.end, log.implied_end()[1])
     if not (log.reasons.bases or log.hwm):
         end = _END  # no file shows how long the log was
@@ -150,6 +159,7 @@ def _list_lost_ranges(log: Log) -> list[tuple[int, int]]:
         spans.append((log.end, end))
     merged: list[tuple[int, int]] = []
     for start, stop in spans:
+        # A range that begins where the previous one stops extends it.
         merged.append((merged.pop()[0] if merged and merged[-1][1] == start else start, stop))
     return merged
 
@@ -272,6 +282,8 @@ class _GapFiller:
             return None
         relation = self._comparison.relation(topic)
         # A definition does not show whether a backup that has gone on has received other records.
+        # ``has_gone_on`` means that some log continues in the backup, after its end in the
+        # directory.
         proven = self._comparison.shares_records(topic) or not self._comparison.has_gone_on
         if relation == "same" and proven:
             return None
@@ -284,6 +296,7 @@ class _GapFiller:
         log, backup_log = self._log, self._backup_log
         sizes = {it.ref.base: it.ref.size for it in backup_log.own if it.ref.gaps_allowed}
         bases = np.array([0, *log.reasons.bases], np.uint64)
+        # The ``number`` of a compaction marker is the size of the compacted segment.
         compacted_bases = [
             it.base or 0 for it in log.files.files.markers if sizes.get(it.base or 0) != it.number
         ]

@@ -4,6 +4,10 @@ This is the fast path of ``partition``, which writes a salvage's JSON lines. It 
 byte ranges of a segment that hold consecutive offsets (see ``extents``). ``frames.read`` and
 ``PartitionSalvage`` define the result, one record at a time. They also handle every extent that
 this module declines: short ones, and those in later formats.
+
+A ``row`` is one extent, with ``size`` records in ``length`` bytes, and ``rows`` an array of them.
+``log.good`` has the extents of trusted records. ``distinct()`` returns the different values of a
+column, and for each record its ``code``, the index of its value.
 """
 
 from __future__ import annotations
@@ -55,6 +59,8 @@ def decode_columns(segment: Segment, row: Extent) -> RecordColumns | None:
         buffer = bytearray(source.pread(row.length, row.position))
     filled, topic, partition = len(buffer), os.fsencode(segment.ref.topic), segment.ref.partition
     layout, prefix, min_frame_bytes = None, record_prefix(topic, partition), MIN_RECORD_BYTES
+    # Older formats have no magic after the 4-byte length. The first record shows their field
+    # layout.
     if buffer[4:8] != MAGIC:
         layouts = (
             older_records.UNVERSIONED if segment.ref.number is None else older_records.NUMBERED
@@ -90,11 +96,18 @@ def group_extents(rows: Extents) -> Iterator[tuple[Extents, Extent | None]]:
     A long extent is a group by itself, and shares no offset with another extent. For a group of
     short extents, ``long_extent`` is ``None``.
     """
-    long = np.flatnonzero(rows["size"] >= MIN_COLUMN_RECORDS)
+    long_indexes = np.flatnonzero(rows["size"] >= MIN_COLUMN_RECORDS)
     # Copies of one offset must stay in one part. The other cuts only serve the progress bar.
-    new = np.flatnonzero(rows["offset"][1:] != rows["offset"][:-1]) + 1
+    offset_changes = np.flatnonzero(rows["offset"][1:] != rows["offset"][:-1]) + 1
     for part in np.split(
-        rows, np.unique(np.r_[long, long + 1, new[_EXTENTS_PER_GROUP::_EXTENTS_PER_GROUP]])
+        rows,
+        np.unique(
+            np.r_[
+                long_indexes,
+                long_indexes + 1,
+                offset_changes[_EXTENTS_PER_GROUP::_EXTENTS_PER_GROUP],
+            ]
+        ),
     ):
         is_long = len(part) == 1 and part["size"][0] >= MIN_COLUMN_RECORDS
         yield part, Extent._make(part[0].tolist()) if is_long else None
@@ -115,6 +128,7 @@ def read_last_of_keys(log: Log) -> Iterator[tuple[Record, int]]:
             yield from ((record, 1) for _, record in log.records(rows))
             continue
         _, codes = columns.key.distinct()
+        # The first occurrence in the reversed column is the last record of a key.
         _, from_end, counts = np.unique(codes[::-1], return_index=True, return_counts=True)
         last = columns.rows(len(codes) - 1 - from_end)
         yield from zip(last.records(), counts.tolist(), strict=True)
@@ -128,6 +142,8 @@ def transaction_entries(log: Log) -> Iterator[Entry]:
     for rows, row in group_extents(log.good[log.good["transactional"]]):
         if row and (columns := read_sorted_columns(log.segments[row.segment], row)):
             chosen = np.flatnonzero(in_transactions(columns) | columns.transaction_marker.present)
+            # ``heads`` are the first records of the runs, and a key is a transactional ID and
+            # epoch.
             heads, keys = columns.transaction_runs(chosen)
             kinds, codes = columns.transaction_marker.rows(chosen[heads]).distinct()
             markers = map(kinds.__getitem__, codes.tolist())
@@ -138,6 +154,7 @@ def transaction_entries(log: Log) -> Iterator[Entry]:
                 for _, it in log.records(rows)
                 if it.transactional_id or it.transaction_state or it.transaction_marker
             ]
+            # Sort by offset, with markers first if an offset is repeated.
             yield from sorted(entries, key=lambda entry: (entry[1], not entry[2]))
 
 
@@ -193,6 +210,7 @@ def find_highest_by_name(
     if not len(chosen):
         return iter(())
     distinct, codes = names.rows(chosen).distinct()
+    # Sort by name and then by the numbers, and take the last record of each name.
     order = np.lexsort([*(column[chosen] for column in reversed(numbers)), codes])
     last = order[np.append(codes[order][1:] != codes[order][:-1], True)]
     values = zip(*(column[chosen[last]].tolist() for column in numbers), strict=True)

@@ -5,6 +5,8 @@ The salvage and the verdict ask this, so that they never bring back expired reco
 Retention removes a closed segment if its file is too old or the log is too large, and it never
 removes the active one. A backup that has not kept the times of its files looks younger than it is.
 
+``copy`` is the backup, and its ``plan`` the result of the startup check on it.
+
 Source: docs/spec/segments.md, section 12.
 """
 
@@ -62,6 +64,7 @@ def find_expiry(
     ``start`` and ``size`` are the first base offset and the bytes of what is left of the log.
     ``settings`` are those of the broker's configuration file, or ``None`` if they are unknown.
     """
+    # Retention never removes the first segments of such a topic.
     if keeps_head(definition, internal=key[0] == layout.INTERNAL_TOPIC):
         return Expiry(0, 0)
     backup_log = copy.plan.partitions[key].log
@@ -76,6 +79,7 @@ def find_expiry(
     earlier_segments = [item.segment for item in backup_log.segments if item.segment.base < stop]
     total = size + sum(segment.size for segment in earlier_segments)
     for segment in earlier_segments:
+        # ``following`` is the base offset of the next segment.
         end = min(segment.following or stop, stop)
         is_too_old = _is_older(copy, segment.path, limits.hours)
         if is_too_old:

@@ -39,6 +39,7 @@ class Extent(NamedTuple):
     special: bool
 
 
+# The NumPy type of each field of ``Extent``, in order. ``?`` is a boolean.
 EXTENT_DTYPE: Final = np.dtype(
     list(zip(Extent._fields, ("u8", "u4", "i8", "i4", "i4", "u4", *"?????"), strict=True))
 )
@@ -112,6 +113,7 @@ def find_common_spans(one: Extents, other: Extents) -> list[tuple[int, int]]:
         )
         if start < stop:
             shared_spans.append((start, stop))
+        # Going backwards, the span that starts later cannot overlap any other.
         (one_spans if one_spans[-1][0] == start else other_spans).pop()
     return shared_spans[::-1]
 
@@ -160,9 +162,11 @@ def _link_unordered(rows: Extents, links: Mask) -> Mask:
     """
     highest = np.maximum.accumulate(last_offsets(rows))
     lowest = np.minimum.accumulate(rows["offset"][::-1])[::-1]
+    # A group ends where all offsets so far are lower than all that follow.
     cuts = highest[:-1] < lowest[1:]
     links = links & follows(rows[np.argsort(rows["offset"], kind="stable")])
     group = np.append(0, np.cumsum(cuts))
+    # A group is broken if it has a border inside that cannot be merged.
     broken = np.zeros(group[-1] + 1, np.bool_)
     broken[group[1:][~cuts & ~links]] = True
     part = (rows["position"][np.append(True, cuts)] // _EXTENT_BYTES)[group]
@@ -184,6 +188,7 @@ def find_suspect_offsets(rows: Extents, start: int, end: int) -> Mask:
     shared, trusted = np.empty(len(rows), np.bool_), ~single
     shared[order] = overlapping(rows[order])
     joins = follows(rows[order])
+    # A single record is trusted if its offset continues another extent, or is continued by one.
     trusted[order] |= np.append(joins, False) | np.append(False, joins)
     low = int(offsets[trusted].min(initial=start))
     high = int(last_offsets(rows)[trusted].max(initial=max(start, end - 1)))
@@ -197,6 +202,7 @@ def find_suspect_offsets(rows: Extents, start: int, end: int) -> Mask:
             break
         outside[row], high = False, offset
     joins = follows(rows)
+    # These records continue both of their neighbours in the file.
     in_place = np.append(joins, True) & np.append(offsets[0] == start, joins)
     suspect: Mask = single & (outside | (shared & ~in_place))
     return suspect

@@ -16,6 +16,13 @@ surroundings can show a change. A record is doubtful if
 The bytes between the records that the scan finds are holes. A hole can hold a record whose only
 fault is its length field, or records in an unknown format of a later release.
 
+``rows`` and ``Segment.frames`` are NumPy arrays of extents, with ``size`` in records and ``length``
+in bytes. A frame begins with a 4-byte length, and in versioned formats a 4-byte magic follows.
+Older releases wrote neither a magic nor a version, so their *layout*, the list of fields, is found
+by trying each one. ``older_records.decode`` returns the layout and the record. ``ref`` identifies
+the segment file; its ``number`` is set only if the file is named by a counter instead of a base
+offset.
+
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/spec/README.md, decision 39.
 """
 
@@ -105,6 +112,7 @@ class Segment:
         self._number = number
         self._topic = os.fsencode(ref.topic)
         self._layouts = older_records.UNVERSIONED if ref.number is None else older_records.NUMBERED
+        #: The extents that were found, but are not in ``frames`` yet.
         self._pending: list[Extents] = []
         self.frames = NO_EXTENTS
         self.scan = self._scan(known)
@@ -280,6 +288,7 @@ class Segment:
         decoded = older_records.decode(data, self._topic, self.ref.partition, self._layouts)
         if decoded is None or decoded[1].key or self.ref.number is not None:
             return False
+        # The layout is confirmed if it is the segment's only one, and two or more records have it.
         return tuple(self.scan.layouts) != decoded[:1] or self.scan.record_count < 2
 
     def _repair_lengths(self, window: Window, start: int, stop: int) -> None:
@@ -289,6 +298,7 @@ class Segment:
             length = record_length(window.probe, start + 4, limit)
             if length is None:
                 return
+            # The number of bits in which the stored length differs from the true one.
             wrong_bits = (int.from_bytes(window.probe(start, 4), "big") ^ length).bit_count()
             end = start + 4 + length
             # Zeros in a record read as empty fields, so its own length needs a second proof.
@@ -313,7 +323,7 @@ class Segment:
             return
         data = window.probe(start + 4, stop - start - 4)
         decoded = older_records.decode(data, self._topic, self.ref.partition, self._layouts)
-        # A record of layout A has no offset, and the scan has not counted it.
+        # A record of the oldest layout, A, has no offset, and the scan has not counted it.
         if decoded is None or decoded[0] == older_records.A or self._has_unconfirmed_layout(data):
             return
         self._add_repaired(ScannedRecord(start, stop - start, decoded[1]))
@@ -326,12 +336,15 @@ class Segment:
     def _count_undecoded(self, window: Window, start: int, stop: int) -> None:
         """Count the records of a later release between two byte positions."""
         prefix = record_prefix(self._topic, self.ref.partition)
+        # Search for the bytes that name the topic and partition. They lie ``before`` bytes into a
+        # frame.
         address = prefix[4:].lstrip(b"\0")
         before = 4 + len(prefix) - len(address)
         budget = 2 * (stop - start)  # limits the bytes that are read in vain
         while start + 8 <= stop:
             head = window.get(start, 8)
             length = 4 + int.from_bytes(head[:4], "big")
+            # These are the magics of later releases.
             later = b"CDM5" <= head[4:] <= b"CDM9" and 8 <= length <= min(stop - start, budget)
             if later and head[4:] in _KNOWN_MAGICS:
                 later = checksum_matches(window.probe(start + 4, length - 4))
@@ -352,6 +365,7 @@ class Segment:
             return
         offsets, ends = frames["offset"], extents.last_offsets(frames)
         first, last = int(offsets[0]), int(ends[-1])
+        # The segment's offsets end at the next segment's base, or else at the high watermark.
         end = MAX_OFFSET if ref.deleted else ref.following or hwm
         # Element n of these arrays is about the border before record n.
         rises = np.r_[first >= ref.base, offsets[1:] > ends[:-1], last < end]

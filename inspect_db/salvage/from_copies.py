@@ -3,6 +3,11 @@
 ``directory`` and ``last_commits`` call this if the log directory has lost its own. The newest
 backup wins. ``plan`` is the result of the startup check on the directory, and each ``Comparison``
 relates the directory to one backup, its ``copy``.
+
+``relation`` is ``same`` for one log, ``truncated`` if the backup is from before a truncation, and
+``other`` or ``diverged`` if their records differ from the start or later. A definition's
+``revision`` rises with each change, and a group's ``epoch`` with each new registration. ``doubted``
+groups have no provably exact offsets.
 """
 
 from __future__ import annotations

@@ -40,9 +40,11 @@ class GapClassifier:
         partial: bool,
     ) -> None:
         self._live = {item.ref.base: item for item in segments if not item.ref.deleted}
+        #: The holes of each live segment, which are byte ranges without a readable record.
         self._damaged = {base: sorted(item.holes()) for base, item in self._live.items()}
         internal = definition is not None and definition.name == layout.INTERNAL_TOPIC
         known = bool(self._live and definition)
+        #: Can retention have removed the offsets before the first segment?
         self._expires = known and not keeps_head(definition, internal=internal)
         if undefined:
             # Numbered segments never expired, and a release that leaves .deleted files leaves all.
@@ -72,6 +74,7 @@ class GapClassifier:
             yield from self._explain_range(int(last[-1]) + 1, end)
 
     def _explain_range(self, start: int, stop: int) -> Iterator[Gap]:
+        """Split a range at the base offsets of segments, and yield each part with its reason."""
         while start < stop:
             after = bisect_right(self.bases, start)
             border = min([stop, *self.bases[after : after + 1]])
@@ -89,4 +92,5 @@ class GapClassifier:
         after = bisect_right(damaged, offset, key=lambda span: span.start)
         if after and offset < damaged[after - 1].stop:
             return "later_release" if damaged[after - 1].later else "damaged"
+        # ``gaps_allowed`` marks a compacted segment.
         return "compacted" if segment.ref.gaps_allowed else "missing"

@@ -8,6 +8,11 @@ topic's present epoch in any of three cases.
 First, no deletion of its group can be lost, or none of an older group of the same topic. Second, a
 backup has the same log, and knows of no later epoch of the group. Third, the manifest or a log of
 the topic was last written before the group's last record.
+
+``positions.lives`` has a ``GroupEpoch`` for each group: its last registration, with the last
+readable offsets. ``positions.withheld`` has the last commits that were rejected only because of a
+limit or of a backup's later commit. A *limit* is the highest offset of a partition that skips no
+record.
 """
 
 from __future__ import annotations
@@ -52,6 +57,7 @@ def find_fallback_offsets(
         return FallbackOffsets()
     from_backup = find_backup_offsets(plan, doubted, comparisons)
     safe = {item.group: item for item in (from_backup.groups if from_backup else ())}
+    # The groups whose fallback comes from the directory's own last readable commit.
     readable = set()
     for group in positions.withheld:
         known = safe[group.group].offsets if group.group in safe else {}
@@ -59,6 +65,7 @@ def find_fallback_offsets(
             topic: _merge_highest(known.get(topic, {}), by_partition)
             for topic, by_partition in group.offsets.items()
         }
+        # The union differs if the withheld commit is ahead of the backup in any partition.
         if known | merged != known:
             safe[group.group] = structs.replace(group, offsets=known | merged)
             readable.add(group.group)

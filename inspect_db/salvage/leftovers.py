@@ -19,6 +19,8 @@ from inspect_db.salvage.comparison import Comparison
 from inspect_db.salvage.copies import Backup
 
 Kind = Literal["absent", "truncated", "other_history", "more_records", "settings", "group"]
+#: ``Comparison.relation`` says how a backup's topic relates to the directory's. These are the kind
+#: of leftover and the explanation for each relation.
 _KINDS: Final[dict[str, Kind]] = {"truncated": "truncated", "same": "more_records"}
 _REASONS: Final = {
     "same": "which the directory lacks",
@@ -74,6 +76,7 @@ def describe_topic(
     if count_unused is None:
         count = readable_records(copy.plan, keys)
         text = f'the topic "{topic}" with {counted(count, "record")}, which the directory lacks'
+        # ``is_past``: the backup can be an earlier state, so the topic was deleted on purpose.
         yield Leftover("absent", copy, topic, text, comparison.is_past, count)
         return
     relation = comparison.relation(topic)

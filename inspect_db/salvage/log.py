@@ -4,6 +4,10 @@ This is the first pass of a salvage: ``backfill`` then adds records of backups, 
 writes them all. Records are not kept in memory. They are described by *extents*, which are byte
 ranges of a segment with consecutive offsets. A *hole* is a byte range without a readable record,
 and a *gap* is a range of offsets without one.
+
+``rows`` are NumPy arrays of extents. ``evidence`` reads the directory's files, and ``plan`` is the
+result of the startup check on them. A *deleted* segment is one that retention has renamed but not
+yet removed.
 """
 
 from __future__ import annotations
@@ -79,6 +83,8 @@ class Log:
         self.differing: list[Record] = []
         #: The end of the longest log from which lost keys were restored.
         self.witnessed_end = 0
+        #: Explains gaps. Its ``bases`` are the base offsets of all segments that have left any
+        #: file.
         self.reasons = GapClassifier(
             self.own,
             listing,
@@ -134,6 +140,7 @@ class Log:
     @property
     def after_last(self) -> int:
         """The offset after the last good record, or 0."""
+        # The slice has one extent or none, so an empty log gives 0.
         return int(extents.last_offsets(self.good[-1:]).sum()) + bool(len(self.good))
 
     def after_last_data(self) -> int:
@@ -146,6 +153,7 @@ class Log:
     def tail(self) -> Hole | None:
         """The damage after the last good record of the active segment."""
         holes = (hole for item in self.own if item.ref.active for hole in item.holes())
+        # Only a hole that no record follows has no upper limit for its offsets.
         return next((hole for hole in holes if hole.stop > layout.MAX_OFFSET), None)
 
     def implied_end(self, *, groups: bool = True) -> KnownEnd:
@@ -185,6 +193,7 @@ class Log:
 
     def forget_repaired_damage(self) -> None:
         """Stop counting the damaged bytes and doubtful records that backups have replaced."""
+        # The extents that come from backups.
         taken = self.good[self.good["segment"] >= len(self.own)]
         lost = [gap for gap in self.gaps if gap.is_loss]
         doubtful = self.doubtful

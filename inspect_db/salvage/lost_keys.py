@@ -31,6 +31,8 @@ def find_lost_records(
     ``read_filled_log`` gives the log after these gaps were filled.
     """
     own_side, shared = comparison.list_sides(key)[0], comparison.compare(key)
+    # ``unseen_keys`` has the backup's keys for which no value as late has been met in this log,
+    # with their last offsets. A record that compaction never removes has its offset as its key.
     if not shared.unseen_keys or "later" in {
         comparison.plan.release.age,
         comparison.copy.plan.release.age,
@@ -38,6 +40,7 @@ def find_lost_records(
         return {}
     segments = own_side.partition.log.segments
     bases = [scan.segment.base for scan in segments]
+    # Only an undamaged, compacted segment can hide a loss.
     may_hide_loss = [it.segment.gaps_allowed and it.end == "clean" for it in segments]
     unseen = {
         name: offset
@@ -60,9 +63,11 @@ def find_lost_records(
         if not unseen:
             return {}
     absent, log = set(offsets[~present].tolist()), read_filled_log(key)
+    # A later value can also be among the records that were taken from backups.
     for _, record in log.records(log.good[log.good["segment"] >= len(log.own)]):
         if record.offset >= unseen.get(record.key, record.offset + 1):
             del unseen[record.key]
+    # ``unmatched`` has the backup's segments whose bytes differ from the directory's.
     backup_bases, gap_starts = (
         [it.segment.base for it in shared.unmatched],
         [it.first for it in log.gaps],

@@ -10,6 +10,11 @@ the offset is still exact, but it can point into other records:
 * The broker has given the lost offsets to new records, and a later backup has the old ones.
 
 The same happens if ``__consumer_offsets`` was put back from before a truncation.
+
+A topic's *lifecycle epoch* rises with each truncation, and a marker file in its directory records
+it. In the state ``reset_pending``, that marker is missing or outdated. ``relation`` is ``same`` if
+a backup (``copy``) has the same log, and ``other`` or ``diverged`` if their records differ from the
+start or later.
 """
 
 from __future__ import annotations
@@ -85,6 +90,7 @@ def find_unsure_epochs(plan: Plan, comparisons: Sequence[Comparison]) -> Iterato
 def _epochs_in_backups(topic: str, comparisons: Sequence[Comparison]) -> set[int]:
     """The lifecycle epochs under which backups have the records of a topic."""
     return {
+        # Item 1 is the backup's epoch.
         comparison.epochs(topic)[1]
         for comparison in comparisons
         if comparison.shares_records(topic)
@@ -129,8 +135,8 @@ def _find_divergences(plan: Plan, comparison: Comparison) -> dict[PartitionKey, 
     A recovery, a restore of the whole directory and the deletion of a topic also give offsets to
     other records, but they do not keep the old commits.
     """
-    commits = comparison.relation(layout.INTERNAL_TOPIC)
-    if commits in {"other", "diverged"}:
+    metadata_relation = comparison.relation(layout.INTERNAL_TOPIC)
+    if metadata_relation in {"other", "diverged"}:
         return {}
     backup_plan = comparison.copy.plan
     ended = _find_deleted_groups(backup_plan, plan)
@@ -144,7 +150,7 @@ def _find_divergences(plan: Plan, comparison: Comparison) -> dict[PartitionKey, 
         comparison.keys.keys() - {layout.INTERNAL_TOPIC} - (topics_read - topics_still_read)
     ):
         if comparison.relation(topic) != "other" or (
-            commits == "same" and topic in topics_still_read
+            metadata_relation == "same" and topic in topics_still_read
         ):
             keys = filter(plan.partitions.__contains__, comparison.keys[topic])
             first_offsets |= {

@@ -6,6 +6,10 @@ copy that may be deleted, or has data that exists nowhere else.
 Only equal contents prove a copy: a name, a size and an offset do not. So a record is shared if the
 live log of the topic that it names has the same bytes at the same place, or, since compaction moves
 records, an equal record at the same offset.
+
+``evidence`` reads the directory's files, and ``plan`` is the result of the startup check on them.
+``rows`` and ``log.good`` are arrays of *extents*: runs of ``size`` records with consecutive
+offsets, in ``length`` bytes.
 """
 
 from __future__ import annotations
@@ -157,6 +161,7 @@ def compare_orphan(
         unmatched = log.good[
             np.array([not is_in_live_log(paths[n], *span) for n, *span in spans], np.bool_)
         ]
+        # Counts the equal markers under True, and the other equal records under False.
         equal: Counter[bool] = Counter()
         shared = array("Q")
         if len(unmatched) and is_served:
@@ -271,5 +276,6 @@ def _select_overlapping(rows: Extents, others: Extents) -> Extents:
     if not len(others):
         return rows[:0]
     after = np.searchsorted(others["offset"], extents.last_offsets(rows), "right")
+    # The highest offset in each of ``others`` and all before it.
     reach = np.maximum.accumulate(extents.last_offsets(others))
     return rows[(after > 0) & (reach[after - 1] >= rows["offset"])]

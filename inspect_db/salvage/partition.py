@@ -4,6 +4,12 @@
 (byte ranges with consecutive offsets) in offset order. Committed records go to the main file, and
 all others to a subdirectory, the ``folder``, such as ``undecided`` or ``doubtful``. Long extents
 are processed as columns (``blocks``), and short ones record by record.
+
+A ``row`` is one extent, with ``size`` records. Its offsets are ``estimated`` if the format stores
+none and earlier records are lost. ``undecided`` records belong to aborted or unfinished
+transactions, ``doubtful`` ones may be corrupt, and ``conflicting`` ones repeat another record's
+offset. If a record differs from a backup, ``replaced`` gets the directory's discarded version, or
+``differing`` the backup's.
 """
 
 from __future__ import annotations
@@ -69,6 +75,8 @@ class PartitionSalvage:
         self._versions: dict[bytes, int] = {}
         self._trusted = trusted
         self._decisions = Decisions(journal, log.key, blocks.transaction_entries(log))
+        # The segments, counted from 1, into which backups have put records. ``bases`` has the base
+        # offsets of all segments, and ``vanished`` of those whose log file is gone.
         filled = {bisect_right(log.reasons.bases, item.first) for item in log.filled}
         for number, base in enumerate(log.reasons.bases, 1):
             if base in log.reasons.vanished and number not in filled:
@@ -209,6 +217,7 @@ class PartitionSalvage:
         return _Block(columns.rows(good), others)
 
     def _is_deleted(self, row: Extent) -> bool:
+        """Is the extent in a segment of this directory that retention has marked as deleted?"""
         segment = self._log.segments[row.segment]
         return segment.ref.deleted and segment.evidence is self._evidence
 
@@ -228,6 +237,7 @@ class PartitionSalvage:
 
     def _log_lines(self, rows: Extents) -> _Lines:
         """The records of the log. Of several identical copies, only one is included."""
+        # The first record at the current offset, and the different ones that repeat this offset.
         first, others = Record(offset=-1), set[Record]()
         for row, record in self._log.records(rows):
             if record.offset != first.offset:
@@ -257,6 +267,7 @@ class PartitionSalvage:
     def _journal_lines(self) -> _Lines:
         """Yield the committed records that the journal has and the log does not."""
         lossy = self._trusted and any(gap.is_loss for gap in self._log.gaps)
+        # The lost records of unfinished commits that are followed by a record in the log.
         overtaken = self._decisions.take_overtaken() if lossy else []
         for record in self._decisions.list_pending_appends(self._log.end):
             self._track_sequences(record)
@@ -385,6 +396,7 @@ class PartitionSalvage:
             )
         if count or any(segment.undecoded for segment in self._log.own):
             return
+        # The highest log end that an index, a group or a longer backup implies, and which one does.
         source, end = max(
             [self._log.implied_end()[:2], *self._log.longer.items()], key=itemgetter(1)
         )

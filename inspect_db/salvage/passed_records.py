@@ -4,6 +4,8 @@ The verdict and ``recover`` add this warning to the step that restores the consu
 
 No file shows whether a group read those offsets before or after the damage. Moving it back would
 be a guess, so the operator decides.
+
+``list_filled`` returns the ranges of a partition's offsets that come from backups.
 """
 
 from __future__ import annotations
@@ -38,5 +40,6 @@ def warn_of_passed_records(
 def warn_from_report(report: Report) -> str:
     """Like :func:`warn_of_passed_records`, for a salvage that is already written."""
     filled = {(item.topic, item.partition): item.filled for item in report.partitions}
+    # The groups that continue from an earlier commit, because their exact offsets are lost.
     dated = report.dated_positions.groups if report.dated_positions else ()
     return warn_of_passed_records((*report.groups, *dated), lambda key: filled.get(key, ()))

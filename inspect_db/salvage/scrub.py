@@ -8,10 +8,15 @@ Within one history, a durable record never changes, and compaction never removes
 a key. So a record that differs between equal ones is damaged on one side, and a key that only a
 backup has is lost.
 
-A backup backups damage as it is, and a restore or a recovery reuses offsets. So the record of a
+A backup copies damage as it is, and a restore or a recovery reuses offsets. So the record of a
 backup replaces that of the directory only if :func:`_find_doubt` finds nothing. Every difference is
 reported either way. The transaction journal has checksums, so it is a third source for the records
 of the last transactions.
+
+A *history* is one sequence of writes. A *witness* is a backup whose log begins like the
+directory's, so that it can check it. A ``Change`` is one differing record, and a *run* a series of
+them, whose ``anchors`` count the equal records that follow. A change is ``slight`` if it looks like
+damage, and ``foreign`` if it looks like another record.
 """
 
 from __future__ import annotations
@@ -108,6 +113,7 @@ def _decide_differences(
     log = comparisons[0].read_own_log(key)
     ours, witnesses = log.find_records(offsets), []
     for comparison, by_offset in zip(comparisons, changes, strict=True):
+        # From this offset on, the backup has another history.
         stop = comparison.compare(key).parted_at
         records = comparison.copy.log(key).find_records(
             [it for it in offsets if not stop or it < stop]
@@ -222,6 +228,7 @@ def _decide_lost_keys(
     ``lost`` has the newest backup first. An older one adds only keys that the newer ones do not
     have.
     """
+    # The restored offset of each key. A record without a key is filed under its offset.
     taken: dict[bytes | int, int] = {}
     for comparison, records in lost.items():
         doubt = _OTHER_HISTORY if comparison.may_have_other_history(key[0]) else None
@@ -237,6 +244,7 @@ def _decide_lost_keys(
             by_reason.setdefault(reason, []).append(offset)
         for reason, offsets in by_reason.items():
             keys, backup_name = sum(bool(records[it][0]) for it in offsets), comparison.copy.name
+            # The numbers of keys and of records, and the first and last offset.
             counts = keys, len(offsets), offsets[0], offsets[-1]
             result.lost_keys.append(LostKeys(*key, *counts, backup_name, reason is None, reason))
             if reason is None:

@@ -6,6 +6,10 @@ and whether the logs have diverged. ``scrub`` decides which side is right.
 
 Records are *anchors* if they are equal in both logs. Transaction markers are not, because two
 histories of one application write the same markers.
+
+A *history* is one sequence of writes: after a restore, the same offsets can get other records.
+``rows`` are either indexes into a chunk, or ``Extents``, which describe runs of records with
+consecutive offsets.
 """
 
 from __future__ import annotations
@@ -157,6 +161,7 @@ class SharedRecords:
 
     def cut_other_history(self, *, gave_up: bool) -> None:
         """Set ``parted_at``, and drop the runs from there on."""
+        # Step back over the last runs, which too few anchors follow to confirm a common history.
         cut = len(self.runs)
         while cut and self.runs[cut - 1].anchors < ENOUGH_ANCHORS:
             cut -= 1
@@ -264,9 +269,9 @@ def _read_any_chunks(side: Side, scan: SegmentScan, first_byte: int) -> Iterator
     log, hwm = side.partition.log, side.partition.hwm.stored or 0
     segment = Segment(side.evidence, scan.segment, 0, hwm, older=bool(log.layouts), known=scan)
     rows = segment.frames[~(segment.frames["doubtful"] | segment.frames["estimated"])]
-    is_read = rows["position"] < first_byte
-    rest = split_into_records([segment], rows[is_read][-1:])
-    rows = np.concatenate([rest[rest["position"] >= first_byte], rows[~is_read]])
+    is_already_read = rows["position"] < first_byte
+    rest = split_into_records([segment], rows[is_already_read][-1:])
+    rows = np.concatenate([rest[rest["position"] >= first_byte], rows[~is_already_read]])
     rows = rows[np.argsort(rows["offset"], kind="stable")]
     rows = rows[~extents.overlapping(rows)]
     position = rows["position"]
@@ -297,6 +302,7 @@ def _read_chunk(segment: Segment, rows: Extents) -> RecordChunk:
 def compare_logs(ours: Side, theirs: Side) -> SharedRecords:
     """Compare two logs of a partition. Raises ``OSError`` and ``Failure`` if a file changes."""
     own_scans, backup_scans = ours.list_segments(), theirs.list_segments()
+    # For each segment that is equal as bytes: its number of records and its scan, by base offset.
     equal = {}
     for base in sorted(own_scans.keys() & backup_scans.keys()):
         pairs = (ours, own_scans), (theirs, backup_scans)
@@ -309,6 +315,7 @@ def compare_logs(ours: Side, theirs: Side) -> SharedRecords:
     shared = SharedRecords(
         unmatched=[scan for base, scan in backup_scans.items() if base not in equal]
     )
+    # The equal segments that are not counted yet. The lowest is last, so that it is taken first.
     waiting = [item for item in reversed(equal.values()) if item[1].record_count]
 
     def add_equal_segments(before: int | None) -> None:
@@ -408,6 +415,7 @@ def _pair_chunks(
 
 def _compare_chunks(one: RecordChunk, two: RecordChunk, shared: SharedRecords) -> int:
     """Add the shared records to ``shared``, and return the number of those that differ."""
+    # The shared offsets, and their indexes in each chunk.
     offsets, ours, theirs = np.intersect1d(one.offsets, two.offsets, True, return_indices=True)
     if not len(offsets):
         return 0

@@ -6,6 +6,12 @@ transaction: it stores them before the broker appends them to the log.
 The startup plan finishes commits only if a broker can start. A salvage must also finish them in a
 damaged directory, so it compares the journal with all records that can be read.
 
+A ``key`` is a transactional ID and an epoch. A commit is *decided* once the journal has it as
+``committing`` (in later releases, ``prepare_commit``), and *finished* at ``committed``. A
+transaction is *unsettled* if its records must be classified one by one. A record is ``undecided``
+if it is aborted or not known to be committed, and ``unresolved`` counts those whose outcome may be
+lost.
+
 Source: docs/spec/journal.md, sections 3.1, 4 and 5.
 """
 
@@ -51,6 +57,7 @@ class Journal:
         self.events: dict[PartitionKey, dict[_TransactionKey, list[Record]]] = {}
         self.sequences: dict[str, dict[_TransactionKey, int]] = {}
         self.is_later = replay.later_complete
+        # The rules for reading the journal: "A" for this release's format, and "B" for later ones.
         profile: Profile = "B" if replay.later_versions else "A"
         self.latest = latest = replay.transactions | {
             item.id: item for item in _read_states_after_damage(evidence, replay, profile)
@@ -89,6 +96,7 @@ def _read_states_after_damage(
     evidence: Evidence, replay: JournalReplay, profile: Profile
 ) -> Iterator[Transaction]:
     """The states after a damaged part of the journal. Their checksums are correct."""
+    # ``salvage`` has the valid frames after damage. Only the last one of each ID matters.
     for frame in {frame.transactional_id: frame for frame in replay.salvage}.values():
         with evidence.open(layout.JOURNAL) as source:
             data = source.pread(frame.length - transaction_journal.OVERHEAD, frame.position + 4)
@@ -152,6 +160,11 @@ class Decisions:
     def _keep_records(
         self, key: _TransactionKey, offsets: list[int], stop: int, marker: bytes | None
     ) -> None:
+        """Note that the records at ``offsets`` need :meth:`outcome`.
+
+        ``marker`` is the kind of the marker that follows them at ``stop``, or ``None`` if none
+        does.
+        """
         self._unsettled_offsets += offsets
         if offsets and marker != b"commit":
             self._uncommitted.setdefault(key, []).append((offsets[0], stop, marker))

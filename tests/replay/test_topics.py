@@ -473,5 +473,5 @@ def test_damage_in_an_orphan_is_no_reason_to_empty_the_log_directory(tmp_path: P
         grave = [item for item in startup.plan(evidence).findings if item.severity != "info"]
     inside = [item.action for item in grave if item.path.startswith("refunds/")]
     assert inside
-    assert all("can be an orphan" in text for text in inside)
+    assert all("(an orphan)" in text for text in inside)
     assert not any("orphan" in item.action for item in grave if item.path.startswith("orders/"))

@@ -207,7 +207,6 @@ def test_a_pipe_gets_the_headline_of_a_build_and_no_progress(tmp_path: Path) -> 
     words = [sys.executable, "-c", SLOW_DISK, "build", log_dir, "-o", "a.db"]
     done = subprocess.run(words, capture_output=True, check=True, cwd=tmp_path)
     lines = rb"STARTS WITH DAMAGE: [a-z ,]+\.\na\.db: starts_with_damage, [\w ,]+\n"
-    lines += rb"That is [\w ,]+\.\n"
     assert re.fullmatch(lines, done.stderr)
     assert not done.stdout
 

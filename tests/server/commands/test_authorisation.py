@@ -204,7 +204,7 @@ def test_a_waiting_reader_gets_no_records_after_losing_access(tmp_path: Path) ->
         admin.ask("CONSUME", **place)
         poll.begin("CONSUME", **place, wait_ms=30_000)
         stream.begin("STREAM", **place)
-        wait_for(lambda: len(broker.partition("orders", 0).watching) == 2)
+        wait_for(lambda: len(broker.partition("orders", 0).watchers) == 2)
         admin.ask("CREATE", topic="orders", auth_policy="deny_read")
         admin.ask("PUBLISH", topic="orders", producerId="p", message="secret")
         assert stream.pushed() == b"STREAM_CONTROL type=CLOSE reason=error offset=0"

@@ -73,10 +73,10 @@ def test_a_long_poll_ends_with_its_client(tmp_path: Path, transport: Transport) 
         for client in waiting:
             client.send(Command.CONSUME, CommandPayload(fields | {"wait_ms": "30000"}))
         partition = broker.partition("orders", 0)
-        wait_for(lambda: len(partition.watching) == 20)
+        wait_for(lambda: len(partition.watchers) == 20)
         for client in waiting[:19]:
             client.close()
-        wait_for(lambda: len(partition.watching) == 1)
+        wait_for(lambda: len(partition.watchers) == 1)
         with broker.client() as client:
             client.ask("PUBLISH", topic="orders", producerId="p", message="at last")
         (record,) = decode_batch(waiting[19].reply()).records
@@ -107,7 +107,7 @@ def test_a_shutdown_answers_who_waits(tmp_path: Path, transport: Transport) -> N
         client.send(Command.CONSUME, CommandPayload(poll))
         stream.send(Command.STREAM, CommandPayload(fields | {"group": "g"}))
         partition = broker.partition("orders", 0)
-        wait_for(lambda: len(partition.watching) == 2)
+        wait_for(lambda: len(partition.watchers) == 2)
         started = time.monotonic()
     assert time.monotonic() - started < 20, "it waited for the end of the long poll"
     assert not decode_batch(client.reply()).records

@@ -43,7 +43,7 @@ from cursus.evidence.fs import hashing
 from cursus.host import threads
 from inspect_db.salvage import workers
 forked_scan.MIN_SHARE = forked_scan.MIN_SEGMENT = workers.MIN_SHARE = 1
-hashing._WORTH_A_THREAD = threads.MANY_FILES = 1
+hashing._MIN_THREAD_BYTES = threads.MANY_FILES = 1
 now = " --as-of 2030-01-01"
 run(inspector.main, "verdict log" + now)
 run(inspector.main, "salvage log -o salvage")

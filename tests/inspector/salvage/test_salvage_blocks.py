@@ -124,7 +124,7 @@ def test_workers_give_the_files_of_one_process(tmp_path):
     ],
 )
 def test_a_failed_worker_leaves_no_report(accident, said, tmp_path):
-    change = f"directory.Directory.save = lambda *_: {accident}"
+    change = f"directory.DirectorySalvage.save = lambda *_: {accident}"
     done = in_workers(database_help.log_dir("small-healthy"), tmp_path / "saved", change)
     assert (done.returncode, done.stderr.count("\n")) == (1, 1)
     assert said in done.stderr

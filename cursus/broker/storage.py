@@ -69,7 +69,7 @@ from cursus.storage.metadata.manifest_store import ManifestStore
 from cursus.wire.columnar.stored_frames import PublishedBatch
 
 
-def read_active_logs(
+def _read_active_logs(
     machine: Machine, log_dir: str, defaults: LogSettings, state: StorageState
 ) -> dict[PartitionKey, ActiveLog]:
     """Return the active segments that have records. This runs as a file job."""
@@ -204,7 +204,7 @@ class Storage:
         files = self._cuts.files
         self._refuse_if_locked(plan)
         self._repairer.apply_changes(plan.openings)
-        self.active_logs = read_active_logs(self.machine, self.log_dir, self.settings.log, state)
+        self.active_logs = _read_active_logs(self.machine, self.log_dir, self.settings.log, state)
         manifest = ManifestStore(
             files,
             self.log_dir,

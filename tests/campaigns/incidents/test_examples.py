@@ -53,7 +53,7 @@ def save(logs, capsys):
         """The exit code, the messages, and the good values of the topic t."""
         status = run(["salvage", str(logs), "-o", str(logs.parent / "saved")])
         said = " ".join(capsys.readouterr().err.split())
-        assert ("complete:" in said) == (status == 0 and "positions" not in said)
+        assert ("complete:" in said) == (status == 0 and "consumer offsets" not in said)
         return status, said, values_in(logs.parent / "saved")
 
     return saved

@@ -368,7 +368,7 @@ def test_a_group_that_was_lost_with_a_first_segment_comes_back_from_a_backup(log
     assert next(verdict.page(judge(str(logs)))).startswith("STARTS, BUT DATA MAY BE MISSING")
     document = verdict_document(logs)
     assert kinds(document) == ["missing"]
-    assert "--fill-from COPY" in document["way_out"][0]["text"]
+    assert "--fill-from BACKUP" in document["way_out"][0]["text"]
     document = verdict_document(logs, backup)
     assert document["impact"] == []
     saving = [it for it in document["way_out"] if "inspect-db recover" in (it["command"] or "")]

@@ -78,7 +78,7 @@ def _mutant_case(
 
 MUTANTS: Final = (
     _mutant_case(
-        "stages before the disk", transactions, "_respond_when_durable", _at_once, 4, "once"
+        "stages before the disk", transactions, "_respond_when_durable", _at_once, 61, "once"
     ),
     _mutant_case("lets a fenced producer commit", Coordinator, "owned", _any_epoch, 1, "fenced"),
     _mutant_case("lets a former member commit", Membership, "require_owner", _anybody, 2, "once"),

@@ -235,7 +235,7 @@ def test_a_broker_that_has_its_volume_through_a_group_is_backed_up_and_replaced(
     pod.program = ["-c", f"import os, sys; os.execvp('setpriv', {program} + sys.argv[1:])"]
     with pod:
         shell(f"chown {FORMER} log/{layout.MANIFEST}")
-        with pytest.raises(BackupError, match=f"account {BROKER} answers.*as that account"):
+        with pytest.raises(BackupError, match=f"account {BROKER} claims.*as that account"):
             back_up("log", "by-root")
         assert "of a running broker" in run(*program, "backup", "--log-dir=log", "-ocopy")[1]
     old = files("log")

@@ -23,7 +23,8 @@ def kind_of(url):
     names = {name if name[0] == "_" else "" for name, _ in parse_qsl(parts.query)}
     if not re.search(r"/(records|files)\b|/-/cursus", path):
         return path, bool(names)
-    return path, max(names, default=None), len(names) > 1  # parameters combine without end
+    # Parameters combine without end, but the link to the next page is always followed.
+    return path, max(names, default=None), len(names) > 1, "_next" in names
 
 
 @pytest.mark.skipif(shutil.which("nginx") is None, reason="nginx is missing; see make test-deps")

@@ -97,7 +97,7 @@ def test_no_route_names_a_folder_that_cannot_be_written(accident, logs, tmp_path
         tmp_path.chmod(0o700)
     *_, needed, again = (step["text"] for step in document["way_out"])
     assert commands(document) == []
-    assert needed.startswith(f"There is no place for new files: {tmp_path} is not writable. ")
+    assert f"There is no place for new files now: {tmp_path} is not writable." in needed
     assert again == "Then run `inspect-db verdict` again."
 
 

@@ -585,5 +585,8 @@ def test_the_command_warns(tmp_path: Path) -> None:
         time.sleep(0.01)
     _, said = child.communicate()
     assert child.returncode == 0
-    assert "the database mixes two moments; see the findings file_changed_while_reading" in said
+    assert (
+        "the database mixes two moments in time; see the findings file_changed_while_reading"
+        in said
+    )
     assert path.relative_to(log_dir).as_posix() in said

@@ -107,7 +107,7 @@ def test_an_incremental_archive_is_a_part_and_its_advice_gives_the_whole(form, d
     assert (code, judged["way_out"], judged["actions"]) == (6, None, [])
     (only,) = judged["findings"]
     assert only["code"] == "incremental_archive"
-    command = re.search("`(tar .*)`", only["action"])[1].replace("FOLDER", "new")
+    command = re.search("`(tar .*)`", only["action"])[1].replace("DIRECTORY", "new")
     shell(f"mkdir new; for day in sunday monday; do {command.replace('ARCHIVE', '$day')}; done")
     assert contents(data.parent / "new/data") == contents(data)
 

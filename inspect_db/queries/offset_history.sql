@@ -3,7 +3,7 @@
 -- occasion: offsets and groups
 -- answer: partition committed_offset disposition
 -- how to read: The oldest commit is first. A broker uses the commit whose `disposition` is
---   `snapshot_current`. If a commit is `rejected`, the broker will not start, and `code` shows the
+--   `snapshot_current`. If a commit is `rejected`, startup fails, and `code` shows the
 --   reason.
 -- if commits are missing: The history does not include these commits
 -- parameter group: Name of the group. (required)

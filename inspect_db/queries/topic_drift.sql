@@ -2,7 +2,7 @@
 -- question: Which topic directories do not match the manifest?
 -- occasion: will it start
 -- answer: state
--- how to read: A broker will not start if a declared partition is missing, or if an undeclared
+-- how to read: Startup fails if a declared partition is missing, or if an undeclared
 --   directory contains live segments. `lifecycle_epoch` is from the manifest, and `marker_epoch` is
 --   from the topic directory. If `marker_epoch` is higher, the manifest is from before a
 --   truncation. If it is lower, a truncation is unfinished or the directory is older than the

@@ -326,7 +326,7 @@ create view orphan_directories ( -- Directories with segments of a topic that th
     files, -- Number of files in the directory.
     bytes, -- Total size of these files in bytes, including indexes and checkpoints.
     records, -- Number of records in all segments.
-    refuses -- 1 if the directory contains live segments, so that a broker will not start.
+    refuses -- 1 if the directory contains live segments, so that a broker refuses to start.
 ) as
 select
     t.topic,

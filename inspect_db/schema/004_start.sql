@@ -33,7 +33,7 @@ create table recovery_steps ( -- The five startup steps and the result of each.
     outcome text not null -- Result of the step: `passed`, `repairs`, `refuses`, or `not_reached`.
 ) strict;
 
-create table recovery_actions ( -- Changes that a broker would make to the directory at startup, in order. The table is empty if the broker will not start.
+create table recovery_actions ( -- Changes that a broker would make to the directory at startup, in order. The table is empty if the broker refuses to start.
     action_id integer primary key, -- Position of the action in the sequence; the first action is 1.
     step integer not null, -- Startup step, 1 to 5.
     kind text not null, -- Kind of the action, for example `cut_log`, `finish_transaction`, or `raise_hwm`.

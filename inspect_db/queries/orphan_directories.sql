@@ -1,7 +1,7 @@
 -- title: Orphan directories
 -- question: Which directories contain topic data that the manifest does not declare?
 -- occasion: will it start
--- how to read: If `refuses` is 1, the directory contains live segments, so the broker will not
+-- how to read: If `refuses` is 1, the directory contains live segments, so the broker refuses to
 --   start. Before you move the directory, run `inspect-db verdict`, which prints the recovery
 --   steps. `last_commit` suggests when the topic was last used. JSON reports have no times. The
 --   query `orphan_contents` tells whether a directory is only a copy.

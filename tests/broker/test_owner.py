@@ -251,9 +251,17 @@ def test_an_engine_on_a_loop_refuses_others(objects, tmp_path, where, monkeypatc
             def every_call():
                 return {name: done(work) for name, work in works.items()}
 
+            def every_call_in_child():
+                # After a fork from C, Python 3.12 and later still see the parent's loop and task
+                # as running, and asyncio.run() would refuse before the engine is asked.
+                if (loop := asyncio._get_running_loop()) is not None:
+                    asyncio.tasks._leave_task(loop, asyncio.current_task())
+                    asyncio._set_running_loop(None)
+                return every_call()
+
             before = files(tmp_path)
             if where == "process":
-                with Child(every_call, lambda: [done(work) for work in closing]) as child:
+                with Child(every_call_in_child, lambda: [done(work) for work in closing]) as child:
                     found = child(0)
                     assert child(1) == ["works", "works"]
             else:

@@ -77,9 +77,11 @@ def fill_gaps(
                 fillers.append(_GapFiller(log, comparison, limits))
                 refusals += () if removed else fillers[-1].run()
     # Without a segment, the directory itself cannot show where its log began.
+    first_unexpired = 0
     if fillers and not (log.own or removed):
-        log.accept_expiry(max(item.find_first_unexpired() for item in fillers))
-    log.unused = {item.name: item.count_unused() for item in fillers}
+        first_unexpired = max(item.find_first_unexpired() for item in fillers)
+        log.accept_expiry(first_unexpired)
+    log.unused = {item.name: item.count_unused(first_unexpired) for item in fillers}
     if log.filled:
         log.filled.sort(key=lambda item: item.first)
         log.forget_repaired_damage()
@@ -234,12 +236,12 @@ class _GapFiller:
         offsets = spanned("offset", start, min(stop, self._backup_log.after_last) - 1)
         return f"{self.name} does not fill {offsets}, because {reason}"
 
-    def count_unused(self) -> int:
+    def count_unused(self, first_unexpired: int) -> int:
         """Count the backup's records that the log is missing and the broker has not removed."""
         log, count = self._log, 0
         spans = [(gap.first, gap.last + 1) for gap in log.gaps if gap.reason != "compacted"]
         for start, stop in (*spans, (log.end, _END)):
-            if (start := max(start, self._limits.expired)) < stop:
+            if (start := max(start, self._limits.expired, first_unexpired)) < stop:
                 rows = self._backup_log.between(start, stop)
                 count += int((rows["size"] - rows["markers"]).sum())
         return count

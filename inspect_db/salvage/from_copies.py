@@ -142,6 +142,9 @@ def find_backup_offsets(
     """Return offsets for the ``doubted`` groups from the newest backup of the same logs."""
     epochs = plan.consumers.highest_epochs
     for comparison in newest_first(comparisons) if doubted else ():
+        # Its groups have read on after the histories diverged, even in topics that are still equal.
+        if comparison.has_diverged:
+            continue
         backup_plan, groups = comparison.copy.plan, []
         if backup_plan.release.age != "current" or definitions.doubt_about_offsets(backup_plan):
             continue

@@ -48,7 +48,7 @@ class Leftover:
     deliberate: bool
     records: int | None = None
     group: str | None = None
-    #: The backup has records before the start of a log of this topic.
+    #: Retention may have removed these records from the directory.
     may_have_expired: bool = False
     #: The logs share no record, because those of the directory begin after the end of the backup's.
     precedes_log: bool = False
@@ -62,6 +62,8 @@ def describe_topic(
     topic: str,
     count_unused: Callable[[PartitionKey], int] | None,
     comparisons: Sequence[Comparison],
+    *,
+    may_have_expired: bool,
 ) -> Iterator[Leftover]:
     """Yield the leftover records of one topic of a backup, if it has any.
 
@@ -89,8 +91,12 @@ def describe_topic(
         text = f'{counted(count, "record")} of "{topic}", {_REASONS[relation]}'
         # A longer backup is a problem of its partition, and an undecided expiry only a note.
         deliberate = relation == "same" or comparison.is_past
-        kind, expired = _KINDS.get(relation, "other_history"), comparison.begins_earlier(topic)
-        precedes = expired and relation == "unproven" and comparison.has_moved_past(topic)
+        kind, expired = _KINDS.get(relation, "other_history"), may_have_expired
+        precedes = (
+            comparison.begins_earlier(topic)
+            and relation == "unproven"
+            and comparison.has_moved_past(topic)
+        )
         expired &= relation == "same"
         yield Leftover(kind, copy, topic, text, deliberate, count, None, expired, precedes)
 

@@ -49,7 +49,7 @@ def find_limits(plan: Plan, comparisons: Sequence[Comparison]) -> Limits:
     """The lowest limit of each partition that has one."""
     limits = dict(_limit_epochs(plan, comparisons))
     for comparison in comparisons:
-        for key, limit in _limit_histories(plan, comparison):
+        for key, limit in _limit_histories(plan, comparison, comparisons):
             limits[key] = min(limit, limits.get(key, limit))
     return limits
 
@@ -108,16 +108,14 @@ def _limit_epochs(
 
 
 def _limit_histories(
-    plan: Plan, comparison: Comparison
+    plan: Plan, comparison: Comparison, comparisons: Sequence[Comparison]
 ) -> Iterator[tuple[PartitionKey, OffsetLimit]]:
     """Limit the offsets to the first record that differs from a backup.
 
     A topic's directory is put back as a whole, so one partition that differs limits all of them.
     """
-    backup_partitions, divergences = (
-        comparison.copy.plan.partitions,
-        _find_divergences(plan, comparison),
-    )
+    backup_partitions = comparison.copy.plan.partitions
+    divergences = _find_divergences(plan, comparison, comparisons)
     label = comparison.copy.label
     reasons = {
         topic: f"{label} has other records of {topic}/{number} from offset {first} on"
@@ -129,7 +127,9 @@ def _limit_histories(
         yield key, OffsetLimit(divergences.get(key, end), reasons[key[0]], proven=True)
 
 
-def _find_divergences(plan: Plan, comparison: Comparison) -> dict[PartitionKey, int]:
+def _find_divergences(
+    plan: Plan, comparison: Comparison, comparisons: Sequence[Comparison]
+) -> dict[PartitionKey, int]:
     """The first offsets that differ, where the groups may have read the records of the backup.
 
     A recovery, a restore of the whole directory and the deletion of a topic also give offsets to
@@ -145,18 +145,30 @@ def _find_divergences(plan: Plan, comparison: Comparison) -> dict[PartitionKey, 
     for name, group in backup_plan.consumers.groups.items():
         topics_read.update({group.topic, *group.offsets})
         topics_still_read.update(() if name in ended else {group.topic, *group.offsets})
+    topics_of_deleted_groups = topics_read - topics_still_read
     first_offsets: dict[PartitionKey, int] = {}
     for topic in sorted(
-        comparison.keys.keys() - {layout.INTERNAL_TOPIC} - (topics_read - topics_still_read)
+        comparison.keys.keys() - {layout.INTERNAL_TOPIC} - topics_of_deleted_groups
     ):
-        if comparison.relation(topic) != "other" or (
-            metadata_relation == "same" and topic in topics_still_read
-        ):
-            keys = filter(plan.partitions.__contains__, comparison.keys[topic])
-            first_offsets |= {
-                key: first for key in keys if (first := comparison.parted_at(key)) is not None
-            }
+        has_old_commits = metadata_relation == "same" and topic in topics_still_read
+        if comparison.relation(topic) == "other" and not has_old_commits:
+            continue
+        for key in comparison.keys[topic]:
+            first = comparison.parted_at(key)
+            if first is not None and not _is_damaged_tail(comparison, key, comparisons):
+                first_offsets[key] = first
     return first_offsets
+
+
+def _is_damaged_tail(
+    comparison: Comparison, key: PartitionKey, comparisons: Sequence[Comparison]
+) -> bool:
+    """Does a longer backup show that the records that differ at this one's end are damaged?"""
+    if comparison.has_diverged or comparison.relation(key[0]) != "same":
+        return False
+    differing = {change.offset for run in comparison.compare(key).runs for change in run.changes}
+    damaged = {offset for backup in comparisons for offset in backup.list_damaged_offsets(key)}
+    return differing <= damaged
 
 
 def _find_deleted_groups(earlier: Plan, later: Plan) -> set[str]:
@@ -176,7 +188,7 @@ def find_skips(plan: Plan, comparisons: Sequence[Comparison]) -> dict[PartitionK
     """
     messages: dict[PartitionKey, str] = {}
     for comparison in filter(lambda it: _continues_commits(plan, it), comparisons):
-        for (topic, partition), first in _find_divergences(plan, comparison).items():
+        for (topic, partition), first in _find_divergences(plan, comparison, comparisons).items():
             for backup_group in comparison.copy.plan.consumers.groups.values():
                 own_group = plan.consumers.groups.get(backup_group.name)
                 if own_group is None or own_group.epoch != backup_group.epoch:

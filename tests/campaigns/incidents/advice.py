@@ -154,13 +154,19 @@ def _check(mishap, operator, counts, story):
         if not excused:
             # The owner's step says itself what the groups read again without it.
             measures = (*RECORDS, *GROUPS) if with_owner else RECORDS
+            if counts["good records replaced"]:  # no file shows that, and ``run`` reports it
+                measures = tuple(name for name in measures if name != "recoverable")
             found += laws.the_impact_is_true(mishap, outcome, impact, measures)
             found += laws.each_bound_is_true(mishap, outcome, impact, measures)
         if not with_owner and not excused:
             step = next(step for step in verdict["way_out"] if step["owner"])
             found += laws.the_cost_without_the_owner_is_true(mishap, outcome, impact, step)
         if with_owner:
-            found += laws.harmless_accidents_cost_nothing(mishap, outcome)
+            may_repeat = witnessed and witnesses.has_ambiguous_tail("rides")
+            counts["repeats after an ambiguous last record"] += bool(
+                may_repeat and outcome.paid_twice
+            )
+            found += laws.harmless_accidents_cost_nothing(mishap, outcome, may_repeat)
             accepted = _outcome(mishap, operator.logs) if changing else outcome
             found += copy_laws.nothing_in_a_copy_is_lost(mishap, accepted, gains)
             found += copy_laws.offers_cost_nothing(mishap, outcome, accepted)

@@ -67,11 +67,11 @@ def nothing_is_invented(mishap, outcome):
         yield "serves records in another order"
 
 
-def harmless_accidents_cost_nothing(mishap, outcome):
+def harmless_accidents_cost_nothing(mishap, outcome, may_repeat=False):
     if all(accident.harmless for accident in mishap.accidents):
         if lost := mishap.ledger.records.keys() - set(outcome.served):
             yield f"a harmless accident has lost {len(lost)} records"
-        if outcome.paid_twice:
+        if outcome.paid_twice and not may_repeat:
             yield f"a harmless accident has caused {outcome.paid_twice} double payments"
         if skipped := sum(facts(mishap, outcome)["never_read"].values()):
             yield f"after a harmless accident, groups skip {skipped} records"

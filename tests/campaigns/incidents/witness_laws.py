@@ -6,6 +6,7 @@ each violation.
 The expected results come from the bytes of the directory and of the backups, and from the ledger.
 """
 
+import hashlib
 import json
 import os
 import re
@@ -56,6 +57,30 @@ class Witnesses:
             if records[place] != self.own[place]
             for key, it in records.items()
         )
+
+    def has_ambiguous_tail(self, topic):
+        """Does the last record that a backup shares differ, and does no file show why?
+
+        A topic that was put back, and then got a similar record, leaves the same bytes. So groups
+        must go back to that record.
+        """
+        return any(
+            change.entry.topic == topic
+            and self.differs(change)
+            and not self.is_between_equals(change)
+            and not self._fails_checksum(change)
+            for change in self.changes
+        )
+
+    def _fails_checksum(self, change):
+        for _, files in self.others(change):
+            if layout.CHECKSUM_LIST in files and change.path in files:
+                digest = hashlib.sha256(
+                    files[change.path][0].ljust(files[change.path][1], bytes(1))
+                )
+                if digest.hexdigest().encode() not in files[layout.CHECKSUM_LIST][0]:
+                    return True
+        return False
 
     def is_in_last_transaction(self, change):
         """The journal keeps the records of the last transaction of each transactional ID."""

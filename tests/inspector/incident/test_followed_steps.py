@@ -204,9 +204,6 @@ def test_old_offsets_and_an_old_journal_get_the_offsets_of_a_later_backup(site, 
     assert site.read("rides", "notify") == names("ride-", 30, 13)
 
 
-# -- PART2
-
-
 def test_offsets_from_before_a_truncation_do_not_stay_in_use(site):
     site.create("carts")
     site.send("carts", names("old", 20))
@@ -369,3 +366,58 @@ def test_the_backups_version_of_the_last_shared_record_can_be_restored(site):
     site.run(re.search(r"cursus offset reset --from .*", printed)[0] + " --execute")
     assert site.read("first") == names("o", 11)
     assert site.read("first", "billing") == names("o", 11, 8)
+
+
+def test_lost_offsets_do_not_come_from_a_disk_that_has_continued_differently(site):
+    site.create("orders")
+    site.send("orders", names("a", 10))
+    site.send("first", names("f", 5))
+    site.commit("billing", "orders", 4)
+    site.back_up("monday")
+    site.send("first", names("old", 5))
+    site.commit("billing", "orders", 9)
+    site.back_up("old disk")
+    shutil.rmtree(site.logs)
+    copy(site.work / "monday", site.logs)
+    site.send("first", names("newer", 5))
+    shutil.rmtree(site.logs / layout.INTERNAL_TOPIC)
+    site.take(site.ask())
+    assert site.read("orders", "billing") == names("a", 10, 4)
+
+
+@pytest.mark.parametrize(
+    ("changed", "named", "first_unread"),
+    [
+        ("logs", ["monday", "tuesday"], 18),  # in the newer backup, equal records follow
+        ("monday", ["monday"], 18),  # its checksum list shows the damage
+        ("logs", ["monday"], 9),  # the same files as after a topic was put back and continued
+    ],
+)
+def test_a_backups_differing_last_record_rewinds_groups_unless_it_is_proven_damage(
+    site, changed, named, first_unread
+):
+    site.create("orders")
+    for day, start in (("monday", 0), ("tuesday", 10)):
+        site.send("orders", names("order", start + 10, start))
+        site.commit("billing", "orders", start + 8)
+        back_up(str(site.logs), str(site.work / day), lambda *_: None)
+    site.backups = [site.work / day for day in named]
+    log = site.work / changed / "orders" / layout.segment_log(0, 0)
+    log.write_bytes(b"nrder9".join(log.read_bytes().rsplit(b"order9", 1)))  # the key
+    report = site.run(f"inspect-db recover {site.evidence} -o new --allow-missing --json")
+    site.take({"way_out": json.loads(report)["steps"]})
+    assert site.read("orders", "billing") == names("order", 20, first_unread)
+
+
+def test_a_lost_log_gets_no_offer_for_records_that_had_expired_in_the_newer_backup(site):
+    site.create("clicks", retention_bytes=1500)
+    site.send("clicks", names("a", 10), roll=True)
+    site.back_up("monday")
+    site.send("clicks", names("b", 12))
+    for path in site.logs.glob(f"clicks/*_{0:020}.*"):  # as retention does
+        path.unlink()
+    site.back_up("tuesday")
+    shutil.rmtree(site.logs / "clicks")
+    (offer,) = site.ask()["offers"]
+    assert (offer["copy"], offer["records"]) == (str(site.work / "tuesday"), 12)
+    assert "Retention may have removed them" in offer["text"]

@@ -23,6 +23,8 @@ def paths(command: click.Command) -> list[list[str]]:
 @pytest.mark.parametrize("program", [cursus, inspect_db], ids=["cursus", "inspect-db"])
 def test_every_command_takes_the_short_option_for_help(program: click.Group) -> None:
     for path in paths(program):
+        # Click caches this option. It has no -h if a test has used the command without its program.
+        find_command(path, program)._help_option = None
         done = CliRunner().invoke(program, [*path, "-h"])
         assert (done.exit_code, done.stdout[:7]) == (0, "Usage: "), path
 
@@ -63,8 +65,8 @@ def test_a_guessed_command_gets_a_pointer(program: click.Group, guess: str, comm
     assert f"`inspect-db {command}`" in CliRunner().invoke(program, [guess]).stderr
 
 
-def find_command(path: list[str]) -> click.Command:
-    command: click.Command = cursus
+def find_command(path: list[str], program: click.Group = cursus) -> click.Command:
+    command: click.Command = program
     for name in path:
         assert isinstance(command, click.Group)
         command = command.commands[name]

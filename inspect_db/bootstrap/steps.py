@@ -154,7 +154,7 @@ def steps(target: Target, *, safe: bool) -> Steps:
             (" && ".join(commands.remove), f"ls -A {log_dir}") if safe else withheld,
         ),
         (_describe_restore_step(target), ("systemctl start cursus", *commands.fill)),
-        ("Check the new broker.", (commands.check,)),
+        (_describe_check_step(target.settings), (commands.check,)),
         (
             "Restart the broker when the check asks for it. The check then verifies a test commit.",
             ("systemctl restart cursus",),
@@ -206,6 +206,15 @@ def _describe_restore_step(target: Target) -> str:
             "expected.json file first. Without --execute, `cursus restore` only prints its plan."
         )
     return text + _advise_on_access(target)
+
+
+def _describe_check_step(settings: Mapping[str, Any]) -> str:
+    text = "Check the new broker." + warn_of_address(settings)
+    if "health_check_port" not in settings:
+        text += " Add --health URL if /ready is not on port 9080."
+    if "exporter_port" not in settings:
+        text += " Add --metrics URL if /metrics is not on port 9100."
+    return text
 
 
 def _advise_on_access(target: Target) -> str:

@@ -10,6 +10,7 @@ from support.rides import CARTS, FIRST, SECOND, copy, follow, swap, verdict_docu
 from cursus import layout
 from cursus.broker.blocking import BlockingRuntime
 from inspect_db.bootstrap import cutover
+from inspect_db.bootstrap.steps import Target, steps
 from inspect_db.cli.program import run
 
 
@@ -104,3 +105,17 @@ def test_the_markers_of_an_orphan_are_not_counted_as_its_records(logs, history):
     copy(history / "new" / "payments", logs / "payments")
     texts = [step["text"] for step in verdict_document(logs)["way_out"]]
     assert any(text.startswith('Save the 15 records of "payments"') for text in texts), texts
+
+
+@pytest.mark.parametrize(
+    ("settings", "hints"),
+    [
+        ({}, ["--broker", "--health", "--metrics"]),
+        ({"broker_port": 1, "exporter_port": 3}, ["--health"]),
+        ({"broker_port": 1, "health_check_port": 2, "exporter_port": 3}, []),
+    ],
+)
+def test_the_bootstrap_check_asks_for_each_address_that_is_unknown(tmp_path, settings, hints):
+    target = Target("logs", str(tmp_path), None, settings, has_records=True, later_release=False)
+    text, _ = steps(target, safe=True)[6]
+    assert [word for word in text.split() if word.startswith("--")] == hints

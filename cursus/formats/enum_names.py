@@ -29,7 +29,8 @@ def old_name(value: object) -> str | None:
 
 def old_name_warning(noun: str, member: str) -> str:
     """Return the warning that a topic, group or ID (the ``noun``) is used under its old name."""
-    old, value = old_name(member), enum_text(member)
+    old = old_name(member)
+    value = enum_text(member)
     return (
         f"the {noun} {old!r} is used instead of {value!r}, because an earlier release stored it "
         f"under the name of the enum member; pass {old!r} as a plain text to end this warning"

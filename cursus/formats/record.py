@@ -180,8 +180,11 @@ class FrameEncoder:
 
     def frames(self, records: Iterable[Record], offset: int) -> list[bytes]:
         """Encode ``records`` with consecutive offsets. Raises the same errors as :func:`encode`."""
-        pack_front, head, fixed_bytes = self._front.pack, self._head, self._fixed_bytes
-        pack_middle, pack_key_length = _SEQUENCE_EPOCH_PAYLOAD.pack, _NO_EVENT_KEY.pack
+        pack_front = self._front.pack
+        head = self._head
+        fixed_bytes = self._fixed_bytes
+        pack_middle = _SEQUENCE_EPOCH_PAYLOAD.pack
+        pack_key_length = _NO_EVENT_KEY.pack
         join = b"".join
         frames = []
         record = _EMPTY_RECORD
@@ -191,7 +194,7 @@ class FrameEncoder:
                 epoch = record.epoch
                 size = fixed_bytes + len(producer) + len(payload) + len(key)
                 if size > MAX_RECORD_BYTES or epoch > MAX_EPOCH:
-                    raise struct.error
+                    raise struct.error  # handled below, like a value that does not fit its field
                 if is_simple(record):
                     frames.append(
                         join(
@@ -327,7 +330,7 @@ def _check_encodable(record: Record) -> None:
     _check_length("metadata", record.metadata, MAX_TEXT)
     if record.partition < 0:
         raise FormatError("encode_partition_negative", f"partition {record.partition} is negative")
-    for name in VARIABLE_FIELDS[5:]:  # the key and all later text fields
+    for name in VARIABLE_FIELDS[VARIABLE_FIELDS.index("key") :]:
         _check_length(name, getattr(record, name), MAX_TEXT)
     if record.epoch < 0:
         raise FormatError("encode_epoch_negative", f"epoch {record.epoch} is negative")
@@ -393,14 +396,14 @@ def decode(data: bytes, start: int = 0, end: int | None = None) -> Record:
 def _decode_fast(data: bytes, start: int, end: int) -> Record:
     """Decode a valid record. Raises ``struct.error`` or ``IndexError`` for any other record."""
     # A damaged field can extend past ``end`` into the next record. ``_decode_tail`` detects this.
-    u16 = _U16.unpack_from
-    (size,) = u16(data, start + 4)
+    unpack_u16 = _U16.unpack_from
+    (size,) = unpack_u16(data, start + 4)
     position = start + 6
     topic = data[position : position + size]
     position += size
     partition, offset = _PARTITION_OFFSET.unpack_from(data, position)
     position += 12
-    (size,) = u16(data, position)
+    (size,) = unpack_u16(data, position)
     position += 2
     producer_id = data[position : position + size]
     position += size
@@ -408,17 +411,17 @@ def _decode_fast(data: bytes, start: int, end: int) -> Record:
     position += 20
     payload = data[position : position + size]
     position += size
-    (size,) = u16(data, position)
+    (size,) = unpack_u16(data, position)
     position += 2
     event_type = data[position : position + size]
     position += size
     schema_version, aggregate_version = _SCHEMA_AGGREGATE.unpack_from(data, position)
     position += 12
-    (size,) = u16(data, position)
+    (size,) = unpack_u16(data, position)
     position += 2
     metadata = data[position : position + size]
     position += size
-    (size,) = u16(data, position)
+    (size,) = unpack_u16(data, position)
     position += 2
     key = data[position : position + size]
     position += size
@@ -444,30 +447,30 @@ def _decode_fast(data: bytes, start: int, end: int) -> Record:
 
 def _decode_tail(data: bytes, position: int, end: int) -> tuple[Any, ...]:
     """Decode the transaction and control fields. They must fill ``data[position:end]`` exactly."""
-    u16 = _U16.unpack_from
-    (size,) = u16(data, position)
+    unpack_u16 = _U16.unpack_from
+    (size,) = unpack_u16(data, position)
     position += 2
     transactional_id = data[position : position + size]
     position += size
-    (size,) = u16(data, position)
+    (size,) = unpack_u16(data, position)
     position += 2
     transaction_state = data[position : position + size]
     position += size
-    (size,) = u16(data, position)
+    (size,) = unpack_u16(data, position)
     position += 2
     transaction_marker = data[position : position + size]
     position += size
-    (size,) = u16(data, position)
+    (size,) = unpack_u16(data, position)
     position += 2
     control_type = data[position : position + size]
     position += size
     control_version, coordinator_epoch = _CONTROL.unpack_from(data, position)
     position += 10
-    (size,) = u16(data, position)
+    (size,) = unpack_u16(data, position)
     position += 2
     control_key = data[position : position + size]
     position += size
-    (size,) = u16(data, position)
+    (size,) = unpack_u16(data, position)
     position += 2
     control_value = data[position : position + size]
     position += size
@@ -489,7 +492,7 @@ def _decode_slow(data: bytes) -> Record:
     """Decode a record field by field, so that an error names the invalid field."""
     reader = FieldReader(data, 4)
     record = Record(**reader.read(FIELDS))
-    reader.finish()
+    reader.require_end()
     return record
 
 

@@ -90,7 +90,8 @@ def walk_fields(
             if position + size > end:
                 raise _truncated_error(f"{name}_length", position)
             length = int.from_bytes(read(position, size), "big")
-            position, size = position + size, length
+            position += size
+            size = length
         if position + size > end:
             raise _truncated_error(name, position)
         if name in _LIMITS:
@@ -121,7 +122,7 @@ class FieldReader:
         self.end = len(data)
 
     @property
-    def left(self) -> int:
+    def remaining_bytes(self) -> int:
         """Return the number of bytes that have not been read."""
         return self.end - self.position
 
@@ -129,22 +130,23 @@ class FieldReader:
         """Read the given fields. Raises :class:`FormatError`."""
         values = {}
         for name, start, end in walk_fields(self._read_bytes, fields, self.position, self.end):
-            encoding, raw = FIELD_ENCODINGS[name], self.data[start:end]
+            encoding = FIELD_ENCODINGS[name]
+            raw = self.data[start:end]
             values[name] = (
                 raw if encoding.has_length else int.from_bytes(raw, "big", signed=encoding.signed)
             )
             self.position = end
         return values
 
-    def finish(self) -> None:
+    def require_end(self) -> None:
         """Raise an error if some bytes have not been read."""
-        if self.left:
+        if self.remaining_bytes:
             raise FormatError(
                 "record_trailing_bytes",
                 # ``cursus-storage`` prints this text, and its output must not change.
-                f"{self.left} bytes are left over behind the last field",
+                f"{self.remaining_bytes} bytes are left over behind the last field",
                 position=self.position,
-                trailing=self.left,
+                trailing=self.remaining_bytes,
             )
 
     def _read_bytes(self, position: int, length: int) -> bytes:

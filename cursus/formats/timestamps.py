@@ -27,7 +27,7 @@ UnixClock = Callable[[], int]
 #: Returns nanoseconds from a clock that never goes backwards, for measuring intervals.
 MonotonicClock = Callable[[], int]
 
-_DAY: Final = 86_400
+_SECONDS_PER_DAY: Final = 86_400
 _PATTERN: Final = re.compile(
     r"([0-9]{4})-([0-9]{2})-([0-9]{2})T([0-9]{2}):([0-9]{2}):([0-9]{2})(?:[.,]([0-9]{1,64}))?"
     r"(?:Z|([+-])([0-9]{2}):([0-9]{2}))"
@@ -42,8 +42,11 @@ _MONTHS: Final = "JAN|FEB|MAR|APR|MAY|JUN|JUL|AUG|SEP|OCT|NOV|DEC"
 _WEB_PAGE_TIME: Final = re.compile(
     rf"(\d\d?) ({_MONTHS}) (\d{{4}}), (\d\d:\d\d(?::\d\d)?)(?: UTC)?"
 )
+#: ``date`` does not support the year 0, which is a leap year. This leap year stands in for it.
+_STAND_IN_YEAR: Final = 4
+_DAYS_IN_YEAR_0: Final = 366
 #: The seconds from 0001-01-01, which is day 1, to 1970-01-01.
-_EPOCH_SECONDS: Final = date(1970, 1, 1).toordinal() * _DAY - _DAY
+_EPOCH_SECONDS: Final = date(1970, 1, 1).toordinal() * _SECONDS_PER_DAY - _SECONDS_PER_DAY
 
 
 def parse(text: str) -> int:
@@ -54,19 +57,21 @@ def parse(text: str) -> int:
     match = _PATTERN.fullmatch(text)
     if match is None:
         raise ValueError("not an RFC 3339 time")
-    year, month, day, hour, minute, second = map(int, match.group(1, 2, 3, 4, 5, 6))
+    *date_and_time, fraction_digits, zone_sign, zone_hours, zone_minutes = match.groups()
+    year, month, day, hour, minute, second = map(int, date_and_time)
     if hour > 23 or minute > 59 or second > 59:
         raise ValueError("hour, minute or second out of range")
-    # Group 7 is the fraction. Groups 8 to 10 are the sign, hours and minutes of the zone.
-    fraction = int((match[7] or "0")[:9].ljust(9, "0"))
-    offset = 0
-    if match[8]:
-        zone_hour, zone_minute = int(match[9]), int(match[10])
+    fraction = int((fraction_digits or "0")[:9].ljust(9, "0"))
+    zone_seconds = 0
+    if zone_sign:
+        zone_hour, zone_minute = int(zone_hours), int(zone_minutes)
         if zone_hour > 24 or zone_minute > 59:
             raise ValueError("zone out of range")
-        offset = (zone_hour * 60 + zone_minute) * 60 * (-1 if match[8] == "-" else 1)
-    seconds = (_day_number(year, month, day) - 1) * _DAY + hour * 3600 + minute * 60 + second
-    return (seconds - offset) * SECOND + fraction
+        zone_seconds = (zone_hour * 60 + zone_minute) * 60 * (-1 if zone_sign == "-" else 1)
+    seconds = (
+        (_day_number(year, month, day) - 1) * _SECONDS_PER_DAY + hour * 3600 + minute * 60 + second
+    )
+    return (seconds - zone_seconds) * SECOND + fraction
 
 
 def parse_user_time(text: str) -> int:
@@ -78,9 +83,9 @@ def parse_user_time(text: str) -> int:
     """
     normalized = text.strip().upper()
     if page_match := _WEB_PAGE_TIME.fullmatch(normalized):
-        # The groups are the day, the name of the month, the year and the time of day.
-        month = _MONTHS.split("|").index(page_match[2]) + 1
-        normalized = f"{page_match[3]}-{month:02d}-{page_match[1]:0>2}T{page_match[4]}Z"
+        day, month_name, year, clock = page_match.groups()
+        month = _MONTHS.split("|").index(month_name) + 1
+        normalized = f"{year}-{month:02d}-{day:0>2}T{clock}Z"
     if user_match := _USER_TIME.fullmatch(normalized):
         day, clock, seconds, sign, hours, minutes = user_match.groups()
         zone = f"{'-' if sign == '-' else '+'}{hours or '00'}:{minutes or '00'}"
@@ -96,12 +101,14 @@ def _day_number(year: int, month: int, day: int) -> int:
     # Findings store these messages, and those of ``date`` depend on the version of Python.
     if not 1 <= month <= 12:
         raise ValueError("month must be in 1..12")
-    try:  # ``date`` does not support the year 0, which is a leap year
-        ordinal = date(year or 4, month, day).toordinal()
+    try:
+        ordinal = date(year or _STAND_IN_YEAR, month, day).toordinal()
     except ValueError:
         raise ValueError("day is out of range for month") from None
-    # The year 4 stood in for the year 0. Move its day into the 366 days before day 1.
-    return ordinal if year else ordinal - date(4, 1, 1).toordinal() + 1 - 366
+    if year:
+        return ordinal
+    day_of_year = ordinal - date(_STAND_IN_YEAR, 1, 1).toordinal() + 1
+    return day_of_year - _DAYS_IN_YEAR_0
 
 
 def canonical(nanoseconds: int) -> str:
@@ -110,20 +117,24 @@ def canonical(nanoseconds: int) -> str:
     Raises ``ValueError`` outside the years 0 to 9999.
     """
     seconds, fraction = divmod(nanoseconds, SECOND)
-    tail = f".{fraction:09d}".rstrip("0") if fraction else ""
-    return f"{_format_seconds(seconds)}{tail}Z"
+    fraction_text = f".{fraction:09d}".rstrip("0") if fraction else ""
+    return f"{_format_seconds(seconds)}{fraction_text}Z"
 
 
 def is_writable(nanoseconds: int) -> bool:
     """Can :func:`canonical` write the timestamp? The year in UTC must be between 0 and 9999."""
-    return -366 * _DAY * SECOND <= nanoseconds < date.max.toordinal() * _DAY * SECOND
+    return (
+        -_DAYS_IN_YEAR_0 * _SECONDS_PER_DAY * SECOND
+        <= nanoseconds
+        < date.max.toordinal() * _SECONDS_PER_DAY * SECOND
+    )
 
 
 @lru_cache(maxsize=64)  # consecutive timestamps are often within the same second
 def _format_seconds(seconds: int) -> str:
-    days, second_of_day = divmod(seconds, _DAY)
-    if -366 <= days < 0:  # the year 0
-        day = date(4, 1, 1) + timedelta(days=days + 366)
+    days, second_of_day = divmod(seconds, _SECONDS_PER_DAY)
+    if -_DAYS_IN_YEAR_0 <= days < 0:  # the year 0
+        day = date(_STAND_IN_YEAR, 1, 1) + timedelta(days=days + _DAYS_IN_YEAR_0)
         text = f"0000-{day.month:02d}-{day.day:02d}"
     else:
         try:
@@ -137,7 +148,9 @@ def _format_seconds(seconds: int) -> str:
 def from_datetime(value: datetime) -> int:
     """Convert a ``datetime`` with a time zone to nanoseconds since 0001-01-01T00:00:00Z."""
     elapsed = value.astimezone(UTC) - datetime(1, 1, 1, tzinfo=UTC)
-    return (elapsed.days * _DAY + elapsed.seconds) * SECOND + elapsed.microseconds * 1000
+    return (
+        elapsed.days * _SECONDS_PER_DAY + elapsed.seconds
+    ) * SECOND + elapsed.microseconds * 1000
 
 
 def from_unix_ns(nanoseconds: int) -> int:

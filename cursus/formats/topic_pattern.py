@@ -25,7 +25,8 @@ def topic_matches(pattern: str, topic: str) -> bool:
     if not is_pattern(pattern):
         return False
     # Wildcards do not match newlines, so the lines are compared one by one.
-    patterns, lines = pattern.split("\n"), topic.split("\n")
+    patterns = pattern.split("\n")
+    lines = topic.split("\n")
     return len(patterns) == len(lines) and all(map(_matches_line, patterns, lines))
 
 

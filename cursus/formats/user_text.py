@@ -49,7 +49,7 @@ def decode_user_text(data: bytes) -> str:
     Raises ValueError for any other content. The message names the line, the cause and the fix,
     and reads well after "FILE: ". It quotes nothing from the file, which may hold secrets.
     """
-    return _decode(data, detect_encoding(data), 0)
+    return _decode(data, detect_encoding(data), lines_before=0)
 
 
 def read_user_lines(stream: BinaryIO) -> Iterator[str]:
@@ -59,10 +59,14 @@ def read_user_lines(stream: BinaryIO) -> Iterator[str]:
     """
     head = stream.readline()
     encoding = detect_encoding(head)
-    count = 0
-    for data in chain([head], stream) if encoding == "UTF-8" else [head + stream.read()]:
-        lines = _decode(data, encoding, count).removesuffix("\n").split("\n") if data else []
-        count += len(lines)
+    # In UTF-16 and UTF-32, an LF byte need not be a line end, so the stream is decoded at once.
+    chunks = chain([head], stream) if encoding == "UTF-8" else [head + stream.read()]
+    lines_before = 0
+    for data in chunks:
+        if not data:
+            continue
+        lines = _decode(data, encoding, lines_before).removesuffix("\n").split("\n")
+        lines_before += len(lines)
         yield from lines
 
 

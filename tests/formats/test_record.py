@@ -35,7 +35,7 @@ GOLDEN = Path(__file__).resolve().parents[2] / "fixtures" / "golden" / "segments
 VECTORS: dict[str, Any] = json.loads((GOLDEN / "vectors.json").read_text(encoding="utf-8"))
 
 
-def named(part: str) -> list[Any]:
+def load_cases(part: str) -> list[Any]:
     return [pytest.param(case, id=case["name"]) for case in VECTORS[part]]
 
 
@@ -55,7 +55,7 @@ def record_of(message: dict[str, Any]) -> Record:
     return Record(**values)
 
 
-def rejected(data: bytes) -> FormatError:
+def expect_decode_error(data: bytes) -> FormatError:
     with pytest.raises(FormatError) as caught:
         decode(data)
     assert look_up_error(caught.value.code)
@@ -65,7 +65,7 @@ def rejected(data: bytes) -> FormatError:
 # -- vectors -------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("case", named("records"))
+@pytest.mark.parametrize("case", load_cases("records"))
 def test_records_round_trip(case: dict[str, Any]) -> None:
     data = (GOLDEN / case["file"]).read_bytes()
     assert len(data) == case["length"]
@@ -91,11 +91,11 @@ def test_worked_example() -> None:
     assert encode_frame(record).hex() == VECTORS["worked_example"]["frame_hex"]
 
 
-@pytest.mark.parametrize("case", named("malformed_records"))
+@pytest.mark.parametrize("case", load_cases("malformed_records"))
 def test_malformed_records(case: dict[str, Any]) -> None:
     data = bytes.fromhex(case["hex"])
     assert len(data) == case["length"]
-    error = rejected(data)
+    error = expect_decode_error(data)
     assert error.code == case["error_code"]
     for name, value in case.get("detail", {}).items():
         assert error.detail[name] == value
@@ -109,7 +109,7 @@ def test_every_prefix_is_rejected_with_its_field() -> None:
     for run in part["runs"]:
         for length in range(run["from_length"], run["to_length"] + 1):
             lengths.append(length)
-            error = rejected(data[:length])
+            error = expect_decode_error(data[:length])
             assert error.code == run["error_code"], length
             assert error.detail.get("field") == run.get("detail", {}).get("field"), length
             assert record_length(lambda at, n: data[at : at + n], 0, length) is None, length
@@ -150,11 +150,11 @@ def test_write_limit() -> None:
     assert caught.value.code == part["error_code"]
 
 
-@pytest.mark.parametrize("case", named("older_records"))
+@pytest.mark.parametrize("case", load_cases("older_records"))
 def test_older_records_are_recognised_and_refused(case: dict[str, Any]) -> None:
     data = (GOLDEN / case["file"]).read_bytes()
     assert len(data) == case["length"]
-    assert rejected(data).code == case["current_decoder_error_code"]
+    assert expect_decode_error(data).code == case["current_decoder_error_code"]
     record = record_of(case["message"])
     found = decode_any(data, record.topic, record.partition)
     assert found.generation == "unversioned"
@@ -165,12 +165,12 @@ def test_older_records_are_recognised_and_refused(case: dict[str, Any]) -> None:
         assert caught.value.code == "unsupported_record_format"
 
 
-@pytest.mark.parametrize("case", named("later_records"))
+@pytest.mark.parametrize("case", load_cases("later_records"))
 def test_later_records_are_recognised_and_refused(case: dict[str, Any]) -> None:
     data = (GOLDEN / case["file"]).read_bytes()
     assert len(data) == case["length"]
     assert data[:4] == case["magic"].encode()
-    assert rejected(data).code == "unsupported_record_format"
+    assert expect_decode_error(data).code == "unsupported_record_format"
     if "error_code" in case:
         with pytest.raises(FormatError) as caught:
             decode_any(data, b"orders", 0)
@@ -238,9 +238,9 @@ def test_any_record_round_trips_and_none_of_its_prefixes_does(
     assert decode(encoded) == record
     assert encode_frame(record) == struct.pack(">I", len(encoded)) + encoded
     cut = data.draw(st.integers(0, len(encoded) - 1))
-    code = rejected(encoded[:cut]).code
+    code = expect_decode_error(encoded[:cut]).code
     assert code == ("unsupported_record_format" if cut < 4 else "record_field_truncated")
-    error = rejected(encoded + b"\0")
+    error = expect_decode_error(encoded + b"\0")
     assert error.code == "record_trailing_bytes"
     assert error.position == len(encoded)
 
@@ -344,12 +344,12 @@ def test_nothing_is_read_by_the_length_of_a_payload() -> None:
     data = encode(Record(topic=b"orders", payload=bytes(1 << 20)))
     read = 0
 
-    def look(at: int, length: int) -> bytes:
+    def counting_read(at: int, length: int) -> bytes:
         nonlocal read
         read += length
         return data[at : at + length]
 
-    assert record_length(look, 0, len(data)) == len(data)
+    assert record_length(counting_read, 0, len(data)) == len(data)
     assert read <= MIN_RECORD_BYTES
 
 

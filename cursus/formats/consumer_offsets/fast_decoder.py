@@ -24,13 +24,13 @@ from cursus.formats.json import canonical as canonical_json
 PIECE_BYTES: Final = 1 << 20
 
 _LEAP_YEAR: Final = "(?:[0-9]{2}(?:0[48]|[2468][048]|[13579][26])|(?:[02468][048]|[13579][26])00)"
-_DAY: Final = (
+_MONTH_AND_DAY: Final = (
     "(?:0[1-9]|1[0-2])-(?:0[1-9]|1[0-9]|2[0-8])|(?:0[13-9]|1[0-2])-(?:29|30)|(?:0[13578]|1[02])-31"
 )
 #: A real date and time in UTC, with at most nine digits of fraction. As a constraint of the
 #: struct, the same pattern would take three times as long.
-_is_time: Final = re.compile(
-    rf"(?:[0-9]{{4}}-(?:{_DAY})|{_LEAP_YEAR}-02-29)"
+_is_valid_timestamp: Final = re.compile(
+    rf"(?:[0-9]{{4}}-(?:{_MONTH_AND_DAY})|{_LEAP_YEAR}-02-29)"
     r"T(?:[01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9](?:\.[0-9]{1,9})?Z"
 ).fullmatch
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -74,7 +74,7 @@ def read(payload: bytes) -> RecordDocument | None:
         document = _decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
-    if not _is_time(document.timestamp):
+    if not _is_valid_timestamp(document.timestamp):
         return None
     # Brokers escape a few characters that msgspec does not.
     if _encode(document) == payload or canonical_json.compact(_to_builtins(document)) == payload:
@@ -91,7 +91,8 @@ def read_all(payloads: list[bytes]) -> Sequence[RecordDocument | None]:
             pass
         else:
             times = [document.timestamp for document in documents]
-            if all(map(eq, map(_encode, documents), payloads)) and all(map(_is_time, times)):
+            round_trips = all(map(eq, map(_encode, documents), payloads))
+            if round_trips and all(map(_is_valid_timestamp, times)):
                 return documents
     return list(map(read, payloads))
 
@@ -106,22 +107,27 @@ def _read_in_pieces(payload: bytes) -> RecordDocument | None:
 
     This limits the memory for encoding it again. Returns ``None`` if it cannot be split or read.
     """
-    offsets_start = b',"offsets":['
-    start, end = payload.find(offsets_start) + len(offsets_start), payload.rfind(b'],"timestamp":')
-    if not len(offsets_start) < start < end or start + len(payload) - end > PIECE_BYTES // 4:
+    list_opening = b',"offsets":['
+    opening_position = payload.find(list_opening)
+    start = opening_position + len(list_opening)
+    end = payload.rfind(b'],"timestamp":')
+    if opening_position <= 0 or start >= end:
         return None
-    # The bytes before and after the list of offsets are repeated around each piece of the list.
+    # The bytes around the list of offsets are repeated in each piece. They may fill a quarter of
+    # it, and the offsets the rest, so that ``read`` never splits a piece again.
+    if len(payload) - (end - start) > PIECE_BYTES // 4:
+        return None
     head, tail = payload[:start], payload[end:]
     items: list[OffsetEntry] = []
     while True:
-        # End the piece after an entry. If no boundary follows, -1 + 1 is 0, and the rest is taken.
-        stop = payload.find(b"},{", start + PIECE_BYTES // 2, end) + 1 or end
-        if stop - start > PIECE_BYTES * 3 // 4:
+        closing_brace = payload.find(b"},{", start + PIECE_BYTES // 2, end)
+        piece_end = closing_brace + 1 if closing_brace >= 0 else end
+        if piece_end - start > PIECE_BYTES * 3 // 4:
             return None
-        document = read(head + payload[start:stop] + tail)
+        document = read(head + payload[start:piece_end] + tail)
         if document is None:
             return None
         items += document.offsets
-        if stop == end:
+        if piece_end == end:
             return msgspec.structs.replace(document, offsets=tuple(items))
-        start = stop + 1
+        start = piece_end + 1  # skip the comma

@@ -1,5 +1,4 @@
-"""Decode, as far as possible, what older and newer upstream releases wrote to
-``__consumer_offsets``.
+"""Decode, as far as possible, the ``__consumer_offsets`` records of other upstream releases.
 
 :func:`cursus.formats.consumer_offsets.records.decode` attaches the result to its error for such a
 record.
@@ -89,29 +88,30 @@ def read_unversioned(fields: Mapping[str, JsonValue]) -> UnversionedRecord:
     elements = fields.get("offsets")
     is_bulk = isinstance(elements, list) and bool(elements)
     try:
-        items = tuple(
-            OffsetItem(
-                _READER.scalar("i64", item.get("partition"), "partition"),
-                _READER.scalar("u64", item.get("offset"), "offset"),
-            )
-            for item in (
-                [
-                    _READER.fields(element, "an item")
-                    for element in _READER.array(elements, "offsets")
-                ]
-                if is_bulk
-                else [fields]
-            )
-        )
+        entries = [fields]
+        if is_bulk:
+            entries = [
+                _READER.read_mapping(element, "an item")
+                for element in _READER.read_array(elements, "offsets")
+            ]
+        items = tuple(map(_read_offset_item, entries))
     except FormatError:
         return UnversionedRecord("unrecognised")
     time = _get_text(fields, "timestamp")
     return UnversionedRecord("bulk" if is_bulk else "single", group, topic, items, time)
 
 
+def _read_offset_item(entry: Mapping[str, JsonValue]) -> OffsetItem:
+    return OffsetItem(
+        _READER.read_scalar("i64", entry.get("partition"), "partition"),
+        _READER.read_scalar("u64", entry.get("offset"), "offset"),
+    )
+
+
 def read_later(fields: Mapping[str, JsonValue], version: int) -> LaterRecord:
     """Decode a record of a later version. A field with an unexpected type counts as missing."""
     kind, group = _get_text(fields, "type"), _get_text(fields, "group")
+    # A lifecycle snapshot has its topics and members in a nested object.
     nested = fields.get("lifecycle")
     lifecycle: Mapping[str, JsonValue] = nested if isinstance(nested, dict) else fields
     topic = _get_text(lifecycle, "topic") or _get_text(lifecycle, "topic_pattern")

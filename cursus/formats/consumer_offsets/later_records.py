@@ -59,11 +59,11 @@ _Signed = Annotated[int, msgspec.Meta(ge=INT64[0], le=INT64[1])]
 _Partition = Annotated[int, msgspec.Meta(ge=0, le=MAX_PARTITION)]
 
 
-class _Object(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class _StrictStruct(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     pass
 
 
-class Offset(_Object, frozen=True):
+class Offset(_StrictStruct, frozen=True):
     """A partition, and in some lists an offset. ``topic`` is empty if the record names it."""
 
     topic: str = ""
@@ -71,7 +71,7 @@ class Offset(_Object, frozen=True):
     offset: _Count = 0
 
 
-class InitialOffsets(_Object, frozen=True):
+class InitialOffsets(_StrictStruct, frozen=True):
     """The offsets of one topic with which a registration begins."""
 
     topic: str = ""
@@ -79,7 +79,7 @@ class InitialOffsets(_Object, frozen=True):
     offsets: tuple[Offset, ...] | None = None
 
 
-class Member(_Object, frozen=True):
+class Member(_StrictStruct, frozen=True):
     """A member of a group. ``assignments`` are partitions of the group's only topic."""
 
     id: str = ""
@@ -87,7 +87,7 @@ class Member(_Object, frozen=True):
     topic_assignments: tuple[Offset, ...] | None = None
 
 
-class Lifecycle(_Object, frozen=True):
+class Lifecycle(_StrictStruct, frozen=True):
     """The subscription and the members of a group in one generation."""
 
     topic: str = ""
@@ -102,7 +102,7 @@ class Lifecycle(_Object, frozen=True):
     cooperative: dict[str, Any] | None = None
 
 
-class Reservation(_Object, frozen=True):
+class Reservation(_StrictStruct, frozen=True):
     """The offsets that a transaction will commit if it commits."""
 
     transactional_id: str = ""
@@ -113,7 +113,7 @@ class Reservation(_Object, frozen=True):
     offsets: tuple[Offset, ...] = ()
 
 
-class Decision(_Object, frozen=True):
+class Decision(_StrictStruct, frozen=True):
     """How an earlier reservation ended."""
 
     producer_id: str = ""
@@ -135,7 +135,7 @@ class PartitionMention(NamedTuple):
     transactional_id: str = ""
 
 
-class GroupRecord(_Object, frozen=True):
+class GroupRecord(_StrictStruct, frozen=True):
     """A decoded record. It has the JSON members of all versions, and each version uses some."""
 
     version: _Signed = 0
@@ -173,8 +173,9 @@ class GroupRecord(_Object, frozen=True):
     def key(self) -> str:
         """Return the key that the disk record must have."""
         if self.type == TRANSACTIONAL:
-            names = (self.group, self.topic, self.transactional_id)
-            return consumer_keys.transaction_key(*names, self.producer_epoch)
+            return consumer_keys.transaction_key(
+                self.group, self.topic, self.transactional_id, self.producer_epoch
+            )
         if self.type == LIFECYCLE:
             return consumer_keys.lifecycle_key(self.group)
         if self.type == RESERVATIONS:
@@ -210,12 +211,22 @@ class GroupRecord(_Object, frozen=True):
                 yield PartitionMention("initial", initial.topic, item.partition, item.offset)
         for item in self.offsets:
             yield PartitionMention(
-                "offset", self.topic, item.partition, item.offset, "", self.transactional_id
+                "offset",
+                self.topic,
+                item.partition,
+                item.offset,
+                transactional_id=self.transactional_id,
             )
         for reservation in self.reservations:
-            owner = (reservation.member_id, reservation.transactional_id)
             for item in reservation.offsets:
-                yield PartitionMention("reserved", item.topic, item.partition, item.offset, *owner)
+                yield PartitionMention(
+                    "reserved",
+                    item.topic,
+                    item.partition,
+                    item.offset,
+                    member=reservation.member_id,
+                    transactional_id=reservation.transactional_id,
+                )
         if (lifecycle := self.lifecycle) is not None:
             yield from (
                 PartitionMention("subscribed", lifecycle.topic, number)
@@ -223,9 +234,9 @@ class GroupRecord(_Object, frozen=True):
             )
             for member in lifecycle.members or ():
                 for number in member.assignments or ():
-                    yield PartitionMention("assigned", lifecycle.topic, number, None, member.id)
+                    yield PartitionMention("assigned", lifecycle.topic, number, member=member.id)
                 for item in member.topic_assignments or ():
-                    yield PartitionMention("assigned", item.topic, item.partition, None, member.id)
+                    yield PartitionMention("assigned", item.topic, item.partition, member=member.id)
 
 
 def _to_offset_items(items: Sequence[Offset]) -> tuple[OffsetItem, ...]:
@@ -297,9 +308,11 @@ def _check_transaction(record: GroupRecord) -> str | None:
     names = (record.topic, record.transactional_id, record.producer_id)
     if not (record.revision and record.offsets and all(names)):
         return "the revision, the topic, the offsets or an ID is missing"
-    if record.coordinator_epoch < 0 or (
-        record.version == 7 and (record.coordinator_epoch < 1 or record.producer_epoch < 0)
-    ):
+    if record.version == 7:
+        epoch_too_low = record.coordinator_epoch < 1 or record.producer_epoch < 0
+    else:
+        epoch_too_low = record.coordinator_epoch < 0
+    if epoch_too_low:
         return "the coordinator epoch or the producer epoch is too low"
     return None
 
@@ -315,11 +328,9 @@ def _check_lifecycle(record: GroupRecord) -> str | None:
         if lifecycle.cooperative is None
         else lifecycle.cooperative.get("revision", 0)
     )
-    return (
-        None
-        if record.revision == expected_revision
-        else "the revision differs from that of the lifecycle"
-    )
+    if record.revision != expected_revision:
+        return "the revision differs from that of the lifecycle"
+    return None
 
 
 def _check_reservations(record: GroupRecord) -> str | None:

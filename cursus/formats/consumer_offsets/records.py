@@ -121,7 +121,7 @@ class ConsumerRecord:
 
 
 def _partitions_ascend(items: tuple[OffsetItem, ...]) -> bool:
-    return all(one.partition < other.partition for one, other in itertools.pairwise(items))
+    return all(left.partition < right.partition for left, right in itertools.pairwise(items))
 
 
 def quoted(name: str) -> str:
@@ -154,14 +154,14 @@ def _unknown_field_error(name: str, _: Table) -> FormatError:
     return FormatError("unknown_field", text, field=name)
 
 
-_READER: Final = Reader("invalid_field_type", _unknown_field_error, in_order=True)
+_READER: Final = Reader("invalid_field_type", _unknown_field_error, report_in_document_order=True)
 _OFFSET: Final = Table("an item of offsets", OffsetItem, partition="i64", offset="u64")
 _INITIAL: Final = Table(
     "an item of initial_offsets",
     TopicSnapshot,
     topic="string",
     revision="u64",
-    offsets=Member(_OFFSET, many="tuple", nullable=True),
+    offsets=Member(_OFFSET, container="tuple", nullable=True),
 )
 #: The members in the order in which they are written.
 _RECORD: Final = Table(
@@ -169,12 +169,12 @@ _RECORD: Final = Table(
     version="any",
     type="string",
     group="string",
-    topic=Member("string", omit=True),
-    partition_count=Member("i64", omit=True),
+    topic=Member("string", omit_empty=True),
+    partition_count=Member("i64", omit_empty=True),
     epoch="u64",
-    revision=Member("u64", omit=True),
-    offsets=Member(_OFFSET, many="tuple", omit=True),
-    initial_offsets=Member(_INITIAL, many="tuple", omit=True),
+    revision=Member("u64", omit_empty=True),
+    offsets=Member(_OFFSET, container="tuple", omit_empty=True),
+    initial_offsets=Member(_INITIAL, container="tuple", omit_empty=True),
     timestamp="time",
 )
 
@@ -221,7 +221,7 @@ def _decode_strictly(payload: bytes) -> ConsumerRecord:
         )
     version = _parse_version(fields["version"])
     try:
-        values = _READER.object(fields, _RECORD)
+        values = _READER.read_object(fields, _RECORD)
         text = fields.get("timestamp") or ""
         record = ConsumerRecord(**{**values, "version": version, "timestamp_text": text})
         record = record.canonical()
@@ -319,8 +319,8 @@ def _validate_registration(record: ConsumerRecord) -> None:
                 f"group registration contains duplicate offset topic {quoted(item.topic)}",
             )
         seen.add(item.topic)
-        prefix = f"group registration topic {quoted(item.topic)}: "
-        _validate_items(item.offsets, record.partition_count, prefix)
+        message_prefix = f"group registration topic {quoted(item.topic)}: "
+        _validate_offsets(item.offsets, record.partition_count, message_prefix)
 
 
 def _validate_snapshot(record: ConsumerRecord) -> None:
@@ -332,31 +332,32 @@ def _validate_snapshot(record: ConsumerRecord) -> None:
         raise FormatError(
             "snapshot_has_registration_fields", "offset snapshot contains registration fields"
         )
-    _validate_items(record.offsets, 0, "")
+    _validate_offsets(record.offsets, partition_count=0, message_prefix="")
 
 
-def _validate_items(items: tuple[OffsetItem, ...], partition_count: int, prefix: str) -> None:
-    """Check sorted offsets. ``partition_count`` is 0 if unknown, and ``prefix`` begins each
-    message.
-    """
-    last: int | None = None
+def _validate_offsets(
+    items: tuple[OffsetItem, ...], partition_count: int, message_prefix: str
+) -> None:
+    """Check sorted offsets. ``partition_count`` is 0 if it is unknown."""
+    previous_partition: int | None = None
     for item in items:
         if item.partition < 0:
             raise FormatError(
-                "negative_offset_partition", f"{prefix}negative offset partition {item.partition}"
+                "negative_offset_partition",
+                f"{message_prefix}negative offset partition {item.partition}",
             )
         if partition_count and item.partition >= partition_count:
             raise FormatError(
                 "offset_partition_out_of_range",
-                f"{prefix}offset partition {item.partition} exceeds "
+                f"{message_prefix}offset partition {item.partition} exceeds "
                 f"registration partition count {partition_count}",
             )
-        if item.partition == last:
+        if item.partition == previous_partition:
             raise FormatError(
                 "duplicate_offset_partition",
-                f"{prefix}duplicate offset partition {item.partition}",
+                f"{message_prefix}duplicate offset partition {item.partition}",
             )
-        last = item.partition
+        previous_partition = item.partition
 
 
 # -- writing -------------------------------------------------------------------
@@ -380,17 +381,21 @@ class SnapshotWriter:
     :func:`encode`.
     """
 
-    __slots__ = ("_head", "epoch", "key", "key_hash")
+    __slots__ = ("_payload_prefix", "epoch", "key", "key_hash")
 
     def __init__(self, group: str, topic: str, epoch: int) -> None:
-        first = OffsetItem(0, 0)
-        record = ConsumerRecord(SNAPSHOT, group, epoch, topic=topic, revision=1, offsets=(first,))
+        sample_offset = OffsetItem(0, 0)
+        record = ConsumerRecord(
+            SNAPSHOT, group, epoch, topic=topic, revision=1, offsets=(sample_offset,)
+        )
         payload = encode(record)
         self.epoch = epoch
         self.key = record.key().encode()
         self.key_hash = fnv1a64(self.key)
         # Keep the sample payload up to the value of ``revision``. Only the rest varies.
-        self._head = payload[: payload.rindex(b'"revision":1,"offsets":[') + len('"revision":')]
+        self._payload_prefix = payload[
+            : payload.rindex(b'"revision":1,"offsets":[') + len('"revision":')
+        ]
 
     def encode(self, revision: int, offsets: Mapping[int, int], timestamp: int) -> bytes:
         """Encode the snapshot with this ``revision``.
@@ -402,10 +407,10 @@ class SnapshotWriter:
             raise FormatError(
                 "snapshot_missing_fields", "offset snapshot is missing topic, revision, or offsets"
             )
-        # The items are sorted pairs of partition and offset, so this is the lowest partition.
-        if items[0][0] < 0:
+        lowest_partition, _ = items[0]
+        if lowest_partition < 0:
             raise FormatError(
-                "negative_offset_partition", f"negative offset partition {items[0][0]}"
+                "negative_offset_partition", f"negative offset partition {lowest_partition}"
             )
         try:
             time_text = timestamps.canonical(timestamp)
@@ -415,6 +420,6 @@ class SnapshotWriter:
             [f'{{"partition":{partition},"offset":{offset}}}' for partition, offset in items]
         )
         return (
-            self._head
+            self._payload_prefix
             + f'{revision},"offsets":[{offsets_json}],"timestamp":"{time_text}"}}'.encode()
         )

@@ -113,7 +113,7 @@ class _DuplicateKeyError(Exception):
     pass
 
 
-class _ConstantError(Exception):
+class _NanOrInfinityError(Exception):
     pass
 
 
@@ -145,19 +145,19 @@ def parse_prefix(data: bytes, *, max_depth: int = MAX_DEPTH) -> tuple[JsonValue,
         object_pairs_hook=_build_object,
         parse_int=Number,
         parse_float=Number,
-        parse_constant=_refuse_constant,
+        parse_constant=_refuse_nan_or_infinity,
         strict=True,
     )
     try:
-        value, end = decoder.raw_decode(text)
+        value, characters_read = decoder.raw_decode(text)
     except json.JSONDecodeError as error:
         syntax_error = normalize_error(error)
         position = start + len(text[: syntax_error.position].encode("utf-8"))
         raise JsonError("syntax", syntax_error.message, position) from None
     except _DuplicateKeyError:
         raise _duplicate_key_error(data, start) from None
-    except _ConstantError as error:
-        position = _constant_position(data, start)
+    except _NanOrInfinityError as error:
+        position = _find_nan_or_infinity(data, start)
         raise JsonError("syntax", f"{error} is not a JSON value", position) from None
     except RecursionError:
         raise JsonError("depth", "nested too deeply", start) from None
@@ -166,8 +166,11 @@ def parse_prefix(data: bytes, *, max_depth: int = MAX_DEPTH) -> tuple[JsonValue,
             value = _replace_surrogates(value)
         except _DuplicateKeyError:
             raise _duplicate_key_error(data, start) from None
-    # ``end`` counts characters, so convert it to bytes.
-    value_end = start + (len(text[:end].encode("utf-8")) if end != len(text) else stop - start)
+    value_end = (
+        stop
+        if characters_read == len(text)
+        else start + len(text[:characters_read].encode("utf-8"))
+    )
     return value, _skip_whitespace(data, value_end)
 
 
@@ -186,7 +189,8 @@ def _find_brackets(data: bytes, position: int) -> Iterator[tuple[int, int]]:
     """Return the position of each bracket outside strings, and the nesting level after it."""
     level = 0
     while (match := _STRING_OR_BRACKET.search(data, position)) is not None:
-        token, position = match.group(), match.end()
+        token = match.group()
+        position = match.end()
         if token == b'"':
             end = _STRING_END.match(data, position)
             if end is None:
@@ -231,7 +235,8 @@ def _duplicate_key_error(data: bytes, start: int) -> JsonError:
     open_objects: list[set[str] | None] = []
     position = start
     while (match := _STRING_OR_BRACKET.search(data, position)) is not None:
-        token, position = match.group(), match.end()
+        token = match.group()
+        position = match.end()
         if token in b"]}":
             open_objects.pop()
         elif token in b"{[":
@@ -250,7 +255,7 @@ def _duplicate_key_error(data: bytes, start: int) -> JsonError:
     raise AssertionError("no duplicate key")
 
 
-def _constant_position(data: bytes, start: int) -> int:
+def _find_nan_or_infinity(data: bytes, start: int) -> int:
     """Return the position of the first ``NaN`` or ``Infinity`` outside strings."""
     position = start
     while (match := _STRING_OR_CONSTANT.search(data, position)) is not None:
@@ -263,8 +268,8 @@ def _constant_position(data: bytes, start: int) -> int:
     return start
 
 
-def _refuse_constant(name: str) -> JsonValue:
-    raise _ConstantError(name)
+def _refuse_nan_or_infinity(name: str) -> JsonValue:
+    raise _NanOrInfinityError(name)
 
 
 def _replace_surrogates(value: JsonValue) -> JsonValue:
@@ -319,7 +324,7 @@ def quote(text: str) -> str:
 
 def compact(value: Writable) -> bytes:
     """Encode a value on one line, without whitespace and without a newline at the end."""
-    return try_compact_fast(value) or _write(value, None, "").encode("utf-8")
+    return try_compact_fast(value) or _write(value, indent=None, line_start="").encode("utf-8")
 
 
 def pretty(value: Writable) -> bytes:
@@ -330,7 +335,7 @@ def pretty(value: Writable) -> bytes:
     encoded = try_compact_fast(value)
     if encoded is not None:
         return msgspec.json.format(encoded, indent=2) + b"\n"
-    return (_write(value, "  ", "\n") + "\n").encode("utf-8")
+    return (_write(value, indent="  ", line_start="\n") + "\n").encode("utf-8")
 
 
 def try_compact_fast(value: object) -> bytes | None:

@@ -38,7 +38,7 @@ _TYPES: Final[dict[str, Any]] = {
 }
 
 
-class TypedReader:
+class FastReader:
     """Reads documents whose members are in the order of ``table``, without whitespace.
 
     All results share the values of missing members, so a caller must not change lists or maps.
@@ -53,7 +53,7 @@ class TypedReader:
         return msgspec.json.Decoder(struct), convert
 
     def read(self, data: bytes) -> Any:
-        """Return what ``Reader.object`` would return, or ``None`` if that reader must decide."""
+        """Return what ``Reader.read_object`` would, or ``None`` if that reader must decide."""
         decoder, convert = self._decoder_and_converter
         try:
             document = decoder.decode(data)
@@ -69,7 +69,7 @@ class TypedReader:
 
 
 def _build_struct(table: Table) -> tuple[type[msgspec.Struct], _Convert]:
-    """Return the struct for ``table``, and a function that turns it into the value of the table."""
+    """Return the struct for ``table``, and a function that turns it into the final object."""
     attributes = tuple(member.attribute or name for name, member in table.members.items())
     types, converters = zip(*map(_member_type, table.members.values()), strict=True)
     # A missing member stays unset, so that it is also missing when the struct is encoded again.
@@ -80,18 +80,24 @@ def _build_struct(table: Table) -> tuple[type[msgspec.Struct], _Convert]:
         forbid_unknown_fields=True,
         gc=False,
     )
-    # Reading ``null`` gives every member its zero value. It cannot fail, so no error code is
-    # needed.
-    empty = Reader("").object(None, table)
-    zero_values = [
+    return struct, _build_converter(table, attributes, converters)
+
+
+def _build_converter(
+    table: Table, attributes: tuple[str, ...], converters: tuple[_Convert | None, ...]
+) -> _Convert:
+    """Return a function that converts the members of a struct, and passes them to the factory."""
+    # Reading ``null`` cannot fail, and gives every member the value that it has if it is missing.
+    empty = Reader(type_error_code="").read_object(None, table)
+    defaults = [
         empty[name] if isinstance(empty, dict) else getattr(empty, name) for name in attributes
     ]
     conversions = [
         (index, conversion) for index, conversion in enumerate(converters) if conversion is not None
     ]
-    make = table.make
+    factory = table.factory
     # A struct with the same order of fields can be built from positional arguments.
-    by_position = getattr(make, "__struct_fields__", None) == attributes
+    by_position = getattr(factory, "__struct_fields__", None) == attributes
 
     def convert(document: msgspec.Struct) -> Any:
         values = list(structs.astuple(document))
@@ -100,29 +106,32 @@ def _build_struct(table: Table) -> tuple[type[msgspec.Struct], _Convert]:
                 values[index] = conversion(values[index])
         if UNSET in values:
             values = [
-                zero_values[index] if value is UNSET else value
-                for index, value in enumerate(values)
+                defaults[index] if value is UNSET else value for index, value in enumerate(values)
             ]
-        return make(*values) if by_position else make(**dict(zip(attributes, values, strict=True)))
+        return (
+            factory(*values)
+            if by_position
+            else factory(**dict(zip(attributes, values, strict=True)))
+        )
 
-    return struct, convert
+    return convert
 
 
 def _member_type(member: Member) -> tuple[Any, _Convert | None]:
     """Return the type of a member in a struct, and its conversion if it needs one."""
-    kind: Any
+    item_type: Any
     convert_item: _Convert | None
     if isinstance(member.kind, Table):
-        kind, convert_item = _build_struct(member.kind)
+        item_type, convert_item = _build_struct(member.kind)
     else:
-        kind, convert_item = (
-            _TYPES[member.kind],
-            timestamps.parse if member.kind == "time" else None,
-        )
-    if member.many is None:
-        return kind, convert_item
+        item_type = _TYPES[member.kind]
+        convert_item = timestamps.parse if member.kind == "time" else None
+    if member.container is None:
+        return item_type, convert_item
     convert = convert_item or (lambda item: item)
-    if member.many == "map":
-        return dict[str, kind], lambda items: {key: convert(item) for key, item in items.items()}
-    collect = list if member.many == "list" else tuple
-    return list[kind], lambda items: collect(map(convert, items))
+    if member.container == "map":
+        return dict[str, item_type], lambda items: {
+            key: convert(item) for key, item in items.items()
+        }
+    container = list if member.container == "list" else tuple
+    return list[item_type], lambda items: container(map(convert, items))

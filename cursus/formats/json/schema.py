@@ -39,15 +39,15 @@ RANGES: Final[Mapping[str, tuple[int, int]]] = {
 class Member:
     """A member of a JSON object.
 
-    ``many`` is ``"list"`` or ``"tuple"`` for an array, and ``"map"`` for an object with any keys.
-    With ``omit``, the member is not written if its value is zero or empty.
+    ``container`` is ``"list"`` or ``"tuple"`` for an array, and ``"map"`` for an object with any
+    keys. With ``omit_empty``, the member is not written if its value is zero or empty.
     """
 
     kind: Kind | Table
-    many: Literal["list", "tuple", "map"] | None = None
-    omit: bool = False
+    container: Literal["list", "tuple", "map"] | None = None
+    omit_empty: bool = False
     nullable: bool = False  # null is different from zero, and an empty array is written as null
-    later: bool = False  # only later upstream releases write this member
+    only_in_later_releases: bool = False
     attribute: str = ""  # the name in Python, if it differs from the name in JSON
 
 
@@ -58,16 +58,20 @@ _KINDS: Final[Mapping[type, Kind]] = {str: "string", int: "i64", bool: "bool"}
 class Table:
     """The members of one type of object, by name.
 
-    ``what`` is the name of such an object in messages, for example "a topic". ``make`` creates the
-    result from the values, which are passed as keyword arguments. For a member without options, its
-    type can be given instead of a :class:`Member`.
+    ``description`` is the name of such an object in messages, for example "a topic". ``factory``
+    creates the result from the values, which are passed as keyword arguments. For a member without
+    options, its type can be given instead of a :class:`Member`.
     """
 
     def __init__(
-        self, what: str, make: Callable[..., Any] = dict, /, **members: Member | Kind | Table
+        self,
+        description: str,
+        factory: Callable[..., Any] = dict,
+        /,
+        **members: Member | Kind | Table,
     ) -> None:
-        self.what: Final = what
-        self.make: Final = make
+        self.description: Final = description
+        self.factory: Final = factory
         self.members: Final[Mapping[str, Member]] = {
             name: item if isinstance(item, Member) else Member(item)
             for name, item in members.items()
@@ -76,62 +80,60 @@ class Table:
         self.unconverted: Final = frozenset(
             name
             for name, item in self.members.items()
-            if item.kind in {"string", "bool", "any", *RANGES} and not (item.many or item.nullable)
+            if item.kind in {"string", "bool", "any", *RANGES}
+            and not (item.container or item.nullable)
         )
 
     @classmethod
-    def of(cls, what: str, struct: type[msgspec.Struct]) -> Table:
+    def from_struct(cls, description: str, struct: type[msgspec.Struct]) -> Table:
         """Create the table from the fields of a struct.
 
         The type of a field is ``str``, ``int`` (i64), ``bool`` or ``Annotated[type, Member(…)]``.
         """
         members = {}
         for item in msgspec.structs.fields(struct):
-            # The second argument of ``Annotated`` is the :class:`Member`.
-            member = Member(_KINDS[item.type]) if item.type in _KINDS else get_args(item.type)[1]
+            if item.type in _KINDS:
+                member = Member(_KINDS[item.type])
+            else:
+                _python_type, member = get_args(item.type)
             members[item.encode_name] = replace(member, attribute=item.name)
-        return cls(what, struct, **members)
+        return cls(description, struct, **members)
 
 
 @dataclass(frozen=True, slots=True)
 class Reader:
     """Reads objects of one format. Raises :class:`FormatError`.
 
-    ``code`` is the error code for a member with a wrong type. ``unknown`` returns the error for a
-    member that is not in the table, or ``None`` to ignore the member. With ``in_order``, the first
-    problem in the document is reported. Otherwise, unknown members are reported before wrong types.
+    ``unknown_member_error`` returns the error for a member that is not in the table, or ``None`` to
+    ignore it. Without ``report_in_document_order``, unknown members are reported before wrong
+    types.
     """
 
-    code: str
-    unknown: Callable[[str, Table], FormatError | None] = lambda name, table: None
-    in_order: bool = False
+    type_error_code: str
+    unknown_member_error: Callable[[str, Table], FormatError | None] = lambda name, table: None
+    report_in_document_order: bool = False
 
-    def object(self, value: JsonValue, table: Table, name: str | None = None) -> Any:
+    def read_object(self, value: JsonValue, table: Table, name: str | None = None) -> Any:
         """Read an object with the members of ``table``.
 
         ``name`` is the name of the object in messages.
         """
-        fields, members = self.fields(value, name or table.what), table.members
+        fields = self.read_mapping(value, name or table.description)
+        members = table.members
         values = {}
-        if self.in_order:
-            for key, item in fields.items():
-                if key in members:
-                    values[members[key].attribute or key] = self._read_member(
-                        members[key], item, key
-                    )
-                else:
-                    self._check_unknown(key, table)
-        else:
-            for key in fields:
-                if key not in members:
-                    self._check_unknown(key, table)
+        for key, item in fields.items():
+            if key not in members:
+                self._check_unknown(key, table)
+            elif self.report_in_document_order:
+                member = members[key]
+                values[member.attribute or key] = self._read_member(member, item, key)
         for key, member in members.items():
             attribute = member.attribute or key
             if attribute not in values:
                 values[attribute] = self._read_member(member, fields.get(key), key)
-        return table.make(**values)
+        return table.factory(**values)
 
-    def fields(self, value: JsonValue, name: str) -> dict[str, JsonValue]:
+    def read_mapping(self, value: JsonValue, name: str) -> dict[str, JsonValue]:
         """Return the members of an object. ``null`` counts as an empty object."""
         if value is None:
             return {}
@@ -139,7 +141,7 @@ class Reader:
             raise self._type_error(name, "an object")
         return value
 
-    def array(self, value: JsonValue, name: str) -> list[JsonValue]:
+    def read_array(self, value: JsonValue, name: str) -> list[JsonValue]:
         """Return the items of an array. ``null`` counts as an empty array."""
         if value is None:
             return []
@@ -147,7 +149,7 @@ class Reader:
             raise self._type_error(name, "an array")
         return value
 
-    def scalar(self, kind: str, value: JsonValue, name: str) -> Any:
+    def read_scalar(self, kind: str, value: JsonValue, name: str) -> Any:
         """Read a value that is not an object or array."""
         if kind == "any" or (kind == "string" and isinstance(value, str)):
             return value
@@ -166,24 +168,24 @@ class Reader:
         return value or ""
 
     def _read_member(self, member: Member, value: JsonValue, name: str) -> Any:
-        if member.many == "map":
-            items = self.fields(value, name).items()
+        if member.container == "map":
+            items = self.read_mapping(value, name).items()
             return {key: self._read_element(member.kind, item, name) for key, item in items}
-        if member.many:
+        if member.container:
             elements = [
-                self._read_element(member.kind, item, name) for item in self.array(value, name)
+                self._read_element(member.kind, item, name) for item in self.read_array(value, name)
             ]
-            return elements if member.many == "list" else tuple(elements)
+            return elements if member.container == "list" else tuple(elements)
         if value is None and member.nullable:
             return None
         if isinstance(member.kind, Table):
-            return self.object(value, member.kind)
-        return self.scalar(member.kind, value, name)
+            return self.read_object(value, member.kind)
+        return self.read_scalar(member.kind, value, name)
 
     def _read_element(self, kind: Kind | Table, value: JsonValue, name: str) -> Any:
         if isinstance(kind, Table):
-            return self.object(value, kind, f"an item of {name}")
-        return self.scalar(kind, value, f"an entry of {name}")
+            return self.read_object(value, kind, f"an item of {name}")
+        return self.read_scalar(kind, value, f"an entry of {name}")
 
     def _read_integer(self, value: JsonValue, limits: tuple[int, int], name: str) -> int:
         if value is None:
@@ -193,13 +195,13 @@ class Reader:
         try:
             return value.as_int(*limits)
         except ValueError as error:
-            raise FormatError(self.code, f"{name}: {error}", field=name) from None
+            raise FormatError(self.type_error_code, f"{name}: {error}", field=name) from None
 
     def _read_time(self, value: str, name: str) -> int:
         try:
             return timestamps.parse(value)
         except ValueError as error:
-            raise FormatError(self.code, f"{name}: {error}", field=name) from None
+            raise FormatError(self.type_error_code, f"{name}: {error}", field=name) from None
 
     def _read_base64(self, value: str, name: str) -> bytes:
         try:
@@ -208,11 +210,11 @@ class Reader:
             raise self._type_error(name, "base64") from None
 
     def _type_error(self, name: str, expected: str) -> FormatError:
-        return FormatError(self.code, f"{name} is not {expected}", field=name)
+        return FormatError(self.type_error_code, f"{name} is not {expected}", field=name)
 
     def _check_unknown(self, name: str, table: Table) -> None:
         """Raise the error for an unknown member, unless this format ignores the member."""
-        refusal = self.unknown(name, table)
+        refusal = self.unknown_member_error(name, table)
         if refusal is not None:
             raise refusal
 
@@ -229,10 +231,10 @@ def to_json_object(value: Any, table: Table, *, later: bool = False) -> dict[str
     members: dict[str, Writable] = {}
     from_object = not isinstance(value, dict)
     for name, member in table.members.items():
-        if member.later and not later:
+        if member.only_in_later_releases and not later:
             continue
         item = getattr(value, member.attribute or name) if from_object else value[name]
-        if item or not member.omit:
+        if item or not member.omit_empty:
             members[name] = (
                 item if name in table.unconverted else _to_json_value(member, item, later)
             )
@@ -243,13 +245,13 @@ def _to_json_value(member: Member, value: Any, later: bool) -> Writable:
     kind = member.kind
     if member.nullable and not value:
         return None
-    if member.many == "map":
+    if member.container == "map":
         ordered = {name: value[name] for name in sorted(value, key=name_order)}
         if not isinstance(kind, Table):
             return ordered
         return {name: to_json_object(item, kind, later=later) for name, item in ordered.items()}
     if isinstance(kind, Table):
-        if member.many:
+        if member.container:
             return [to_json_object(item, kind, later=later) for item in value]
         return to_json_object(value, kind, later=later)
     if kind == "time":

@@ -16,20 +16,22 @@ _Value = TypeVar("_Value")
 _TRAILING_COMMA: Final = re.compile(r",(?=[ \t]*+\n\s*+[]}])")
 
 
-def decode(data: bytes, kind: type[_Value], what: str, *, by_lines: bool = False) -> _Value:
-    """Decode a JSON file in any common encoding, and convert it to the type ``kind``.
+def decode(
+    data: bytes, result_type: type[_Value], description: str, *, by_lines: bool = False
+) -> _Value:
+    """Decode a JSON file in any common encoding, and convert it to the type ``result_type``.
 
     ``by_lines`` allows a comma after the last item. It is for a file with one item per line, from
-    which a user may delete the last line. ``what`` describes the expected file: an error is a
-    ``ValueError`` with the text "not ``what``" and the cause.
+    which a user may delete the last line. ``description`` describes the expected file: an error is
+    a ``ValueError`` with the text "not ``description``" and the cause.
     """
     try:
-        text = (
-            _TRAILING_COMMA.sub(" ", decode_user_text(data)) if by_lines else decode_user_text(data)
-        )
+        text = decode_user_text(data)
+        if by_lines:
+            text = _TRAILING_COMMA.sub(" ", text)
         # Unlike msgspec, the json module names the line of an error and shows repeated keys.
         document = json.loads(text, object_pairs_hook=_build_object)
-        return msgspec.convert(document, kind, str_keys=True)
+        return msgspec.convert(document, result_type, str_keys=True)
     except json.JSONDecodeError as error:
         syntax_error = normalize_error(error)
         cause = f"{syntax_error.place}: {_explain_syntax_error(syntax_error)}"
@@ -39,7 +41,7 @@ def decode(data: bytes, kind: type[_Value], what: str, *, by_lines: bool = False
         cause = "its values are nested too deeply"
     except (ValueError, msgspec.MsgspecError) as error:
         cause = str(error)
-    raise ValueError(f"not {what}: {cause}")
+    raise ValueError(f"not {description}: {cause}")
 
 
 def _build_object(members: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -54,7 +56,8 @@ def _build_object(members: list[tuple[str, Any]]) -> dict[str, Any]:
 
 def _explain_syntax_error(error: JsonSyntaxError) -> str:
     """Explain a syntax error, with a special text for the usual mistakes of editing by hand."""
-    before, rest = error.text[: error.position].rstrip(), error.text[error.position :]
+    before = error.text[: error.position].rstrip()
+    rest = error.text[error.position :]
     if not rest:
         return "the file ends too early" if before else "the file is empty"
     if rest.startswith(("//", "/*", "#")):

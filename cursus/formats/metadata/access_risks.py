@@ -15,6 +15,7 @@ purpose.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, Literal
 
@@ -69,63 +70,68 @@ def find_risks(
         source_policies = {
             name: source[topic] for name, source in sources.items() if topic in source
         }
-        if denying_sources := tuple(
-            name for name, other in source_policies.items() if grants_more(policy, other)
-        ):
+        denying_sources = tuple(
+            name for name, old_policy in source_policies.items() if grants_more(policy, old_policy)
+        )
+        if denying_sources:
             topic_risks.append(Risk(topic, "wider_access", is_open, denying_sources))
         if topic in unknown and EXPECTATIONS not in source_policies:
             topic_risks.append(Risk(topic, "unknown_settings", is_open))
         elif topic in unknown and is_open:
             # The operator may have passed on a draft without correcting it.
             topic_risks.append(Risk(topic, "open_by_expectations", is_open))
-        if compacting_sources := tuple(
-            name for name, other in source_policies.items() if _loses_keys(policy, other)
-        ):
+        compacting_sources = tuple(
+            name for name, old_policy in source_policies.items() if _loses_keys(policy, old_policy)
+        )
+        if compacting_sources:
             topic_risks.append(Risk(topic, "lost_compaction", is_open, compacting_sources))
     return tuple(topic_risks)
 
 
 def risk_warnings(topic_risks: Collection[Risk]) -> Iterator[str]:
-    """Yield the warnings that begin a command's output, without full stops. The caller escapes
-    them.
-    """
-
-    def describe(kind: Kind, *, is_open: bool | None = None) -> tuple[str, str]:
-        """Return the topics with this kind of risk and their source, each as text for a message."""
-        matching = [
-            risk for risk in topic_risks if risk.kind == kind and is_open in {None, risk.open}
-        ]
-        # The distinct source names in order. Only the first one is shown.
-        first, *others = dict.fromkeys(name for risk in matching for name in risk.sources) or [""]
-        more_sources = " or another source" if others else ""
-        return listed([risk.topic for risk in matching]), first + more_sources
-
-    names, _ = describe("unknown_settings", is_open=True)
-    if names:
-        yield f"OPEN TO EVERYONE: {names}, whose settings are unknown"
-    names, source = describe("wider_access")
-    if names:
-        yield f"ACCESS WIDENS: {names} will admit clients that {source} denies"
-    names, _ = describe("open_by_expectations")
-    if names:
-        yield f"OPEN TO EVERYONE: {names}, as {EXPECTATIONS} says. The stored settings are lost"
-    names, _ = describe("unknown_settings", is_open=False)
-    if names:
-        yield f"CHECK WHO HAS ACCESS: the settings of {names} come from a damaged manifest"
-    names, source = describe("lost_compaction")
-    if names:
+    """Yield the warnings that begin a command's output. They are unescaped, without full stops."""
+    by_kind: defaultdict[Kind, list[Risk]] = defaultdict(list)
+    for risk in topic_risks:
+        by_kind[risk.kind].append(risk)
+    if risks := [risk for risk in by_kind["unknown_settings"] if risk.open]:
+        yield f"OPEN TO EVERYONE: {_format_topics(risks)}, whose settings are unknown"
+    if risks := by_kind["wider_access"]:
+        topics = _format_topics(risks)
+        source = _format_sources(risks)
+        yield f"ACCESS WIDENS: {topics} will admit clients that {source} denies"
+    if risks := by_kind["open_by_expectations"]:
+        topics = _format_topics(risks)
+        yield f"OPEN TO EVERYONE: {topics}, as {EXPECTATIONS} says. The stored settings are lost"
+    if risks := [risk for risk in by_kind["unknown_settings"] if not risk.open]:
+        topics = _format_topics(risks)
+        yield f"CHECK WHO HAS ACCESS: the settings of {topics} come from a damaged manifest"
+    if risks := by_kind["lost_compaction"]:
+        topics = _format_topics(risks)
+        source = _format_sources(risks)
         yield (
-            f"COMPACTION IS LOST: retention will delete live keys of {names}, which {source} "
+            f"COMPACTION IS LOST: retention will delete live keys of {topics}, which {source} "
             "compacts"
         )
 
 
-def grants_more(policy: Policy, other: Policy) -> bool:
-    """Does ``policy`` let any client read or write that ``other`` refuses?"""
+def _format_topics(risks: Iterable[Risk]) -> str:
+    return listed([risk.topic for risk in risks])
+
+
+def _format_sources(risks: Iterable[Risk]) -> str:
+    """Name the first source of these risks, and say if there are others."""
+    names = [name for risk in risks for name in risk.sources]
+    if len(set(names)) > 1:
+        return f"{names[0]} or another source"
+    return names[0] if names else ""
+
+
+def grants_more(policy: Policy, old_policy: Policy) -> bool:
+    """Does ``policy`` let any client read or write that ``old_policy`` refuses?"""
     for action in ("read", "write"):
-        allowed_before = _allowed_logins(other, action)
-        added = _allowed_logins(policy, action) - allowed_before
-        if _NO_LOGIN in added or (added and _ANY_LOGIN not in allowed_before):
+        allowed_before = _allowed_logins(old_policy, action)
+        newly_allowed = _allowed_logins(policy, action) - allowed_before
+        if _NO_LOGIN in newly_allowed or (newly_allowed and _ANY_LOGIN not in allowed_before):
             return True
     return False
 
@@ -139,14 +145,14 @@ def allowed_readers(policy: Policy) -> tuple[str, ...] | None:
 def describe_logins(logins: Mapping[str, Collection[str]]) -> str:
     """Say which login each topic needs, for example ``"pay" (as "hr")``."""
 
-    def note(names: Collection[str]) -> str:
+    def describe(names: Collection[str]) -> str:
+        if not names:
+            return " (nobody may read it)"
         if _ANY_LOGIN in names:
             return " (as any user)"
-        return f" (as {'one of ' * (len(names) > 1)}{listed(names)})"
+        return f" (as one of {listed(names)})" if len(names) > 1 else f" (as {listed(names)})"
 
-    notes = {
-        topic: note(names) if names else " (nobody may read it)" for topic, names in logins.items()
-    }
+    notes = {topic: describe(names) for topic, names in logins.items()}
     return listed(logins, notes)
 
 
@@ -163,14 +169,14 @@ def _allowed_logins(policy: Policy, action: str) -> frozenset[str]:
     return frozenset() if kind == f"deny_{action}" else _EVERYONE
 
 
-def _loses_keys(policy: Policy, other: Policy) -> bool:
-    """Check whether ``policy`` can delete the last record of a key, which ``other`` would keep.
+def _loses_keys(policy: Policy, old_policy: Policy) -> bool:
+    """Can ``policy`` delete the last record of a key, which ``old_policy`` would keep?
 
     ``delete,compact`` also lets retention delete that record.
     """
     new_modes, old_modes = (
         {part.strip() for part in item.cleanup_policy.lower().split(",")}
-        for item in (policy, other)
+        for item in (policy, old_policy)
     )
     return "compact" in old_modes and (
         "compact" not in new_modes or "delete" in new_modes - old_modes

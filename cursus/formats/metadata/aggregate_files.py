@@ -99,12 +99,13 @@ def decode_keys(data: bytes) -> tuple[list[AggregateKey], int]:
     """Return the complete keys, and the byte position after them."""
     keys = []
     position = 0
-    while position + 10 <= len(data):
-        key_hash, length = KEY_HEAD.unpack_from(data, position)
-        if position + 10 + length > len(data):
+    while (key_start := position + KEY_HEAD.size) <= len(data):
+        key_hash, key_length = KEY_HEAD.unpack_from(data, position)
+        end = key_start + key_length
+        if end > len(data):
             break
-        keys.append(AggregateKey(key_hash, data[position + 10 : position + 10 + length], position))
-        position += 10 + length
+        keys.append(AggregateKey(key_hash, data[key_start:end], position))
+        position = end
     return keys, position
 
 
@@ -117,16 +118,17 @@ def decode_snapshots(data: bytes) -> tuple[list[AggregateSnapshot], int]:
     """Return the complete snapshots in file order, and the byte position after them."""
     snapshots = []
     position = 0
-    while position + 2 <= len(data):
-        (length,) = _U16.unpack_from(data, position)
-        key_end = position + 2 + length
-        if key_end + 12 > len(data):
+    while (key_start := position + _U16.size) <= len(data):
+        (key_length,) = _U16.unpack_from(data, position)
+        key_end = key_start + key_length
+        payload_start = key_end + VERSION_LENGTH.size
+        if payload_start > len(data):
             break
-        version, size = VERSION_LENGTH.unpack_from(data, key_end)
-        end = key_end + 12 + size
+        version, payload_length = VERSION_LENGTH.unpack_from(data, key_end)
+        end = payload_start + payload_length
         if end > len(data):
             break
-        key, payload = data[position + 2 : key_end], data[key_end + 12 : end]
+        key, payload = data[key_start:key_end], data[payload_start:end]
         snapshots.append(AggregateSnapshot(key, version, payload, position, end - position))
         position = end
     return snapshots, position

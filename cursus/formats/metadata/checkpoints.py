@@ -89,7 +89,7 @@ def decode_hwm(data: bytes) -> int:
 def decode_later_hwm(data: bytes) -> int | None:
     """Return the high watermark in the JSON form of later releases, or ``None`` for other bytes."""
     try:
-        members = _READER.object(canonical_json.parse(data), _LATER_HWM)
+        members = _READER.read_object(canonical_json.parse(data), _LATER_HWM)
     except (JsonError, FormatError):
         return None
     return members["hwm"] if members["version"] == 2 and len(data) <= MAX_NUMBER_BYTES else None
@@ -97,8 +97,8 @@ def decode_later_hwm(data: bytes) -> int | None:
 
 def decode_any_hwm(data: bytes) -> int:
     """Like :func:`decode_hwm`, but also for the form of later releases."""
-    later = decode_later_hwm(data) if data.lstrip().startswith(b"{") else None
-    return decode_hwm(data) if later is None else later
+    json_hwm = decode_later_hwm(data) if data.lstrip().startswith(b"{") else None
+    return decode_hwm(data) if json_hwm is None else json_hwm
 
 
 def encode_hwm(offset: int) -> bytes:
@@ -166,10 +166,10 @@ def decode_producers(data: bytes) -> ProducerCheckpoint:
     if all(isinstance(item, dict) for item in value.values()):
         return ProducerCheckpoint("epoch_sequence", _decode_entries(value, with_offset=False))
     entries = {}
-    for name, item in value.items():
-        sequence = _READER.scalar("u64", item, "a sequence")
-        if name and sequence:
-            entries[name] = ProducerEntry(0, sequence)
+    for producer_id, item in value.items():
+        sequence = _READER.read_scalar("u64", item, "a sequence")
+        if producer_id and sequence:
+            entries[producer_id] = ProducerEntry(epoch=0, sequence=sequence)
     return ProducerCheckpoint("sequence_only", entries)
 
 
@@ -181,17 +181,17 @@ def _decode_entries(
     value: Mapping[str, JsonValue], *, with_offset: bool
 ) -> dict[str, ProducerEntry]:
     entries = {}
-    for name, item in value.items():
+    for producer_id, item in value.items():
         if not isinstance(item, dict):
             raise _invalid_producers_error("an entry is not an object")
-        entry = _READER.object(item, _ENTRY_WITH_OFFSET if with_offset else _ENTRY)
-        if name and entry["seq"]:
-            entries[name] = ProducerEntry(entry["epoch"], entry["seq"], entry.get("offset"))
+        entry = _READER.read_object(item, _ENTRY_WITH_OFFSET if with_offset else _ENTRY)
+        if producer_id and entry["seq"]:
+            entries[producer_id] = ProducerEntry(entry["epoch"], entry["seq"], entry.get("offset"))
     return entries
 
 
 def _decode_versioned(value: Mapping[str, JsonValue]) -> ProducerCheckpoint:
-    version = _READER.scalar("i64", value["version"], "version")
+    version = _READER.read_scalar("i64", value["version"], "version")
     if version not in {2, 4}:
         raise FormatError(
             "producer_checkpoint_version_unsupported", f"version {version} is not known"
@@ -206,12 +206,14 @@ def _decode_versioned(value: Mapping[str, JsonValue]) -> ProducerCheckpoint:
     return ProducerCheckpoint(
         "version_4",
         _decode_entries(producers, with_offset=True),
-        _READER.scalar("u64", value.get("covered_offset"), "covered_offset"),
+        _READER.read_scalar("u64", value.get("covered_offset"), "covered_offset"),
     )
 
 
 def encode_producers(producers: Mapping[str, ProducerEntry]) -> bytes:
     """Encode the epoch and sequence of each producer, sorted by the bytes of the producer IDs."""
     ordered = sorted(producers.items(), key=lambda item: name_order(item[0]))
-    members = {name: {"epoch": entry.epoch, "seq": entry.sequence} for name, entry in ordered}
+    members = {
+        producer_id: {"epoch": entry.epoch, "seq": entry.sequence} for producer_id, entry in ordered
+    }
     return canonical_json.compact(members) + b"\n"

@@ -54,7 +54,7 @@ from cursus.formats import timestamps
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json import schema as json_schema
 from cursus.formats.json.canonical import JsonError, Writable
-from cursus.formats.json.fast_decoder import TypedReader
+from cursus.formats.json.fast_decoder import FastReader
 from cursus.formats.json.schema import U64, Member, Reader, Table
 from cursus.formats.metadata.packed_sequence import PackedSequence
 
@@ -104,7 +104,7 @@ class Message(msgspec.Struct, frozen=True, rename="pascal"):
     retry: bool = False
 
 
-_MESSAGE: Final = Table.of("Message", Message)
+_MESSAGE: Final = Table.from_struct("Message", Message)
 
 
 class StagedRecord(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
@@ -119,8 +119,8 @@ class StagedRecord(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=T
     topic: str
     partition: int
     message: Annotated[Message, Member(_MESSAGE)]
-    client_sequence: Annotated[int, Member("u64", omit=True)] = 0
-    any_partition: Annotated[bool, Member("bool", omit=True)] = False
+    client_sequence: Annotated[int, Member("u64", omit_empty=True)] = 0
+    any_partition: Annotated[bool, Member("bool", omit_empty=True)] = False
 
 
 class StagedOffset(msgspec.Struct, frozen=True, rename="pascal"):
@@ -135,12 +135,14 @@ class StagedOffset(msgspec.Struct, frozen=True, rename="pascal"):
     generation: int
     partition: int
     offset: U64
-    registration_epoch: Annotated[int, Member("u64", omit=True)] = field(name="registration_epoch")
+    registration_epoch: Annotated[int, Member("u64", omit_empty=True)] = field(
+        name="registration_epoch"
+    )
 
 
 _PLACEHOLDER_RECORD: Final = StagedRecord("", 0, Message())
-_MESSAGES: Final = Table.of("a staged record", StagedRecord)
-_OFFSETS: Final = Table.of("a staged offset", StagedOffset)
+_MESSAGES: Final = Table.from_struct("a staged record", StagedRecord)
+_OFFSETS: Final = Table.from_struct("a staged offset", StagedOffset)
 #: Later releases also stage events of event-sourcing topics, in the member ``streams``.
 _STREAMS: Final = Table(
     "a staged event",
@@ -210,23 +212,29 @@ _SNAPSHOT: Final = Table(
     "transaction",
     Transaction,
     id="string",
-    mode=Member("string", omit=True, later=True),
+    mode=Member("string", omit_empty=True, only_in_later_releases=True),
     producer="string",
     epoch="i64",
-    coordinator_epoch=Member("i64", omit=True, later=True),
-    revision=Member("u64", omit=True),
-    ready=Member("bool", omit=True),
-    expired=Member("bool", omit=True),
-    offsets_materialized=Member("bool", omit=True, later=True),
-    offset_reservations_pending=Member("bool", omit=True, later=True),
+    coordinator_epoch=Member("i64", omit_empty=True, only_in_later_releases=True),
+    revision=Member("u64", omit_empty=True),
+    ready=Member("bool", omit_empty=True),
+    expired=Member("bool", omit_empty=True),
+    offsets_materialized=Member("bool", omit_empty=True, only_in_later_releases=True),
+    offset_reservations_pending=Member("bool", omit_empty=True, only_in_later_releases=True),
     state="string",
-    messages=Member(_MESSAGES, many="list", omit=True),
-    streams=Member(_STREAMS, many="list", omit=True, later=True),
-    offsets=Member(_OFFSETS, many="list", omit=True),
-    participants=Member(_PARTICIPANTS, many="list", omit=True, later=True),
-    sequence_by_partition=Member("u64", many="map", omit=True, later=True),
-    request_assignments=Member(_ASSIGNMENT, many="map", omit=True, later=True),
-    deadline=Member("time", later=True),
+    messages=Member(_MESSAGES, container="list", omit_empty=True),
+    streams=Member(_STREAMS, container="list", omit_empty=True, only_in_later_releases=True),
+    offsets=Member(_OFFSETS, container="list", omit_empty=True),
+    participants=Member(
+        _PARTICIPANTS, container="list", omit_empty=True, only_in_later_releases=True
+    ),
+    sequence_by_partition=Member(
+        "u64", container="map", omit_empty=True, only_in_later_releases=True
+    ),
+    request_assignments=Member(
+        _ASSIGNMENT, container="map", omit_empty=True, only_in_later_releases=True
+    ),
+    deadline=Member("time", only_in_later_releases=True),
     created_at="time",
     updated_at="time",
 )
@@ -235,14 +243,14 @@ _DELTA: Final = Table(
     base_epoch="i64",
     base_revision="u64",
     metadata=_SNAPSHOT,
-    messages_append=Member(_MESSAGES, many="list", omit=True),
-    streams_append=Member(_STREAMS, many="list", omit=True),
-    offsets_append=Member(_OFFSETS, many="list", omit=True),
-    participants_append=Member(_PARTICIPANTS, many="list", omit=True),
-    sequence_updates=Member("u64", many="map", omit=True),
-    sequence_deletes=Member("string", many="list", omit=True),
-    request_assignment_updates=Member(_ASSIGNMENT, many="map", omit=True),
-    request_assignment_deletes=Member("string", many="list", omit=True),
+    messages_append=Member(_MESSAGES, container="list", omit_empty=True),
+    streams_append=Member(_STREAMS, container="list", omit_empty=True),
+    offsets_append=Member(_OFFSETS, container="list", omit_empty=True),
+    participants_append=Member(_PARTICIPANTS, container="list", omit_empty=True),
+    sequence_updates=Member("u64", container="map", omit_empty=True),
+    sequence_deletes=Member("string", container="list", omit_empty=True),
+    request_assignment_updates=Member(_ASSIGNMENT, container="map", omit_empty=True),
+    request_assignment_deletes=Member("string", container="list", omit_empty=True),
 )
 #: The fields of :class:`Transaction` that must be empty in the ``metadata`` of a delta, because the
 #: delta has separate members for their changes.
@@ -263,7 +271,7 @@ _ENVELOPE: Final = Table(
     next_producer_epoch=Member("u64", nullable=True),
 )
 #: The payload of this broker, without the members that only later releases write.
-_OWN_ENVELOPE: Final = Table(
+_VERSION_1_ENVELOPE: Final = Table(
     "the payload",
     version="i64",
     transaction=Member(_SNAPSHOT, nullable=True),
@@ -283,7 +291,7 @@ def _misspelling_error(name: str, table: Table) -> FormatError | None:
 
 _READER: Final = Reader("journal_payload_json_invalid", _misspelling_error)
 #: The fast reader. It returns ``None`` for a payload that needs the strict ``_READER``.
-_TYPED_READER: Final = TypedReader(_ENVELOPE)
+_FAST_READER: Final = FastReader(_ENVELOPE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -314,10 +322,10 @@ def decode(payload: bytes, *, versions: frozenset[int] = frozenset({1})) -> Enve
     rules of later releases. Raises :class:`FormatError` with the codes of docs/spec/journal.md,
     section 2.
     """
-    members = _TYPED_READER.read(payload)
+    members = _FAST_READER.read(payload)
     if members is None:
         return decode_strictly(payload, versions=versions)
-    return _build_envelope(members, (), versions)
+    return _build_envelope(members, unknown_members=(), versions=versions)
 
 
 def decode_strictly(payload: bytes, *, versions: frozenset[int] = frozenset({1})) -> Envelope:
@@ -328,42 +336,30 @@ def decode_strictly(payload: bytes, *, versions: frozenset[int] = frozenset({1})
         raise error.with_code("journal_payload_json_invalid") from None
     if not isinstance(value, dict):
         raise FormatError("journal_payload_json_invalid", "the payload is not an object")
-    members = _READER.object(value, _OWN_ENVELOPE if versions == {VERSION} else _ENVELOPE)
-    unknown = tuple(name for name in value if name not in _ENVELOPE.members)
-    return _build_envelope(members, unknown, versions)
+    members = _READER.read_object(
+        value, _VERSION_1_ENVELOPE if versions == {VERSION} else _ENVELOPE
+    )
+    unknown_members = tuple(name for name in value if name not in _ENVELOPE.members)
+    return _build_envelope(members, unknown_members, versions)
 
 
 def _build_envelope(
-    members: Values, unknown: tuple[str, ...], versions: frozenset[int]
+    members: Values, unknown_members: tuple[str, ...], versions: frozenset[int]
 ) -> Envelope:
-    """Check the version of a decoded payload, and return its content.
-
-    ``unknown`` has the names of the top-level members that no version defines.
-    """
-    later_rules = versions != {VERSION}
+    """Check that a payload has an accepted version, and one watermark, delta or transaction."""
+    use_later_rules = versions != {VERSION}
     version = members["version"]
     if version not in versions:
-        note = " (a bare snapshot without envelope)" if "id" in unknown else ""
+        note = " (a bare snapshot without envelope)" if "id" in unknown_members else ""
         raise FormatError(
             "journal_version_unsupported",
             f"payload version {version} is not supported{note}",
             version=version,
         )
-    delta, watermark = (
-        (members["delta"], members["next_producer_epoch"]) if later_rules else (None, None)
-    )
-    return _check_content(version, members["transaction"], delta, watermark, unknown, later_rules)
-
-
-def _check_content(
-    version: int,
-    transaction: Transaction | None,
-    delta: Values | None,
-    watermark: int | None,
-    unknown: tuple[str, ...],
-    later_rules: bool,
-) -> Envelope:
-    """Check that a payload has exactly one valid watermark, delta or transaction, and return it."""
+    transaction: Transaction | None = members["transaction"]
+    # This broker ignores the members that only later releases write.
+    delta: Values | None = members["delta"] if use_later_rules else None
+    watermark: int | None = members["next_producer_epoch"] if use_later_rules else None
     if watermark is not None:
         if version == 1 or transaction is not None or delta is not None:
             raise FormatError(
@@ -372,19 +368,19 @@ def _check_content(
             )
         if watermark > MAX_WATERMARK:
             raise FormatError("journal_watermark_out_of_range", f"watermark {watermark}")
-        return Envelope(version, "watermark", watermark=watermark, unknown_members=unknown)
+        return Envelope(version, "watermark", watermark=watermark, unknown_members=unknown_members)
     if delta is not None:
         metadata = delta["metadata"]
         if version != 3 or transaction is not None or not metadata.id:
             raise FormatError("journal_delta_invalid", "a delta is malformed")
         if delta["base_epoch"] < 0 or metadata.epoch < 0:
             raise FormatError("journal_delta_epoch_negative", "a delta has a negative epoch")
-        return Envelope(version, "delta", delta=delta, unknown_members=unknown)
+        return Envelope(version, "delta", delta=delta, unknown_members=unknown_members)
     if transaction is None or not transaction.id:
         raise FormatError("journal_transaction_missing", "the frame holds no transaction")
-    if later_rules and transaction.epoch < 0:
+    if use_later_rules and transaction.epoch < 0:
         raise FormatError("journal_epoch_negative", f"epoch {transaction.epoch}")
-    return Envelope(version, "snapshot", transaction=transaction, unknown_members=unknown)
+    return Envelope(version, "snapshot", transaction=transaction, unknown_members=unknown_members)
 
 
 def merge(latest: Mapping[str, Transaction], delta: Values) -> Transaction:
@@ -424,10 +420,8 @@ def records_in(envelope: Envelope) -> Sequence[StagedRecord]:
 
 def topics_besides_records(envelope: Envelope) -> list[str]:
     """Return the topics for which one frame has offsets or participants."""
-    offsets, participants = (
-        _staged_items(envelope, "offsets"),
-        _staged_items(envelope, "participants"),
-    )
+    offsets = _staged_items(envelope, "offsets")
+    participants = _staged_items(envelope, "participants")
     return [item.topic for item in offsets] + [item["topic"] for item in participants]
 
 
@@ -454,8 +448,8 @@ def pack_staged(state: Transaction) -> Transaction:
         return state
     return structs.replace(
         state,
-        messages=state.messages and _PackedRecords(state.messages),
-        offsets=state.offsets and _PackedOffsets(state.offsets),
+        messages=_PackedRecords(state.messages) if state.messages else state.messages,
+        offsets=_PackedOffsets(state.offsets) if state.offsets else state.offsets,
     )
 
 
@@ -470,7 +464,8 @@ def summarize_finished(state: Transaction) -> Transaction:
     if state.messages and not is_summarized(state):
         state = structs.replace(state, messages=_RecordSummaries(state.messages))
     if state.offsets and not isinstance(state.offsets, PackedSequence):
-        with suppress(UnicodeEncodeError):  # a group from a program that embeds the engine
+        # A program that embeds the engine can use a group name that is not valid Unicode.
+        with suppress(UnicodeEncodeError):
             state = structs.replace(state, offsets=_PackedOffsets(state.offsets))
     return state
 
@@ -484,7 +479,7 @@ class _RecordSummaries(PackedSequence[StagedRecord]):
     """Staged records of which only topic, partition, sequence and epoch are kept."""
 
     __slots__ = ()
-    repetitive = True
+    compresses_well = True
 
     @staticmethod
     def flatten(item: StagedRecord) -> Sequence[Any]:
@@ -501,19 +496,18 @@ class _PackedRecords(PackedSequence[StagedRecord]):
 
     @staticmethod
     def flatten(item: StagedRecord) -> Sequence[Any]:
-        # ``request`` is ``client_sequence`` and ``any_partition``.
-        topic, partition, message, *request = structs.astuple(item)
-        return topic, partition, structs.astuple(message), *request
+        topic, partition, message, *request_fields = structs.astuple(item)
+        return topic, partition, structs.astuple(message), *request_fields
 
     @staticmethod
     def restore(row: Sequence[Any]) -> StagedRecord:
-        topic, partition, message, *request = row
-        return StagedRecord(topic, partition, Message(*message), *request)
+        topic, partition, message, *request_fields = row
+        return StagedRecord(topic, partition, Message(*message), *request_fields)
 
 
 class _PackedOffsets(PackedSequence[StagedOffset]):
     __slots__ = ()
-    repetitive = True
+    compresses_well = True
 
     @staticmethod
     def flatten(item: StagedOffset) -> Sequence[Any]:
@@ -536,8 +530,9 @@ def encode_payload(state: Transaction) -> bytes:
     """Encode a payload of version 1. Raises :class:`FormatError` ``journal_payload_too_large``."""
     if is_summarized(state):
         raise ValueError(f"the records of transaction {state.id!r} are only in the journal")
-    # The library writes staged records like `json_schema`, but much faster. One record is enough to
-    # give the member its position among the others.
+    # msgspec encodes staged records like `json_schema`, but much faster. So convert only one
+    # record, which gives "messages" its position among the members, and then put in all records
+    # unconverted.
     members: dict[str, object] = {
         **snapshot_members(structs.replace(state, messages=state.messages[:1]))
     }
@@ -561,10 +556,9 @@ def staged_size(items: Sequence[StagedRecord] | Sequence[StagedOffset]) -> int:
     # Each item adds its JSON and one comma. That is the length of their array minus one byte.
     table = _MESSAGES if isinstance(items[0], StagedRecord) else _OFFSETS
     data = canonical_json.try_compact_fast(list(items))
-    return (
-        len(data or canonical_json.compact([json_schema.to_json_object(i, table) for i in items]))
-        - 1
-    )
+    if data is None:
+        data = canonical_json.compact([json_schema.to_json_object(item, table) for item in items])
+    return len(data) - 1
 
 
 def encode_frame(state: Transaction) -> bytes:
@@ -573,25 +567,28 @@ def encode_frame(state: Transaction) -> bytes:
     return b"".join((_U32.pack(len(payload)), payload, _U32.pack(checksum(payload))))
 
 
-def copy_frame(state: Transaction, stored: bytes) -> bytes:
-    """Return the frame of a finished transaction, with the records from its frame ``stored``.
+def copy_frame(state: Transaction, stored_frame: bytes) -> bytes:
+    """Return the frame of a finished transaction, with the records from ``stored_frame``.
 
     ``state`` may have lost the records of deleted topics since. Raises :class:`FormatError`
-    ``file_changed_while_reading`` if ``stored`` is damaged or belongs to another transaction.
+    ``file_changed_while_reading`` if ``stored_frame`` is damaged or belongs to another transaction.
     """
-    payload = memoryview(stored)[4:-4]
-    # The length before the payload and the checksum after it must both be right.
-    if stored[:4] + stored[-4:] == _U32.pack(len(payload)) + _U32.pack(checksum(payload)):
+    payload = memoryview(stored_frame)[4:-4]
+    has_right_length = stored_frame[:4] == _U32.pack(len(payload))
+    if has_right_length and stored_frame[-4:] == _U32.pack(checksum(payload)):
         # Encode the state with one placeholder record. If the stored bytes before and after the
         # records are the same, the stored frame can be reused without decoding it.
         template = encode_payload(structs.replace(state, messages=[_PLACEHOLDER_RECORD]))
         head, _, tail = template.partition(msgspec.json.encode(_PLACEHOLDER_RECORD))
         if tail and payload[: len(head)] == head and payload[-len(tail) :] == tail:
-            return stored
-        old = decode(bytes(payload)).transaction
-        if old is not None and (old.id, old.epoch) == (state.id, state.epoch):
+            return stored_frame
+        stored_state = decode(bytes(payload)).transaction
+        if stored_state is not None and (stored_state.id, stored_state.epoch) == (
+            state.id,
+            state.epoch,
+        ):
             remaining_topics = {item.topic for item in state.messages}
-            messages = [item for item in old.messages if item.topic in remaining_topics]
+            messages = [item for item in stored_state.messages if item.topic in remaining_topics]
             if len(messages) == len(state.messages):
                 return encode_frame(structs.replace(state, messages=messages))
     text = f'the frame of transaction "{shorten(state.id)}" has changed on disk'
@@ -632,11 +629,13 @@ def decode_manifest(data: bytes) -> JournalManifest:
     """Decode a journal manifest. Raises :class:`FormatError` ``journal_manifest_json_invalid``."""
 
     try:
-        values = _READER.object(canonical_json.parse(data), _MANIFEST)
+        values = _READER.read_object(canonical_json.parse(data), _MANIFEST)
     except FormatError as error:
         raise FormatError(
             "journal_manifest_json_invalid", error.message, position=error.position
         ) from None
-    stored = values.pop("checksum")
+    stored_checksum = values.pop("checksum")
     checksummed = canonical_json.compact({**values, "checksum": 0})
-    return JournalManifest(**values, checksum_ok=stored == google_crc32c.value(checksummed))
+    return JournalManifest(
+        **values, checksum_ok=stored_checksum == google_crc32c.value(checksummed)
+    )

@@ -33,16 +33,19 @@ class JournalCopy:
         ``pread(length, position)`` reads from the old file. Raises :class:`FormatError`, and the
         errors of ``pread``.
         """
-        for name in sorted(self.states, key=layout.name_order):
-            state = self.states[name]
+        for transactional_id in sorted(self.states, key=layout.name_order):
+            state = self.states[transactional_id]
             require_writable_times(state)
             if state.state in journal.FINISHED and state.messages:
                 yield (
-                    name,
-                    journal.copy_frame(state, pread(self.lengths[name], self.positions[name])),
+                    transactional_id,
+                    journal.copy_frame(
+                        state,
+                        pread(self.lengths[transactional_id], self.positions[transactional_id]),
+                    ),
                 )
             else:
-                yield name, journal.encode_frame(state)
+                yield transactional_id, journal.encode_frame(state)
 
 
 def require_writable_times(state: Transaction) -> None:

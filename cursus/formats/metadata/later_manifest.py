@@ -87,16 +87,16 @@ def decode(data: bytes) -> LaterManifest:
     if len(data) > topic_manifest.MAX_BYTES:
         raise FormatError("manifest_too_large", "the manifest is too large")
     try:
-        root = _READER.object(canonical_json.parse(data), _ROOT)
+        root = _READER.read_object(canonical_json.parse(data), _ROOT)
     except canonical_json.JsonError as error:
         raise error.with_code("manifest_json_invalid") from None
     if root["version"] not in VERSIONS:
         raise FormatError("manifest_version_unsupported", f"version {root['version']} is unknown")
     definitions: dict[str, TopicDefinition] = {}
     topics = {}
-    for item in _READER.array(root["topics"], "topics"):
-        topic: LaterTopic = _READER.object(item, _TOPIC)
-        topic_manifest.add_checked(topic.definition, definitions, all_rules=False)
+    for item in _READER.read_array(root["topics"], "topics"):
+        topic: LaterTopic = _READER.read_object(item, _TOPIC)
+        topic_manifest.validate_and_add(topic.definition, definitions, whole_definition_rules=False)
         _check_additions(topic)
         name = topic.definition.name
         topics[name] = LaterTopic(definitions[name], **topic.additions())
@@ -108,7 +108,7 @@ def _check_additions(topic: LaterTopic) -> None:
     definition, revision, epoch = topic.definition, topic.truncate_revision, topic.truncate_epoch
     # Both numbers start at 1, and a truncation increases both, so each is at least 2 after one.
     truncation_fits = (
-        2 <= revision <= definition.revision and 2 <= epoch == definition.lifecycle_epoch
+        2 <= revision <= definition.revision and epoch >= 2 and epoch == definition.lifecycle_epoch
     )
     if topic.instance_id and not _INSTANCE_ID.fullmatch(topic.instance_id):
         problem = "an invalid instance_id"

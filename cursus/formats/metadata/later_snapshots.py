@@ -35,7 +35,7 @@ MAX_PAYLOAD_BYTES: Final = 64 << 20
 
 
 def read(
-    read_bytes: Callable[[int, int], bytes], size: int
+    read_bytes: Callable[[int, int], bytes], file_size: int
 ) -> Iterator[AggregateSnapshot | FormatError]:
     """Return each valid snapshot and each problem, in file order.
 
@@ -43,63 +43,65 @@ def read(
     in its detail. Its code is ``snapshot_record_torn`` or ``snapshot_file_damaged``. After a wrong
     checksum, the lengths may be wrong too, so reading continues only if the next snapshot is valid.
     """
-    head = read_bytes(0, min(size, len(MAGIC)))
+    head = read_bytes(0, min(file_size, len(MAGIC)))
     if head != MAGIC:
-        if size:
-            torn = MAGIC.startswith(head)
-            yield (
-                _torn_error(0, size)
-                if torn
-                else _damaged_error("the file does not begin with CRSSNP2", 0, size)
+        if not MAGIC.startswith(head):
+            yield _damaged_error(
+                "the file does not begin with CRSSNP2", position=0, length=file_size
             )
+        elif file_size:
+            yield _torn_error(position=0, length=file_size)
         return
     latest: dict[bytes, tuple[int, bytes]] = {}  # version and payload digest, by key
-    position, previous_failed = len(MAGIC), False
-    while position < size:
+    position = len(MAGIC)
+    previous_failed = False
+    while position < file_size:
         try:
-            item = _read_snapshot(read_bytes, position, size)
+            snapshot = _read_snapshot(read_bytes, position, file_size)
         except FormatError as error:
             if previous_failed:
                 yield _damaged_error(
-                    "no snapshot can be read after the damaged one", position, size - position
+                    "no snapshot can be read after the damaged one", position, file_size - position
                 )
                 return
             yield error
-            position, previous_failed = position + int(str(error.detail["length"])), True
+            position += int(str(error.detail["length"]))
+            previous_failed = True
             continue
-        position, previous_failed = position + item.length, False
-        version, digest = item.version, hashlib.sha256(item.payload).digest()
-        last_version, last_digest = latest.get(item.key, (version, digest))
+        position += snapshot.length
+        previous_failed = False
+        version = snapshot.version
+        digest = hashlib.sha256(snapshot.payload).digest()
+        last_version, last_digest = latest.get(snapshot.key, (version, digest))
         if version > last_version or (version, digest) == (last_version, last_digest):
-            latest[item.key] = version, digest
-            yield item
+            latest[snapshot.key] = version, digest
+            yield snapshot
         else:
             text = (
                 f"a snapshot of version {version} contradicts an earlier one "
                 f"of version {last_version}"
             )
-            yield _damaged_error(text, item.at, item.length)
+            yield _damaged_error(text, snapshot.at, snapshot.length)
 
 
 def _read_snapshot(
-    read_bytes: Callable[[int, int], bytes], position: int, size: int
+    read_bytes: Callable[[int, int], bytes], position: int, file_size: int
 ) -> AggregateSnapshot:
-    """Read the snapshot at ``position``. ``size`` is that of the file. Raises ``FormatError``."""
-    remaining = size - position
+    """Read the snapshot at ``position``. Raises ``FormatError``."""
+    remaining = file_size - position
     # ``key_end`` and the start and end of the payload are relative to ``position``.
     key_end = 2 + int.from_bytes(read_bytes(position, min(remaining, 2)), "big")
     payload_start = key_end + VERSION_LENGTH.size
-    if (
-        payload_start > remaining
-        or len(head := read_bytes(position, payload_start)) < payload_start
-    ):
+    head = read_bytes(position, payload_start) if payload_start <= remaining else b""
+    if len(head) < payload_start:
         raise _torn_error(position, remaining)
     version, payload_bytes = VERSION_LENGTH.unpack_from(head, key_end)
     if payload_bytes > MAX_PAYLOAD_BYTES:
         raise _damaged_error(f"no snapshot can have {payload_bytes:,} bytes", position, remaining)
     payload_end = payload_start + payload_bytes
     length = payload_end + CHECKSUM_BYTES
-    if length > remaining or len(data := read_bytes(position, length)) < length:
+    data = read_bytes(position, length) if length <= remaining else b""
+    if len(data) < length:
         raise _torn_error(position, remaining)
     if crc32c(data[:payload_end]) != int.from_bytes(data[payload_end:], "big"):
         raise _damaged_error("a snapshot does not match its checksum", position, length)

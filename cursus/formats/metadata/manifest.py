@@ -46,7 +46,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from cursus import layout
 from cursus.console.display import shorten
@@ -77,7 +77,7 @@ RESERVED_NAMES: Final = frozenset(
 )
 
 
-_Checked = TypeVar("_Checked")
+_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,7 +259,7 @@ def check_compaction(definition: TopicDefinition) -> None:
 
 def unknown_field_error(name: str, table: Table) -> FormatError:
     """Return the error for a member that ``table`` does not have."""
-    message = f'unknown field "{shorten(name)}" in {table.what}'
+    message = f'unknown field "{shorten(name)}" in {table.description}'
     return FormatError("manifest_unknown_field", message, field=name)
 
 
@@ -268,14 +268,14 @@ _READER: Final = Reader("manifest_json_invalid", unknown_field_error)
 POLICY: Final = Table(
     "a policy",
     Policy,
-    retention_hours=Member("i64", omit=True),
-    retention_bytes=Member("i64", omit=True),
+    retention_hours=Member("i64", omit_empty=True),
+    retention_bytes=Member("i64", omit_empty=True),
     cleanup_policy="string",
     partitioner="string",
     auth_policy="string",
-    read_acl=Member("string", many="tuple", omit=True),
-    write_acl=Member("string", many="tuple", omit=True),
-    min_in_sync_replicas=Member("i64", omit=True, nullable=True),
+    read_acl=Member("string", container="tuple", omit_empty=True),
+    write_acl=Member("string", container="tuple", omit_empty=True),
+    min_in_sync_replicas=Member("i64", omit_empty=True, nullable=True),
 )
 DEFINITION: Final = Table(
     "a topic",
@@ -306,10 +306,11 @@ def decode(data: bytes, *, whole_definition_rules: bool = True) -> Manifest:
     if len(data) > MAX_BYTES:
         raise FormatError("manifest_too_large", f"manifest is over {MAX_BYTES} bytes")
     value, end = _parse_first_value(data)
-    root = _READER.object(value, _ROOT)
-    version, items = root["version"], _READER.array(root["topics"], "topics")
+    root = _READER.read_object(value, _ROOT)
+    version = root["version"]
+    items = _READER.read_array(root["topics"], "topics")
     definitions = [
-        _with_topic_position(data, items, index, partial(_READER.object, item, DEFINITION))
+        _with_topic_position(data, items, index, partial(_READER.read_object, item, DEFINITION))
         for index, item in enumerate(items)
     ]
     if end != len(data):
@@ -330,23 +331,24 @@ def decode(data: bytes, *, whole_definition_rules: bool = True) -> Manifest:
     if whole_definition_rules:
         for index, definition in enumerate(definitions):
             _with_topic_position(data, items, index, partial(_check_required, definition))
-    seen: dict[str, TopicDefinition] = {}
+    definitions_by_name: dict[str, TopicDefinition] = {}
     for index, definition in enumerate(definitions):
         _with_topic_position(
-            data, items, index, partial(add_checked, definition, seen, whole_definition_rules)
+            data,
+            items,
+            index,
+            partial(validate_and_add, definition, definitions_by_name, whole_definition_rules),
         )
-    return Manifest(tuple(seen[name] for name in sorted(seen)))
+    return Manifest(tuple(definitions_by_name[name] for name in sorted(definitions_by_name)))
 
 
 def _with_topic_position(
     data: bytes,
     items: list[JsonValue],
     index: int,
-    check: Callable[[], _Checked],
-) -> _Checked:
-    """Run ``check`` for the topic ``items[index]``, and add its index and byte position to an
-    error.
-    """
+    check: Callable[[], _Result],
+) -> _Result:
+    """Run ``check`` for the topic ``items[index]``. Add its index and position to an error."""
     try:
         return check()
     except FormatError as error:
@@ -354,7 +356,7 @@ def _with_topic_position(
         if isinstance(items[index], dict):
             earlier_objects = sum(isinstance(item, dict) for item in items[:index])
             # Topics are at nesting level 3: in the list ``topics`` of the outermost object.
-            starts = canonical_json.object_starts(data, 3)
+            starts = canonical_json.object_starts(data, depth=3)
             position = next(islice(starts, earlier_objects, None), None)
         text = f"topics[{index}]: {error.message}"
         raise FormatError(error.code, text, position=position, **error.detail) from None
@@ -372,24 +374,27 @@ def _check_required(definition: TopicDefinition) -> None:
             raise FormatError(code, f'topic "{shorten(definition.name)}": {problem}')
 
 
-def add_checked(
-    definition: TopicDefinition, seen: dict[str, TopicDefinition], all_rules: bool
+def validate_and_add(
+    definition: TopicDefinition,
+    definitions_by_name: dict[str, TopicDefinition],
+    whole_definition_rules: bool,
 ) -> None:
-    """Check a definition, and add its canonical form to ``seen``. Raises :class:`FormatError`.
+    """Check a definition, and add it in canonical form. Raises :class:`FormatError`.
 
-    ``all_rules`` has the meaning of ``whole_definition_rules`` in :func:`decode`.
+    :func:`decode` explains ``whole_definition_rules``.
     """
-    # With ``all_rules``, :func:`decode` has checked this already, and :func:`encode` uses defaults.
-    if not all_rules:
+    # With ``whole_definition_rules``, :func:`decode` has checked this already, and :func:`encode`
+    # uses defaults.
+    if not whole_definition_rules:
         _check_required(definition)
     normalized = normalize(definition)
-    if all_rules:
+    if whole_definition_rules:
         check_internal_contract(normalized)
-    if normalized.name in seen:
+    if normalized.name in definitions_by_name:
         raise FormatError("topic_duplicate", f'topic "{normalized.name}" is declared twice')
-    if all_rules:
+    if whole_definition_rules:
         check_compaction(normalized)
-    seen[normalized.name] = normalized
+    definitions_by_name[normalized.name] = normalized
 
 
 def _parse_first_value(data: bytes) -> tuple[JsonValue, int]:
@@ -455,7 +460,7 @@ def encode(definitions: Iterable[TopicDefinition]) -> bytes:
     """
     checked: dict[str, TopicDefinition] = {}
     for definition in definitions:
-        add_checked(definition, checked, all_rules=True)
+        validate_and_add(definition, checked, whole_definition_rules=True)
     data = canonical_json.pretty(
         {
             "version": VERSION,
@@ -523,8 +528,13 @@ def patch(
 
 #: The text before and after the list of topics.
 _HEAD, _TAIL = encode(()).split(b"[]")
-_BEFORE: Final = _HEAD + b"[\n"
-_AFTER: Final = b"\n  ]" + _TAIL
+_BEFORE_TOPICS: Final = _HEAD + b"[\n"
+_AFTER_TOPICS: Final = b"\n  ]" + _TAIL
+
+
+class _EncodedTopic(NamedTuple):
+    definition: TopicDefinition
+    data: bytes
 
 
 class ManifestEncoder:
@@ -534,18 +544,18 @@ class ManifestEncoder:
     """
 
     def __init__(self) -> None:
-        self._entries: dict[str, tuple[TopicDefinition, bytes]] = {}
+        self._entries: dict[str, _EncodedTopic] = {}
 
     def encode(self, definitions: Mapping[str, TopicDefinition]) -> bytes:
         """Encode definitions, which are given by name."""
         entries = self._entries
         for name, definition in definitions.items():
-            # An entry is the definition and its encoded bytes.
-            if name not in entries or entries[name][0] is not definition:
-                entries[name] = definition, encode([definition])[len(_BEFORE) : -len(_AFTER)]
-        if len(entries) > len(definitions):
+            if name not in entries or entries[name].definition is not definition:
+                data = encode([definition])[len(_BEFORE_TOPICS) : -len(_AFTER_TOPICS)]
+                entries[name] = _EncodedTopic(definition, data)
+        if len(entries) > len(definitions):  # some topics were deleted
             entries = self._entries = {name: entries[name] for name in definitions}
-        topics = b",\n".join([entries[name][1] for name in sorted(entries)])
-        if not topics or len(_BEFORE) + len(topics) + len(_AFTER) > MAX_BYTES:
-            return encode(definitions.values())
-        return b"".join((_BEFORE, topics, _AFTER))
+        topics = b",\n".join([entries[name].data for name in sorted(entries)])
+        if not topics or len(_BEFORE_TOPICS) + len(topics) + len(_AFTER_TOPICS) > MAX_BYTES:
+            return encode(definitions.values())  # writes the empty list, or raises the error
+        return b"".join((_BEFORE_TOPICS, topics, _AFTER_TOPICS))

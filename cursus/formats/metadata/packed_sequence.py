@@ -28,18 +28,18 @@ class PackedSequence(Sequence[T]):
 
     __slots__ = ("_count", "_data")
     #: True if the items are small and nearly alike, so that a compression is quick and gains much.
-    repetitive: ClassVar[bool] = False
+    compresses_well: ClassVar[bool] = False
 
     def __init__(self, items: Sequence[T]) -> None:
         self._count = len(items)
         data = msgspec.msgpack.encode([self.flatten(item) for item in items])
         if self._is_compressed:
-            data = zlib.compress(data, 1)
+            data = zlib.compress(data, level=1)
         self._data = bytes(memoryview(data))  # the copy has no spare capacity
 
     @property
     def _is_compressed(self) -> bool:
-        return self.repetitive and self._count >= _MIN_COMPRESSED_ITEMS
+        return self.compresses_well and self._count >= _MIN_COMPRESSED_ITEMS
 
     @staticmethod
     @abstractmethod
@@ -69,11 +69,9 @@ class PackedSequence(Sequence[T]):
         return list(self)[index]
 
     def __eq__(self, other: object) -> bool:
-        return (
-            list(self) == list(other)
-            if isinstance(other, list | PackedSequence)
-            else NotImplemented
-        )
+        if not isinstance(other, list | PackedSequence):
+            return NotImplemented
+        return list(self) == list(other)
 
     __hash__ = None  # type: ignore[assignment]
 

@@ -25,23 +25,22 @@ MAX_LINE_BYTES: Final = 8_300
 
 _START: Final = rb"[ \t]*(?P<escaped>\\?)"
 _DIGEST: Final = rb"(?P<digest>[0-9a-fA-F]{64})"
-#: The two forms of a line: ``digits  path`` and ``SHA256 (path) = digits``.
-_FORMS: Final = (
-    re.compile(_START + _DIGEST + rb"[ \t][ *]?(?P<name>[^\0]+)\0?"),
-    re.compile(_START + rb"SHA256 ?\((?P<name>[^\0]+)\)[ \t]*=[ \t]*" + _DIGEST),
-)
+#: ``digits  path``
+_GNU_LINE: Final = re.compile(_START + _DIGEST + rb"[ \t][ *]?(?P<name>[^\0]+)\0?")
+#: ``SHA256 (path) = digits``
+_BSD_LINE: Final = re.compile(_START + rb"SHA256 ?\((?P<name>[^\0]+)\)[ \t]*=[ \t]*" + _DIGEST)
 #: Signs that an unreadable line was once an entry: part of a digest, or a zero byte.
-_REMAINS: Final = re.compile(rb"[0-9a-fA-F]{16}|\0")
+_DAMAGED_ENTRY: Final = re.compile(rb"[0-9a-fA-F]{16}|\0")
 _ESCAPES: Final = {b"\\": rb"\\", b"\n": rb"\n", b"\r": rb"\r"}
-_PLAIN: Final = {escape: plain for plain, escape in _ESCAPES.items()}
+_UNESCAPES: Final = {escape: plain for plain, escape in _ESCAPES.items()}
 
 
 def encode_line(path: str, digest: bytes) -> bytes:
     """Return the line for one file."""
     name = os.fsencode(path)
     escaped = re.sub(rb"[\\\n\r]", lambda escape_match: _ESCAPES[escape_match[0]], name)
-    # The line begins with a backslash only if the path needed an escape.
-    return b"%s%s  %s\n" % (b"\\" * (escaped != name), digest.hex().encode(), escaped)
+    escape_flag = b"\\" if escaped != name else b""
+    return b"%s%s  %s\n" % (escape_flag, digest.hex().encode(), escaped)
 
 
 def decode_line(line: bytes) -> tuple[str, bytes] | None:
@@ -53,12 +52,12 @@ def decode_line(line: bytes) -> tuple[str, bytes] | None:
     if len(line) > MAX_LINE_BYTES:
         raise ValueError("the line is too long")
     line = line.removeprefix(codecs.BOM_UTF8).removesuffix(b"\n").removesuffix(b"\r")
-    match = _FORMS[0].fullmatch(line) or _FORMS[1].fullmatch(line)
+    match = _GNU_LINE.fullmatch(line) or _BSD_LINE.fullmatch(line)
     if match is None:
-        if not line.lstrip().startswith(b"#") and _REMAINS.search(line):
+        if not line.lstrip().startswith(b"#") and _DAMAGED_ENTRY.search(line):
             raise ValueError("the line is damaged")
         return None
     name = match["name"]
     if match["escaped"]:
-        name = re.sub(rb"\\[\\nr]", lambda escape_match: _PLAIN[escape_match[0]], name)
+        name = re.sub(rb"\\[\\nr]", lambda escape_match: _UNESCAPES[escape_match[0]], name)
     return os.fsdecode(name), bytes.fromhex(match["digest"].decode())

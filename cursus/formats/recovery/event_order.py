@@ -27,10 +27,12 @@ class EventOrder:
         A record without a key or a version is not an event, and can always be sent.
         """
         if key and version:
-            next_version = self.versions.get(key, 0) + 1
+            current_version = self.versions.get(key, 0)
+            next_version = current_version + 1
             if version > next_version:
-                self.held_back[key] = self.held_back.get(key, (0, 0))[0] + 1, next_version
+                event_count, _ = self.held_back.get(key, (0, 0))
+                self.held_back[key] = event_count + 1, next_version
                 return False
             # A repeated older event does not lower the version.
-            self.versions[key] = max(version, next_version - 1)
+            self.versions[key] = max(version, current_version)
         return True

@@ -87,10 +87,10 @@ def encode(expectations: Expectations) -> bytes:
 def decode(data: bytes) -> Expectations:
     """Decode a file as editors and Windows save it. Raises ``ValueError``."""
     expectations = user_json.decode(data, Expectations, "a file of expectations")
-    _require_agreement(
+    _refuse_conflicting_entries(
         "topic", ((item.topic, _normalize_topic(item)) for item in expectations.topics)
     )
-    _require_agreement("group", ((item.group, item) for item in expectations.groups))
+    _refuse_conflicting_entries("group", ((item.group, item) for item in expectations.groups))
     return expectations
 
 
@@ -99,17 +99,19 @@ def _normalize_topic(topic: ExpectedTopic) -> object:
     return topic.definition() | {"read_acl": {*topic.read_acl}, "write_acl": {*topic.write_acl}}
 
 
-def _require_agreement(noun: str, entries: Iterable[tuple[str, object]]) -> None:
+def _refuse_conflicting_entries(noun: str, entries: Iterable[tuple[str, object]]) -> None:
     """Raise ``ValueError`` if two entries with the same name differ.
 
-    Otherwise the last entry would win silently, and it can be the one that opens a topic.
+    Otherwise the last entry would win silently, and it can be the one without access limits.
     """
-    first: dict[str, object] = {}
-    # The names whose entry differs from the first one with that name, as an ordered set.
-    if conflicting := {
-        name: None for name, entry in entries if first.setdefault(name, entry) != entry
-    }:
+    first_entries: dict[str, object] = {}
+    conflicting: dict[str, None] = {}  # an ordered set
+    for name, entry in entries:
+        if first_entries.setdefault(name, entry) != entry:
+            conflicting[name] = None
+    if conflicting:
+        plural = "s" if len(conflicting) > 1 else ""
         raise ValueError(
             f"not a file of expectations: its entries contradict each other for the {noun}"
-            f"{'s' * (len(conflicting) > 1)} {listed(conflicting)}; keep one entry for each {noun}"
+            f"{plural} {listed(conflicting)}; keep one entry for each {noun}"
         )

@@ -57,7 +57,7 @@ class RecordLine(
 
 _DECODER: Final = msgspec.json.Decoder(RecordLine)
 _ENCODER: Final = msgspec.json.Encoder()
-_SAVE_AS: Final = "save the file with the encoding UTF-8"
+_ENCODING_ADVICE: Final = "save the file with the encoding UTF-8"
 
 
 def data(value: bytes) -> Data:
@@ -108,12 +108,12 @@ def plain_decoder(topic: str, partition: int) -> Callable[[bytes], list[RecordLi
     Its result is ``None`` unless all fields are text that certainly fits into a record.
     """
     # A character has at most four bytes.
-    text = Annotated[str, msgspec.Meta(max_length=MAX_TEXT // 4)]
+    short_text = Annotated[str, msgspec.Meta(max_length=MAX_TEXT // 4)]
     fields: list[Any] = [
         ("value", Annotated[str, msgspec.Meta(max_length=MAX_RECORD_BYTES // 4)]),
         ("topic", Literal[topic]),
         ("partition", Literal[partition]),
-        *((name, text, "") for name in ("key", "event_type", "metadata")),
+        *((name, short_text, "") for name in ("key", "event_type", "metadata")),
         ("schema_version", Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)], 0),
         ("aggregate_version", Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)], 0),
     ]
@@ -133,9 +133,9 @@ def read(file: Iterable[bytes]) -> Iterator[RecordLine | None]:
 
     The file is read line by line, so it can be a pipe. Raises ``ValueError`` with the line number.
     """
-    number = 1
+    line_number = 1
     try:
-        for line in _utf8_lines(iter(file)):
+        for line in _transcode_to_utf8_lines(iter(file)):
             decoded: Iterable[RecordLine | None]
             try:
                 decoded = (_DECODER.decode(line),)
@@ -144,15 +144,17 @@ def read(file: Iterable[bytes]) -> Iterator[RecordLine | None]:
                 decoded = map(_decode_edited_line, line.rstrip(b"\r\n").split(b"\r"))
             for item in decoded:
                 yield item
-                number += 1
+                line_number += 1
     except UnicodeDecodeError as error:
         encoding = error.encoding.upper()
-        raise ValueError(f"line {number} is not valid {encoding} text; {_SAVE_AS}") from None
+        raise ValueError(
+            f"line {line_number} is not valid {encoding} text; {_ENCODING_ADVICE}"
+        ) from None
     except ValueError as error:
-        raise ValueError(f"line {number}: {error}") from None
+        raise ValueError(f"line {line_number}: {error}") from None
 
 
-def _utf8_lines(pieces: Iterator[bytes]) -> Iterator[bytes]:
+def _transcode_to_utf8_lines(pieces: Iterator[bytes]) -> Iterator[bytes]:
     """Return the lines of a file in UTF-8. ``pieces`` is the file, split after each LF byte."""
     first = next(pieces, b"")
     encoding = detect_encoding(first)
@@ -182,7 +184,7 @@ def _decode_edited_line(line: bytes) -> RecordLine | None:
         return None
     if "\0" in text:
         raise ValueError(
-            f"a zero byte shows that the file is binary or mixes encodings; {_SAVE_AS}"
+            f"a zero byte shows that the file is binary or mixes encodings; {_ENCODING_ADVICE}"
         )
     if not (text.startswith("{") and text.endswith("}")):
         raise ValueError('each line must be one whole JSON object, such as {"value":"text"}')

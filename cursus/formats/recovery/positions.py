@@ -101,12 +101,15 @@ def encode(
     unknown: Mapping[str, str] | None = None,
 ) -> bytes:
     """Encode the file with one position per line, so that an operator can search and edit it."""
-    members = f'"positions": {_array(positions)}, "last_records": {_array(last_records)}'
-    rest = f', "unknown": {json.dumps(unknown, ensure_ascii=False, indent=2)}' if unknown else ""
-    return f'{{"version": 1, {members}{rest}}}\n'.encode("utf-8", "backslashreplace")
+    members = (
+        f'"positions": {_format_array(positions)}, "last_records": {_format_array(last_records)}'
+    )
+    if unknown:
+        members += f', "unknown": {json.dumps(unknown, ensure_ascii=False, indent=2)}'
+    return f'{{"version": 1, {members}}}\n'.encode("utf-8", "backslashreplace")
 
 
-def _array(items: Iterable[msgspec.Struct]) -> str:
+def _format_array(items: Iterable[msgspec.Struct]) -> str:
     lines = (f"\n  {json.dumps(msgspec.to_builtins(item), ensure_ascii=False)}" for item in items)
     return f"[{','.join(lines)}\n]"
 
@@ -116,10 +119,8 @@ def decode(data: bytes) -> Positions:
     content = user_json.decode(data, Positions, "a file of positions", by_lines=True)
     by_partition: dict[tuple[str, str, int], Position] = {}
     for item in content.positions:
-        if (
-            by_partition.setdefault((item.group, item.topic, item.partition), item).offset
-            != item.offset
-        ):
+        first = by_partition.setdefault((item.group, item.topic, item.partition), item)
+        if first.offset != item.offset:
             raise ValueError(
                 f"group {item.group} has two offsets for {item.topic} partition {item.partition}"
             )

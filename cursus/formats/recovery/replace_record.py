@@ -18,7 +18,8 @@ from typing import Final, Literal
 from cursus.console.shell import quote
 
 MAX_BYTES: Final = 1 << 17
-#: Where the guard is. ``copy`` is an archive of which every file is still in the log directory.
+#: The kind of directory that contains the guard. ``copy`` is an archive of which every file is
+#: still in the log directory too.
 Role = Literal["log_dir", "archive", "copy"]
 
 
@@ -36,7 +37,9 @@ class ReplaceRecord:
     source: str | None = None
 
     def command(self, log_dir: str, config: str | None = None) -> str:
-        """The command that finishes the job. The guard may be seen under another path by now.
+        """Format the command that finishes the replacement.
+
+        ``log_dir`` is the current path of the directory, which can differ from the recorded one.
 
         The record does not store ``config``, the path of the broker's configuration file.
         """
@@ -55,13 +58,14 @@ def decode(data: bytes) -> ReplaceRecord | None:
     """Return the record, or ``None`` if it is damaged."""
     try:
         record = ReplaceRecord(**json.loads(data))
-        # ``source`` is included only if it is set.
-        paths = [record.log_dir, record.archive, *[record.source] * (record.source is not None)]
-        valid = all(isinstance(path, str) and _is_path(path) for path in paths)
+        paths = [record.log_dir, record.archive]
+        if record.source is not None:
+            paths.append(record.source)
+        paths_are_valid = all(isinstance(path, str) and _is_absolute_path(path) for path in paths)
     except (ValueError, TypeError, RecursionError):
         return None
-    return record if valid and record.role in ("log_dir", "archive", "copy") else None
+    return record if paths_are_valid and record.role in ("log_dir", "archive", "copy") else None
 
 
-def _is_path(text: str) -> bool:
+def _is_absolute_path(text: str) -> bool:
     return text.startswith("/") and b"\0" not in os.fsencode(text)

@@ -72,58 +72,48 @@ class Filled(msgspec.Struct, frozen=True):
 
 
 class Difference(msgspec.Struct, frozen=True):
-    """A record that differs from that of the backup ``copy``, first at a byte of the file ``path``.
-
-    If it is ``replaced``, a salvage has the backup's record. Otherwise it keeps the directory's,
-    and ``reason`` says why nothing shows which one is right.
-    """
+    """A record that has different content in the directory and in a backup."""
 
     topic: str
     partition: int
     offset: int
+    #: The file and the byte position of the first difference.
     path: str
     position: int
+    #: The backup that has the other content.
     copy: str
+    #: True if the salvage has saved the backup's record instead of the directory's.
     replaced: bool
+    #: If it is not replaced: why nothing shows which record is right.
     reason: str | None
 
 
 class LostKeys(msgspec.Struct, frozen=True):
-    """Records that a compacted log lacks, that ``copy`` has, and that compaction would keep.
-
-    They lie between the offsets ``first`` and ``last``. ``keys`` of the ``records`` are the last
-    value of a key. The others have no key, or belong to a transaction. If they are not
-    ``restored``, ``reason`` says why.
-    """
+    """Records that a compacted log lacks, that a backup has, and that compaction would keep."""
 
     topic: str
     partition: int
+    #: How many of the ``records`` are the last value of a key. The others have no key, or belong
+    #: to a transaction.
     keys: int
     records: int
+    #: The offsets between which the records lie.
     first: int
     last: int
+    #: The backup that has the records.
     copy: str
     restored: bool
+    #: Why they were not restored.
     reason: str | None
 
 
 class Salvaged(msgspec.Struct, frozen=True):
-    """The result for one partition. Each ``*_file`` is ``None`` if its count is 0.
-
-    ``records`` counts the lines of ``file``. The last ``from_journal`` of them were only in the
-    transaction journal, and ``from_deleted`` of them only in segments that retention had removed.
-    ``repaired`` has the offsets of records whose length field was wrong.
-    ``unread_bytes`` is the number of bytes that do not belong to a complete record, and
-    ``undecoded`` counts the records in an unknown format of a later release. ``skipped`` lists
-    segments that are not regular files, such as symbolic links. ``problems`` has all other reasons
-    why data may be missing, including those that concern the whole directory. ``sha256`` and
-    ``snapshots_sha256`` are the digests of ``file`` and ``snapshots_file``. ``filled`` has the
-    ranges that come from backups, and ``unfilled`` says why a backup did not fill a gap.
-    """
+    """The result for one partition. Each ``*_file`` is ``None`` if its count is 0."""
 
     topic: str
     partition: int
     file: str
+    #: The number of lines in ``file``.
     records: int
     #: The number of records of aborted and undecided transactions.
     undecided: int
@@ -131,23 +121,32 @@ class Salvaged(msgspec.Struct, frozen=True):
     #: The number of commit and abort markers, which are not saved.
     markers: int
     gaps: tuple[Gap, ...]
+    #: The number of bytes that do not belong to a complete record.
     unread_bytes: int
     #: The number of records that have the offset of another, different record.
     conflicting: int = 0
     conflicting_file: str | None = None
+    #: Segments that are not regular files, such as symbolic links.
     skipped: tuple[str, ...] = ()
+    #: The number of records, at the end of ``file``, that only the transaction journal had.
     from_journal: int = 0
+    #: The offsets of records whose length field was wrong.
     repaired: tuple[int, ...] = ()
     #: The number of records that may be wrong. They are in ``doubtful_file``, not in ``file``.
     doubtful: int = 0
     doubtful_file: str | None = None
+    #: The number of records in an unknown format of a later release.
     undecoded: int = 0
     snapshots: int = 0
     snapshots_file: str | None = None
+    #: All other reasons why data may be missing, including those about the whole directory.
     problems: tuple[str, ...] = ()
+    #: The digests of ``file`` and ``snapshots_file``.
     sha256: str | None = None
     snapshots_sha256: str | None = None
+    #: The number of records that were only in segments that retention had removed.
     from_deleted: int = 0
+    #: The ranges that come from backups, and the reasons why a backup did not fill a gap.
     filled: tuple[Filled, ...] = ()
     unfilled: tuple[str, ...] = ()
     #: Those ``undecided`` records that may have been committed, because their decision is lost.
@@ -171,15 +170,12 @@ class Salvaged(msgspec.Struct, frozen=True):
     @property
     def complete(self) -> bool:
         """Is everything saved that a recovered broker would serve, with no sign of a loss?"""
-        return not self.shows_loss(())
+        return not self.shows_loss(harmless_problems=())
 
-    def shows_loss(self, unknown: Collection[str]) -> bool:
-        """Is the partition incomplete for another reason than the problems in ``unknown``?
-
-        ``unknown`` is :attr:`Report.unknown`: the problems that are no sign of a loss.
-        """
+    def shows_loss(self, harmless_problems: Collection[str]) -> bool:
+        """Is the partition incomplete for another reason than ``harmless_problems``?"""
         left_out = self.unread_bytes or self.skipped or self.doubtful or self.undecoded
-        problems = set(self.problems).difference(unknown)
+        problems = set(self.problems).difference(harmless_problems)
         return bool(left_out or self.lost or self.unchosen or problems)
 
 
@@ -245,33 +241,32 @@ class LastCommit(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of the file.
-
-    ``only_topic`` is the value of ``--topic``. ``offsets_replayed`` is true if versioned consumer
-    metadata and the journal replayed without damage or conflict. Otherwise ``exact_groups`` names
-    the groups whose offsets are still provably exact, and ``groups_missing`` says why ``groups``
-    may lack some. ``later_release`` lists the signs of a later release. ``notes`` are warnings that
-    do not mean that records are missing.
-
-    ``older_release`` is the approximate date of an older release that wrote the storage, and
-    ``never_stored`` says what its formats lack. ``unknown`` has those ``problems`` of the
-    partitions that are no sign of a loss, because that release kept no record of the matter.
-    """
+    """The content of the file."""
 
     version: Literal[1] = 1
     complete: bool
+    #: The value of ``--topic``.
     only_topic: str | None
+    #: The signs that a later release wrote the storage.
     later_release: tuple[str, ...]
+    #: Warnings that do not mean that records are missing.
     notes: tuple[str, ...]
     topics: tuple[SavedTopic, ...]
+    #: True if ``__consumer_offsets`` (in its versioned format) and the transaction journal
+    #: replayed without damage or conflict. The offsets of all groups are then exact.
     offsets_replayed: bool
     groups: tuple[SavedGroup, ...]
     partitions: tuple[Salvaged, ...]
+    #: The approximate date of an older release that wrote the storage, and what its formats lack.
     older_release: str | None = None
     never_stored: tuple[str, ...] = ()
+    #: Those ``problems`` of the partitions that are no sign of a loss, because the older release
+    #: never stored the information.
     unknown: tuple[str, ...] = ()
     last_commits: tuple[LastCommit, ...] = ()
+    #: Without ``offsets_replayed``: the groups whose offsets are still exact.
     exact_groups: tuple[str, ...] = ()
+    #: The reason why ``groups`` may be incomplete.
     groups_missing: str | None = None
     dated_positions: DatedPositions | None = None
     #: Last readable commits that may be from before a truncation or a deletion of their topic.

@@ -46,6 +46,7 @@ from numpy.typing import NDArray
 
 from cursus.formats.record import MAGIC, MAX_TEXT, MIN_RECORD_BYTES, Record
 from cursus.formats.record_fields import FIELD_ENCODINGS, VARIABLE_FIELDS
+from cursus.formats.segment.frames import sliding_view
 from cursus.formats.segment.later_records import EVENT_ID_FIELDS, ExtendedRecord, checksum_matches
 from cursus.formats.segment.older_records import OlderLayout
 from cursus.formats.segment.text_column import (
@@ -142,12 +143,11 @@ class RecordColumns:
         and the ID and epoch of each run.
         """
         distinct_ids, id_codes = self.transactional_id.rows(selected).distinct()
-        epochs, starts_run = self.epoch[selected], self.transaction_marker.present[selected]
-        # A run begins at a marker, after a marker, and where the ID or the epoch changes.
-        starts_run[1:] |= (
-            starts_run[:-1] | (id_codes[1:] != id_codes[:-1]) | (epochs[1:] != epochs[:-1])
-        )
-        starts_run[:1] = True
+        epochs = self.epoch[selected]
+        is_marker = self.transaction_marker.present[selected]
+        key_changes = (id_codes[1:] != id_codes[:-1]) | (epochs[1:] != epochs[:-1])
+        starts_run = np.ones(len(selected), np.bool_)
+        starts_run[1:] = is_marker[1:] | is_marker[:-1] | key_changes
         ids = map(distinct_ids.__getitem__, id_codes[starts_run].tolist())
         return np.flatnonzero(starts_run), zip(ids, epochs[starts_run].tolist(), strict=True)
 
@@ -159,7 +159,8 @@ class RecordColumns:
             return np.zeros(len(selected), np.bool_)
         run_starts, run_keys = self.transaction_runs(selected)
         run_matches = np.fromiter(map(keys.__contains__, run_keys), np.bool_, len(run_starts))
-        return np.repeat(run_matches, np.diff(run_starts, append=len(selected)))
+        run_lengths = np.diff(run_starts, append=len(selected))
+        return np.repeat(run_matches, run_lengths)
 
     def record(self, row: int) -> Record:
         """Return one row as a :class:`Record`."""
@@ -206,17 +207,19 @@ class ExtendedColumns(RecordColumns):
             self.append_time_ms.tolist(),
             strict=True,
         )
-        for record, generation, leader, event_id, digest, time in rows:
-            # The fields that :class:`ExtendedRecord` adds, in its order.
-            added = (
+        for record, generation, leader_epoch, event_id, digest, append_time_ms in rows:
+            if generation == 2:
+                yield record
+                continue
+            values: tuple[Any, ...] = (
+                *astuple(record),
                 f"CDM{generation}",
-                None if leader < 0 else leader,
+                None if leader_epoch < 0 else leader_epoch,
                 event_id,
                 digest,
-                time or None,
+                append_time_ms or None,
             )
-            values: tuple[Any, ...] = (*astuple(record), *added)
-            yield record if generation == 2 else ExtendedRecord(*values)
+            yield ExtendedRecord(*values)
 
 
 def from_records(
@@ -231,29 +234,34 @@ def from_records(
     columns["position"] = np.fromiter(positions, np.int64, count)
     columns["length"] = np.fromiter(lengths, np.int64, count)
     # The buffer has the values of the first field for all records, then those of the next field.
-    parts = [getattr(item, name) for name in VARIABLE_FIELDS for item in records]
-    extended = ExtendedRecord in map(type, records)
-    if extended:
-        later = [item if isinstance(item, ExtendedRecord) else _CDM2_DEFAULTS for item in records]
-        parts += (getattr(item, name) for name in EVENT_ID_FIELDS for item in later)
+    text_values = [getattr(item, name) for name in VARIABLE_FIELDS for item in records]
+    has_later_records = ExtendedRecord in map(type, records)
+    if has_later_records:
+        extended_records = [
+            item if isinstance(item, ExtendedRecord) else _CDM2_DEFAULTS for item in records
+        ]
+        text_values += (
+            getattr(item, name) for name in EVENT_ID_FIELDS for item in extended_records
+        )
         numbers = {
             # The digit of a format name such as "CDM5".
-            "generation": (int(item.record_format[3]) for item in later),
+            "generation": (int(item.record_format[3]) for item in extended_records),
             "leader_epoch": (
-                -1 if record.leader_epoch is None else record.leader_epoch for record in later
+                -1 if record.leader_epoch is None else record.leader_epoch
+                for record in extended_records
             ),
-            "append_time_ms": (item.append_time_ms or 0 for item in later),
+            "append_time_ms": (item.append_time_ms or 0 for item in extended_records),
         }
         columns |= {name: np.fromiter(values, np.int64, count) for name, values in numbers.items()}
-    data = np.frombuffer(b"".join([*parts, bytes(READ_AHEAD_BYTES)]), np.uint8)
-    sizes = np.fromiter(map(len, parts), np.int64, len(parts))
+    data = np.frombuffer(b"".join([*text_values, bytes(READ_AHEAD_BYTES)]), np.uint8)
+    sizes = np.fromiter(map(len, text_values), np.int64, len(text_values))
     starts = np.cumsum(sizes) - sizes
-    for number, name in enumerate(
-        (*VARIABLE_FIELDS, *EVENT_ID_FIELDS) if extended else VARIABLE_FIELDS
-    ):
-        part = slice(number * count, (number + 1) * count)
-        columns[name] = TextColumn(data, starts[part], sizes[part])
-    return (ExtendedColumns if extended else RecordColumns)(data=data, **columns)
+    text_fields = (*VARIABLE_FIELDS, *EVENT_ID_FIELDS) if has_later_records else VARIABLE_FIELDS
+    for number, name in enumerate(text_fields):
+        field_range = slice(number * count, (number + 1) * count)
+        columns[name] = TextColumn(data, starts[field_range], sizes[field_range])
+    result_type = ExtendedColumns if has_later_records else RecordColumns
+    return result_type(data=data, **columns)
 
 
 # -- decoding ------------------------------------------------------------------------------
@@ -265,9 +273,12 @@ def from_records(
 PADDING_BYTES: Final = 1 << 20
 assert 13 * (2 + MAX_TEXT) + 256 < PADDING_BYTES
 
-_LENGTH_BYTES: Final = (
-    4  # size of the length field, which is followed by magic, topic and partition
-)
+#: The sizes of the first fields of a frame. The topic name comes before the partition.
+_LENGTH_BYTES: Final = 4
+_MAGIC_BYTES: Final = 4
+_TOPIC_LENGTH_BYTES: Final = 2
+_PARTITION_BYTES: Final = 4
+_CHECKSUM_BYTES: Final = 4
 #: Number of bytes that the decoder copies from each record at once.
 _BLOCK_BYTES: Final = 64
 #: The last fields of a record without a transaction: 4 empty values, 2 zeros, 2 empty values.
@@ -325,12 +336,16 @@ def decode_older(
 
 
 def _decode_valid_rows(
-    data: Bytes, start: Int64s, length: Int64s, position: Int64s, read: Callable[[_Decoder], _T]
+    data: Bytes,
+    start: Int64s,
+    length: Int64s,
+    position: Int64s,
+    read: Callable[[_ColumnDecoder], _T],
 ) -> _T:
     """Call ``read`` for the frames before the first invalid one, and return its result."""
     while True:
         try:
-            return read(_Decoder(data, start, length, position))
+            return read(_ColumnDecoder(data, start, length, position))
         except _InvalidFrameError as stop:
             # All earlier rows passed the check that failed for this row. The next iteration
             # can therefore fail only at a later check, so this loop runs only a few times.
@@ -345,14 +360,14 @@ class _InvalidFrameError(Exception):
         self.row = row
 
 
-class _Decoder:
+class _ColumnDecoder:
     """Decodes all records in parallel, field by field.
 
     Copying 2 bytes of each record takes as long as copying 64 bytes. So the decoder copies a block
     from each record, and reads as many fields from these blocks as it can. It needs new blocks
     after a value that is long, or whose length differs between the records.
 
-    The next field of each record is at ``base + skip``. ``block`` contains the bytes at ``base``.
+    The next field of each record is at ``block_start + consumed``.
     """
 
     def __init__(self, data: Bytes, start: Int64s, length: Int64s, position: Int64s) -> None:
@@ -361,26 +376,26 @@ class _Decoder:
         self.length = length
         self.position = position
         self.end = start + length
-        self.base, self.skip = start, _LENGTH_BYTES
+        self.block_start, self.consumed = start, _LENGTH_BYTES
         self.block: NDArray[Any] | None = None
-        self.empty = TextColumn(data, start, np.zeros(len(start), np.int64))
+        self.empty_column = TextColumn(data, start, np.zeros(len(start), np.int64))
         if len(start) and (int(start.min()) < 0 or int(self.end.max()) + PADDING_BYTES > len(data)):
             raise ValueError("a frame lies outside of the window")
 
     def decode(self, prefix: bytes) -> tuple[RecordColumns, bool]:
         """Read ``CDM2``, ``CDM5`` or ``CDM6`` records, for :func:`decode_frames`."""
-        self._require(self.length >= 4 + MIN_RECORD_BYTES)
+        self._require(self.length >= _LENGTH_BYTES + MIN_RECORD_BYTES)
         same_prefix, topic, partition = self._read_prefix(prefix)
         offset = self._read_number(">u8", np.uint64)
         producer = self._read_text()
         sequence = self._read_number(">u8", np.uint64)
         epoch = self._read_number(">i8", np.int64)
-        self._require(
-            epoch >= 0
-        )  # a negative number means that the unsigned number is above 2^63-1
-        leader_epoch = None if prefix[:4] == MAGIC else self._read_number(">i8", np.int64)
+        self._require(epoch >= 0)  # an unsigned number above 2^63-1 reads as negative
+        leader_epoch = (
+            None if prefix[:_MAGIC_BYTES] == MAGIC else self._read_number(">i8", np.int64)
+        )
         payload = self._read_text(">u4")
-        self._require(self._positions() <= self.end)
+        self._require(self._next_field_positions() <= self.end)
         columns = RecordColumns(
             data=self.data,
             position=self.position,
@@ -402,7 +417,7 @@ class _Decoder:
         if leader_epoch is not None:
             # The last byte of the magic is the digit of the format.
             return self._read_extension(columns, int(prefix[3:4]), leader_epoch), same_prefix
-        self._require(self._positions() == self.end)
+        self._require(self._next_field_positions() == self.end)
         return columns, same_prefix
 
     def decode_older(self, prefix: bytes, layout: OlderLayout, first_offset: int) -> RecordColumns:
@@ -411,7 +426,7 @@ class _Decoder:
         if len(prefix) < 8 or not self._skip_if_equal(prefix):
             for index, byte in enumerate(prefix):
                 self._require(self._peek("u1", index) == byte)
-            self.skip += len(prefix)
+            self.consumed += len(prefix)
         columns: dict[str, Any] = {}
         for name in layout.fields:
             size, has_length, signed = FIELD_ENCODINGS[name]
@@ -421,8 +436,8 @@ class _Decoder:
                 type_code = f">{'i' if signed else 'u'}{size}"
                 columns[name] = self._read_number(type_code, NUMBER_FIELDS.get(name, np.int64))
             if name == "payload":
-                self._require(self._positions() <= self.end)
-        self._require((self._positions() == self.end) & (columns["epoch"] >= 0))
+                self._require(self._next_field_positions() <= self.end)
+        self._require((self._next_field_positions() == self.end) & (columns["epoch"] >= 0))
         # The value that the size field of layout A must have: the number of bytes after that field.
         # The 12 bytes are the offset and the size field itself.
         size_in_layout_a = self.length - (_LENGTH_BYTES + len(prefix) + 12)
@@ -430,33 +445,43 @@ class _Decoder:
             self._require(columns.pop("envelope_length") == size_in_layout_a)
             columns["offset"] = np.arange(count, dtype=np.uint64) + np.uint64(first_offset)
         elif layout.name == "B":
-            # A record that may also fit layout A is left to the decoder for single records. The
-            # size field of layout A would overlap the producer ID's length and the next 2 bytes.
-            # Without a producer ID, those 2 bytes are the top 16 bits of the sequence number.
-            producer_length_bits = columns["producer_id"].length << 16
-            self._require(
-                (size_in_layout_a < producer_length_bits)
-                | (size_in_layout_a - producer_length_bits > MAX_TEXT)
-                | (producer_length_bits == 0)
-            )
-            self._require(
-                (producer_length_bits > 0)
-                | ((columns["sequence"] >> 48).astype(np.int64) != size_in_layout_a)
+            self._require_not_layout_a(
+                columns["producer_id"], columns["sequence"], size_in_layout_a
             )
         elif "event_id" in columns:
             # These two fields were written only if one of them had a value.
             self._require(columns.pop("event_id").present | columns.pop("payload_digest").present)
-        zeros = np.zeros(count, np.int64)
-        # The prefix has 6 bytes besides the topic: its length (2) and the partition (4).
-        columns["topic"] = TextColumn(
-            self.data, self.start + (_LENGTH_BYTES + 2), zeros + (len(prefix) - 6)
-        )
-        columns["partition"] = np.full(count, int.from_bytes(prefix[-4:], "big"), np.int64)
-        absent: dict[str, Any] = dict.fromkeys(VARIABLE_FIELDS, self.empty)
+        columns["topic"], columns["partition"] = self._columns_from_prefix(prefix, magic_bytes=0)
+        absent: dict[str, Any] = dict.fromkeys(VARIABLE_FIELDS, self.empty_column)
         absent |= {
-            name: zeros.astype(kind) for name, kind in NUMBER_FIELDS.items() if name not in columns
+            name: np.zeros(count, kind)
+            for name, kind in NUMBER_FIELDS.items()
+            if name not in columns
         }
         return RecordColumns(self.data, self.position, self.length, **(absent | columns))
+
+    def _require_not_layout_a(
+        self, producer_id: TextColumn, sequence: UInt64s, size_in_layout_a: Int64s
+    ) -> None:
+        """Leave a record of layout B to the decoder for single records if it may also fit layout A.
+
+        Where A has its 32-bit size field, B has the 16-bit length of the producer ID and 2 more
+        bytes. Without a producer ID, those are the top 16 bits of the sequence number.
+        """
+        has_producer = producer_id.present
+        high_half_matches = (size_in_layout_a >> 16) == producer_id.length
+        self._require(~(has_producer & high_half_matches))
+        sequence_top_bits = (sequence >> 48).astype(np.int64)
+        self._require(has_producer | (sequence_top_bits != size_in_layout_a))
+
+    def _columns_from_prefix(self, prefix: bytes, magic_bytes: int) -> tuple[TextColumn, Int64s]:
+        """Return the topics and partitions of records that all begin with ``prefix``."""
+        count = len(self.start)
+        topic_start = magic_bytes + _TOPIC_LENGTH_BYTES
+        topic_lengths = np.full(count, len(prefix) - topic_start - _PARTITION_BYTES, np.int64)
+        topics = TextColumn(self.data, self.start + (_LENGTH_BYTES + topic_start), topic_lengths)
+        partition = int.from_bytes(prefix[-_PARTITION_BYTES:], "big")
+        return topics, np.full(count, partition, np.int64)
 
     def _read_extension(
         self, columns: RecordColumns, generation: int, leader_epoch: Int64s
@@ -465,12 +490,12 @@ class _Decoder:
         count = len(columns)
         event_id, digest = self._read_text(), self._read_text()
         times = self._read_number(">i8", np.int64) if generation == 6 else np.zeros(count, np.int64)
-        # The append time must be at least 1 in CDM6. It is 0 for CDM5.
-        self._require(
-            (self._positions() + 4 == self.end) & (leader_epoch >= 0) & (times >= generation - 5)
-        )
+        min_time = 1 if generation == 6 else 0
+        only_checksum_left = self._next_field_positions() + _CHECKSUM_BYTES == self.end
+        self._require(only_checksum_left & (leader_epoch >= 0) & (times >= min_time))
         spans = map(slice, (self.start + _LENGTH_BYTES).tolist(), self.end.tolist())
-        records = map(bytes, map(self.data.data.__getitem__, spans))
+        buffer = self.data.data  # a memoryview
+        records = map(bytes, map(buffer.__getitem__, spans))
         self._require(np.fromiter(map(checksum_matches, records), np.bool_, count))
         return ExtendedColumns(
             **{item.name: getattr(columns, item.name) for item in fields(columns)},
@@ -486,31 +511,29 @@ class _Decoder:
         if not is_valid.all():
             raise _InvalidFrameError(int(np.argmin(is_valid)))
 
-    def _positions(self) -> Int64s:
+    def _next_field_positions(self) -> Int64s:
         """Return the position of the next field of each record."""
-        return self.base + self.skip if self.skip else self.base
+        return self.block_start + self.consumed if self.consumed else self.block_start
 
     def _peek(self, type_code: str, ahead: int = 0) -> NDArray[Any]:
         """Return the number that is ``ahead`` bytes after the current position of each record."""
         size = ahead + np.dtype(type_code).itemsize
-        if self.block is None or self.skip + size > self.block.itemsize:
+        if self.block is None or self.consumed + size > self.block.itemsize:
+            self.block_start = self._next_field_positions()
+            self.consumed = 0
             # The padding keeps all positions inside the buffer. ``np.take`` would copy the whole
-            # view. The type ``V`` copies each element in one step.
-            size = max(size, _BLOCK_BYTES)
-            blocks: NDArray[Any] = np.ndarray(
-                (len(self.data) - size + 1,), f"V{size}", self.data, strides=(1,)
-            )
-            self.base, self.skip = self._positions(), 0
-            self.block = blocks[self.base]
+            # view.
+            self.block = sliding_view(self.data, max(size, _BLOCK_BYTES))[self.block_start]
         block = self.block
         if not len(block):
             return np.empty(0, type_code)
-        return np.ndarray(block.shape, type_code, block, self.skip + ahead, block.strides)
+        # A view of one number in each block.
+        return np.ndarray(block.shape, type_code, block, self.consumed + ahead, block.strides)
 
     def _read_number(self, type_code: str, result_type: type[np.generic]) -> NDArray[Any]:
         """Read a number at the current position of each record, and advance the position."""
         numbers = self._peek(type_code)
-        self.skip += numbers.itemsize
+        self.consumed += numbers.itemsize
         return numbers.astype(result_type)
 
     def _read_text(self, length_type: str = ">u2") -> TextColumn:
@@ -518,38 +541,37 @@ class _Decoder:
         length = self._read_number(length_type, np.int64)
         longest = int(length.max(initial=0))
         if not longest:
-            return self.empty
-        start = self._positions()
+            return self.empty_column
+        start = self._next_field_positions()
         if length[0] == longest and length.min() == longest:
-            self.skip += longest
+            self.consumed += longest  # all lengths are equal, so the blocks stay aligned
         else:
-            self.base, self.skip, self.block = start + length, 0, None
+            self.block_start = start + length
+            self.consumed = 0
+            self.block = None
         return TextColumn(self.data, start, length)
 
     def _skip_if_equal(self, expected: bytes) -> bool:
-        """Advance past these bytes if all records continue with them. They must be at least 8.
+        """Advance past ``expected``, of at least 8 bytes, if all records continue with it.
 
         The bytes are compared in words of 8 bytes. The last word overlaps the previous word.
         """
         size = len(expected)
         for ahead in (size - 8, *range(0, size - 8, 8)):
-            if not (
-                self._peek("u8", ahead) == np.frombuffer(expected, np.uint64, 1, ahead)[0]
-            ).all():
+            expected_word = np.frombuffer(expected, np.uint64, count=1, offset=ahead)[0]
+            if not (self._peek("u8", ahead) == expected_word).all():
                 return False
-        self.skip += size
+        self.consumed += size
         return True
 
     def _read_prefix(self, prefix: bytes) -> tuple[bool, TextColumn, Int64s]:
         """Read magic, topic and partition. The first result is True if they equal ``prefix``."""
         if self._skip_if_equal(prefix):
-            count = len(self.start)
-            # Besides the topic, the prefix has the magic (4), the topic length (2) and the
-            # partition (4).
-            size = np.full(count, len(prefix) - 10, np.int64)
-            topic = TextColumn(self.data, self.start + (_LENGTH_BYTES + 6), size)
-            return True, topic, np.full(count, int.from_bytes(prefix[-4:], "big"), np.int64)
-        self._require(self._read_number(">u4", np.uint32) == int.from_bytes(prefix[:4], "big"))
+            topic, partition = self._columns_from_prefix(prefix, _MAGIC_BYTES)
+            return True, topic, partition
+        self._require(
+            self._read_number(">u4", np.uint32) == int.from_bytes(prefix[:_MAGIC_BYTES], "big")
+        )
         topic = self._read_text()
         partition = self._read_number(">u4", np.int64)
         self._require(partition <= MAX_PARTITION)
@@ -559,7 +581,7 @@ class _Decoder:
         """Read all fields after the key."""
         if self._skip_if_equal(_NO_TRANSACTION):
             return {
-                **dict.fromkeys((*_TRANSACTION_FIELDS, *_CONTROL_FIELDS), self.empty),
+                **dict.fromkeys((*_TRANSACTION_FIELDS, *_CONTROL_FIELDS), self.empty_column),
                 "control_version": np.zeros(len(self.start), np.int16),
                 "control_coordinator_epoch": np.zeros(len(self.start), np.int64),
             }

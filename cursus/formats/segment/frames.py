@@ -17,10 +17,11 @@ from numpy.typing import NDArray
 
 from cursus.formats.segment.text_column import Bytes, Int64s
 
-_SIZE: Final = struct.Struct(">I")
-#: Total size of the fields before the offset, not counting the topic name. These fields are the
-#: length, the magic number, the topic length and the partition.
-_BEFORE_OFFSET: Final = 14
+_LENGTH_FIELD: Final = struct.Struct(">I")
+#: A frame begins with its length (4 bytes), the magic (4), the topic length (2), the topic name and
+#: the partition (4). The offset follows.
+_TOPIC_LENGTH_FIELD: Final = slice(8, 10)
+_BEFORE_OFFSET: Final = 14  # without the topic name
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -40,19 +41,18 @@ class RecordFrames:
     @property
     def last_offset(self) -> int:
         """Return the offset in the last frame."""
-        start = int(self.start[-2])
-        # Bytes 8 and 9 of a frame are the length of the topic name.
-        position = start + _BEFORE_OFFSET + int.from_bytes(self.data[start + 8 : start + 10], "big")
-        return int.from_bytes(self.data[position : position + 8], "big")
+        frame = self.data[int(self.start[-2]) :]
+        position = _BEFORE_OFFSET + int.from_bytes(frame[_TOPIC_LENGTH_FIELD], "big")
+        return int.from_bytes(frame[position : position + 8], "big")
 
     def number(self, first_offset: int) -> None:
         """Write consecutive offsets into the frames."""
         if not len(self):
             return
-        topic_length = int.from_bytes(self.data[8:10], "big")
+        topic_length = int.from_bytes(self.data[_TOPIC_LENGTH_FIELD], "big")
         offsets = np.arange(len(self), dtype=np.uint64) + np.uint64(first_offset)
-        view = sliding_view(self.data, 8)
-        view[self.start[:-1] + (_BEFORE_OFFSET + topic_length)] = offsets.astype(">u8").view("V8")
+        field_positions = self.start[:-1] + (_BEFORE_OFFSET + topic_length)
+        sliding_view(self.data, width=8)[field_positions] = offsets.astype(">u8").view("V8")
 
 
 def frames_in(data: bytes) -> RecordFrames:
@@ -78,20 +78,28 @@ def item_starts(data: bytes, position: int = 0, max_items: int = sys.maxsize) ->
     remaining = len(data) - position
     if remaining >= 4 and max_items:
         # If all items have the size of the first, no loop is needed.
-        step = 4 + _SIZE.unpack_from(data, position)[0]
-        if remaining % step == 0 and remaining // step <= max_items:
-            sizes: NDArray[Any] = np.ndarray((remaining // step,), ">u4", data, position, (step,))
-            if (sizes == step - 4).all():
-                return np.arange(position, len(data) + 1, step)
+        item_bytes = 4 + _LENGTH_FIELD.unpack_from(data, position)[0]
+        if remaining % item_bytes == 0 and remaining // item_bytes <= max_items:
+            length_fields: NDArray[Any] = np.ndarray(
+                (remaining // item_bytes,),
+                ">u4",
+                buffer=data,
+                offset=position,
+                strides=(item_bytes,),
+            )
+            if (length_fields == item_bytes - 4).all():
+                return np.arange(position, len(data) + 1, item_bytes)
     starts: list[int] = []
-    unpack_length, add, cursor = _SIZE.unpack_from, starts.append, position
+    unpack_length = _LENGTH_FIELD.unpack_from
+    append_start = starts.append
+    cursor = position
     try:
         for _ in range(max_items):
-            add(cursor)
+            append_start(cursor)
             cursor += 4 + unpack_length(data, cursor)[0]
     except struct.error:  # fewer than 4 bytes are left
         cursor = starts.pop()
-    if cursor > len(data):
+    if cursor > len(data):  # the last item is incomplete
         cursor = starts.pop()
-    add(cursor)
+    append_start(cursor)
     return np.fromiter(starts, np.int64, len(starts))

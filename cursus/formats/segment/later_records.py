@@ -31,7 +31,7 @@ from typing import Any, Final
 import google_crc32c
 
 from cursus.findings import FormatError
-from cursus.formats import record as current
+from cursus.formats import record as cdm2
 from cursus.formats.record import Record
 from cursus.formats.record_fields import (
     FIELD_ENCODINGS,
@@ -43,7 +43,8 @@ from cursus.formats.record_fields import (
 from cursus.layout import MAX_PARTITION
 
 EVENT_ID_FIELDS: Final = ("event_id", "payload_digest")
-_UP_TO_EPOCH, _AFTER_EPOCH = tuple(FIELDS)[:6], tuple(FIELDS)[6:]
+_UP_TO_EPOCH: Final = ("topic", "partition", "offset", "producer_id", "sequence", "epoch")
+_AFTER_EPOCH: Final = tuple(FIELDS)[len(_UP_TO_EPOCH) :]
 #: The fields after each magic, in their order on disk.
 LAYOUTS: Final[Mapping[bytes, tuple[str, ...]]] = {
     b"CDM3": (*FIELDS, *EVENT_ID_FIELDS),
@@ -59,10 +60,8 @@ LAYOUTS: Final[Mapping[bytes, tuple[str, ...]]] = {
     ),
 }
 # The sizes of empty records of these two formats, with their magic.
-assert [4 + sum(FIELD_ENCODINGS[name].size for name in LAYOUTS[m]) for m in (b"CDM5", b"CDM6")] == [
-    96,
-    104,
-]
+assert 4 + sum(FIELD_ENCODINGS[name].size for name in LAYOUTS[b"CDM5"]) == 96
+assert 4 + sum(FIELD_ENCODINGS[name].size for name in LAYOUTS[b"CDM6"]) == 104
 
 _STRUCT_CODES: Final = {2: "H", 4: "I", 8: "Q"}
 
@@ -119,7 +118,7 @@ def decode(data: bytes) -> Record:
     """
     magic = data[:4]
     if magic not in LAYOUTS:
-        return current.decode(data)
+        return cdm2.decode(data)
     if magic == b"CDM3":
         values = _read_cdm3_fields(data)
     elif checksum_matches(data):
@@ -146,9 +145,9 @@ def _read_fields_fast(data: bytes) -> dict[str, Any] | None:
         return None
     del values["checksum"]
     # The append time must not be 0. For a format without one, use a value that passes.
-    time = values.get("append_time_ms", 1)
-    largest = max(values["epoch"], values.get("leader_epoch", 0), time)
-    is_valid = time and largest <= MAX_EPOCH and values["partition"] <= MAX_PARTITION
+    append_time = values.get("append_time_ms", 1)
+    largest = max(values["epoch"], values.get("leader_epoch", 0), append_time)
+    is_valid = append_time > 0 and largest <= MAX_EPOCH and values["partition"] <= MAX_PARTITION
     return values if is_valid and position == len(data) else None
 
 
@@ -157,7 +156,7 @@ def _read_fields_slowly(data: bytes) -> dict[str, Any]:
     # Skip the magic, and leave out the checksum, which is the last field.
     reader = FieldReader(data[:-4], 4)
     values = reader.read(LAYOUTS[data[:4]][:-1])
-    reader.finish()
+    reader.require_end()
     return values
 
 
@@ -166,12 +165,12 @@ def _read_cdm3_fields(data: bytes) -> dict[str, Any]:
     reader = FieldReader(data, 4)
     values = reader.read(FIELDS)
     # Four zeros are the lengths of two empty IDs. Any other four bytes are a checksum.
-    if reader.left == 4 and any(data[-4:]):
+    if reader.remaining_bytes == 4 and any(data[-4:]):
         if not checksum_matches(data):
             raise checksum_error(data)
         return values
     values |= reader.read(EVENT_ID_FIELDS)
-    reader.finish()
+    reader.require_end()
     return values
 
 
@@ -182,7 +181,7 @@ def record_length(read: Callable[[int, int], bytes], start: int, end: int) -> in
     """
     names = LAYOUTS.get(read(start, 4)) if end - start >= 4 else None
     if names is None:
-        return current.record_length(read, start, end)
+        return cdm2.record_length(read, start, end)
     try:
         # The walk yields the name, start and end of each field. The last field ends the record.
         *_, (_, _, record_end) = walk_fields(read, names, start + 4, end)

@@ -54,36 +54,37 @@ class IndexPrefix:
 def valid_prefix(data: bytes) -> IndexPrefix:
     """Return the valid entries. Runs in linear time and never raises an error."""
     count = len(data) // ENTRY_BYTES
-    raw = np.frombuffer(data, ">u8", 2 * count).reshape(count, 2)
-    used = _count_used_entries(raw)
-    entries = raw[:used].astype(np.uint64)
+    all_entries = np.frombuffer(data, ">u8", 2 * count).reshape(count, 2)
+    used_count = _count_used_entries(all_entries)
+    entries = all_entries[:used_count].astype(np.uint64)
+    offsets, positions = entries[:, 0], entries[:, 1]
     ascends = (entries[1:] > entries[:-1]).all(axis=1)
     if not ascends.all():
-        count_valid = int(np.argmin(ascends)) + 1
+        valid_count = int(np.argmin(ascends)) + 1
         return IndexPrefix(
-            _to_array(entries[:count_valid, 0]),
-            _to_array(entries[:count_valid, 1]),
-            count_valid * ENTRY_BYTES,
-            None,
+            _to_array(offsets[:valid_count]),
+            _to_array(positions[:valid_count]),
+            not_increasing=valid_count * ENTRY_BYTES,
+            stray=None,
         )
     stray = None
-    if used < count:
-        is_nonzero = np.frombuffer(data, np.uint8, offset=used * ENTRY_BYTES) != 0
+    if used_count < count:
+        is_nonzero = np.frombuffer(data, np.uint8, offset=used_count * ENTRY_BYTES) != 0
         if is_nonzero.any():
-            stray = used * ENTRY_BYTES + int(np.argmax(is_nonzero))
-    return IndexPrefix(_to_array(entries[:, 0]), _to_array(entries[:, 1]), None, stray)
+            stray = used_count * ENTRY_BYTES + int(np.argmax(is_nonzero))
+    return IndexPrefix(_to_array(offsets), _to_array(positions), not_increasing=None, stray=stray)
 
 
-def _count_used_entries(raw: NDArray[Any]) -> int:
+def _count_used_entries(all_entries: NDArray[Any]) -> int:
     """Return the number of entries before the first zero entry.
 
     The entries are checked in blocks. No block after the first zero entry is read.
     """
-    for begin in range(0, len(raw), _BLOCK_ENTRIES):
-        empty = ~raw[begin : begin + _BLOCK_ENTRIES].any(axis=1)
+    for begin in range(0, len(all_entries), _BLOCK_ENTRIES):
+        empty = ~all_entries[begin : begin + _BLOCK_ENTRIES].any(axis=1)
         if empty.any():
             return begin + int(np.argmax(empty))
-    return len(raw)
+    return len(all_entries)
 
 
 def _to_array(column: NDArray[np.uint64]) -> array[int]:
@@ -99,10 +100,10 @@ def without_entries_from(data: bytes, log_bytes: int) -> bytes:
     """
     count = len(data) // ENTRY_BYTES
     positions = np.frombuffer(data, ">u8", 2 * count)[1::2]
-    after = np.flatnonzero(positions >= log_bytes)
-    if not len(after):
+    beyond_end = np.flatnonzero(positions >= log_bytes)
+    if not len(beyond_end):
         return data
-    end = int(after[0]) * ENTRY_BYTES
+    end = int(beyond_end[0]) * ENTRY_BYTES
     return data[:end] + bytes(len(data) - end)
 
 

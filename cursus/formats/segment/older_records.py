@@ -61,7 +61,9 @@ class OlderLayout:
     @property
     def fields(self) -> tuple[str, ...]:
         """The fields after the topic and the partition, in their order on disk."""
-        return _FIELDS_OF_A if self.name == "A" else sum(GROUPS[: self.groups], _FIELDS_OF_B)
+        if self.name == "A":
+            return _FIELDS_OF_A
+        return _FIELDS_OF_B + tuple(name for group in GROUPS[: self.groups] for name in group)
 
 
 A: Final = OlderLayout("A")
@@ -114,15 +116,16 @@ def decode(
         if values is not None:
             if layout.name == "A":
                 values["offset"] = implied_offset
-            known = {name: value for name, value in values.items() if name in FIELDS}
-            return layout, Record(topic, partition, **known)
+            record_fields = {name: value for name, value in values.items() if name in FIELDS}
+            return layout, Record(topic, partition, **record_fields)
     return None
 
 
 def decode_alone(data: bytes) -> tuple[OlderLayout, Record] | None:
     """Like :func:`decode`, but for a record of an unknown file. It must name a valid topic."""
-    end = 2 + int.from_bytes(data[:2], "big")
-    topic, partition = data[2:end], int.from_bytes(data[end : end + 4], "big")
+    topic_end = 2 + int.from_bytes(data[:2], "big")
+    topic = data[2:topic_end]
+    partition = int.from_bytes(data[topic_end : topic_end + 4], "big")
     if partition > MAX_PARTITION or not is_topic_name(topic.decode("latin-1")):
         return None
     return decode(data, topic, partition, (A, *UNVERSIONED))
@@ -149,4 +152,6 @@ def _read_fields(data: bytes, position: int, layout: OlderLayout) -> dict[str, A
     # The last group was written only if it had a value, so four zeros in its place are damage.
     if "event_id" in values and not (values["event_id"] or values["payload_digest"]):
         return None
-    return values if values.get("envelope_length", envelope_length) == envelope_length else None
+    if layout.name == "A" and values["envelope_length"] != envelope_length:
+        return None
+    return values

@@ -2,6 +2,7 @@
 
 The columnar decoders create it. It contains the position and length of each value in the buffer
 that was read, so that values can be compared and grouped with NumPy without copying each one.
+Short values are compared as 64-bit integers (*words*), eight bytes at a time.
 
 Source: docs/design.md, principle 10.
 """
@@ -29,7 +30,7 @@ READ_AHEAD_BYTES: Final = _MAX_WORD_COMPARED_BYTES + _WORD_BYTES
 _MASKS: Final[UInt64s] = np.frombuffer(
     b"".join((b"\xff" * n).ljust(_WORD_BYTES, b"\0") for n in range(_WORD_BYTES + 1)), np.uint64
 )
-#: The multiplier of the hash function, for each attempt of :func:`_first_equal_columns`.
+#: The multiplier of the hash function, for each attempt of :func:`_find_first_equal_rows`.
 _HASH_FACTORS: Final[UInt64s] = np.array(
     [0x9E3779B97F4A7C15, 0xC2B2AE3D27D4EB4F, 0xD6E8FEB86659FD93, 0xA0761D6478BD642F], np.uint64
 )
@@ -76,35 +77,39 @@ class TextColumn:
         size = self._common_length()
         if size is not None:
             return _as_bytes(self._copy_to_matrix(self.start, size))
-        first, end = self._extent()
-        raw = self.data[first:end].tobytes()
-        starts = (self.start - first).tolist()
-        ends = (self.start + self.length - first).tolist()
-        return [raw[a:b] if a < b else b"" for a, b in zip(starts, ends, strict=True)]
+        range_start, range_end = self._find_data_range()
+        raw = self.data[range_start:range_end].tobytes()
+        starts = (self.start - range_start).tolist()
+        ends = (self.start + self.length - range_start).tolist()
+        return [
+            raw[start:end] if start < end else b"" for start, end in zip(starts, ends, strict=True)
+        ]
 
     def equals(self, value: bytes) -> Mask:
         """Return a mask of the rows with exactly this value."""
         size = len(value)
-        same: Mask = self.length == size
-        if not size or not same.any():
-            return same
-        if same.all():
+        matches: Mask = self.length == size
+        if not size or not matches.any():
+            return matches
+        if matches.all():
             return self._equals_same_length(value)
-        selected = np.flatnonzero(same)
-        same[selected] = self.rows(selected)._equals_same_length(value)
-        return same
+        selected = np.flatnonzero(matches)
+        matches[selected] = self.rows(selected)._equals_same_length(value)
+        return matches
 
     def _equals_same_length(self, value: bytes) -> Mask:
         """Like :meth:`equals`, but every row must have the same length as ``value``."""
         expected = TextColumn(
-            np.frombuffer(value + bytes(READ_AHEAD_BYTES), np.uint8), _ZERO, np.array([len(value)])
+            data=np.frombuffer(value + bytes(READ_AHEAD_BYTES), np.uint8),
+            start=_ZERO,
+            length=np.array([len(value)]),
         )
-        words, expected_words = self._as_words(), expected._as_words()
+        words = self._as_words()
+        expected_words = expected._as_words()
         if words is None or expected_words is None:
             expected_bytes = np.frombuffer(value, np.uint8)
-            matches: Mask = (self._copy_to_matrix(self.start, len(value)) == expected_bytes).all(
-                axis=1
-            )
+            matrix = self._copy_to_matrix(self.start, len(value))
+            matches: Mask = (matrix == expected_bytes).all(axis=1)
             return matches
         matches = words[0] == expected_words[0]
         for word, other in zip(words[1:], expected_words[1:], strict=True):
@@ -130,10 +135,10 @@ class TextColumn:
         if self._common_length() is None:
             # Padding with zeros would make b"a" equal to b"a\0", so compare the lengths too.
             words.append(self.length.astype(np.uint64))
+        # Are all values equal? Comparing the first with the last often answers that at once.
         if all(word[0] == word[-1] and (word == word[0]).all() for word in words):
             return [self.at(0)], np.zeros(count, np.int64)
-        # In the stacked matrix, each column has the words of one record.
-        first_equal_row = _first_equal_columns(np.stack(words))
+        first_equal_row = _find_first_equal_rows(np.stack(words))
         distinct_rows = np.flatnonzero(first_equal_row == np.arange(count))
         row_codes = np.empty(count, np.int64)
         row_codes[distinct_rows] = np.arange(len(distinct_rows))
@@ -142,7 +147,8 @@ class TextColumn:
     def _as_words(self) -> list[UInt64s] | None:
         """Return the values as words of 8 bytes, padded with zeros.
 
-        Returns ``None`` if a value is too long, or ``data`` is too short.
+        Element ``n`` of the result has the ``n``-th word of every row. Returns ``None`` if a value
+        is too long, or ``data`` is too short.
         """
         longest = int(self.length.max(initial=0))
         if longest > _MAX_WORD_COMPARED_BYTES or len(self.data) < READ_AHEAD_BYTES:
@@ -152,28 +158,32 @@ class TextColumn:
         if not longest:
             return []
         # Copying all words of a value at once takes as long as copying one of them.
-        # Round up to whole words.
-        size = -(-longest // _WORD_BYTES) * _WORD_BYTES
+        word_count = (longest + _WORD_BYTES - 1) // _WORD_BYTES
+        size = word_count * _WORD_BYTES
         matrix = self._copy_padded(size).view(np.uint64).reshape(len(self), -1)
         shortest = int(self.length.min())
         words = []
         for position, word in zip(range(0, longest, _WORD_BYTES), matrix.T, strict=True):
-            # Clear the bytes after the end of each value. One mask will do if it is the same for
-            # all.
-            if shortest == longest or shortest >= position + _WORD_BYTES:
-                words.append(word & _MASKS[min(shortest - position, _WORD_BYTES)])
+            # Clear the bytes after the end of each value.
+            one_mask_fits_all = shortest == longest or shortest >= position + _WORD_BYTES
+            if one_mask_fits_all:
+                mask = _MASKS[min(shortest - position, _WORD_BYTES)]
             else:
-                words.append(word & _MASKS.take(self.length - position, mode="clip"))
+                mask = _MASKS.take(self.length - position, mode="clip")
+            words.append(word & mask)
         return words
 
     def _copy_padded(self, size: int) -> NDArray[np.void]:
         """Copy ``size`` bytes from the start of each value, with zeros where ``data`` ends."""
-        last = len(self.data) - size
-        view: NDArray[np.void] = np.ndarray((last + 1,), f"V{size}", self.data, strides=(1,))
-        if int(self.start.max()) <= last:
-            return view[self.start]
-        padded = view[np.minimum(self.start, last)]
-        for row in np.flatnonzero(self.start > last).tolist():
+        last_safe_start = len(self.data) - size
+        # Element ``n`` is the ``size`` bytes at position ``n``. This view copies nothing.
+        windows: NDArray[np.void] = np.ndarray(
+            (last_safe_start + 1,), f"V{size}", self.data, strides=(1,)
+        )
+        if int(self.start.max()) <= last_safe_start:
+            return windows[self.start]
+        padded = windows[np.minimum(self.start, last_safe_start)]
+        for row in np.flatnonzero(self.start > last_safe_start).tolist():
             padded[row] = self.at(row).ljust(size, b"\0")
         return padded
 
@@ -184,7 +194,7 @@ class TextColumn:
         size = int(self.length[0])
         return size if bool((self.length == size).all()) else None
 
-    def _extent(self) -> tuple[int, int]:
+    def _find_data_range(self) -> tuple[int, int]:
         """Return the start and end of the part of ``data`` that contains the values."""
         present = self.present
         if not present.any():
@@ -202,40 +212,41 @@ class TextColumn:
         return windows[start]
 
 
-def _first_equal_columns(words: UInt64s) -> NDArray[np.intp]:
-    """For each column of a matrix, return the number of the first column that is equal to it.
+def _find_first_equal_rows(words: UInt64s) -> NDArray[np.intp]:
+    """For each row of a text column, return the first row with the same value.
 
-    The columns are inserted into a hash table in reverse order, so that each slot contains its
-    first column. If a column differs from the column in its slot, the function tries again with
-    another hash. After a few attempts, it uses a dictionary, because an attacker can cause hash
-    collisions.
+    ``words[:, row]`` is the value of a row. The rows are inserted into a hash table in reverse
+    order, so that each slot keeps its first row. If a row differs from the row in its slot, the
+    function tries again with another hash. After a few attempts, it uses a dictionary, because an
+    attacker can cause hash collisions.
     """
     count = words.shape[1]
-    first = np.arange(count)
-    unresolved = first
-    # The table has more than four slots for each column. The top bits of a hash select its slot.
-    shift = np.uint64(64 - max(int(4 * count).bit_length(), 4))
-    table = np.empty(1 << int(np.uint64(64) - shift), np.intp)
+    first_equal_row = np.arange(count)
+    unresolved = first_equal_row
+    # The table has more than four slots for each row. The top bits of a hash select its slot.
+    slot_bits = max(int(4 * count).bit_length(), 4)
+    shift = np.uint64(64 - slot_bits)
+    row_by_slot = np.empty(1 << slot_bits, np.intp)
     for factor in _HASH_FACTORS:
-        part = words if len(unresolved) == count else words[:, unresolved]
-        hashes = part[0] * factor
-        for word in part[1:]:
+        unresolved_words = words if len(unresolved) == count else words[:, unresolved]
+        hashes = unresolved_words[0] * factor
+        for word in unresolved_words[1:]:
             hashes = (hashes ^ (hashes >> _HALF_WORD_BITS) ^ word) * factor
         slots = (hashes >> shift).view(np.int64)
-        table[slots[::-1]] = unresolved[::-1]
-        candidates: NDArray[np.intp] = table[slots]
-        same = (words.take(candidates, axis=1) == part).all(axis=0)
-        if part is words and same.all():
+        row_by_slot[slots[::-1]] = unresolved[::-1]
+        candidates: NDArray[np.intp] = row_by_slot[slots]
+        is_match = (words.take(candidates, axis=1) == unresolved_words).all(axis=0)
+        if unresolved_words is words and is_match.all():
             return candidates
-        first[unresolved] = np.where(same, candidates, unresolved)
-        unresolved = unresolved[~same]
+        first_equal_row[unresolved] = np.where(is_match, candidates, unresolved)
+        unresolved = unresolved[~is_match]
         if not len(unresolved):
-            return first
-    # Equal columns have equal hashes, so either all or none of them remain at this point.
-    first_column_of: dict[bytes, int] = {}
-    for column in unresolved.tolist():
-        first[column] = first_column_of.setdefault(words[:, column].tobytes(), column)
-    return first
+            return first_equal_row
+    # Equal rows have equal hashes, so either all or none of them remain at this point.
+    first_row_by_value: dict[bytes, int] = {}
+    for row in unresolved.tolist():
+        first_equal_row[row] = first_row_by_value.setdefault(words[:, row].tobytes(), row)
+    return first_equal_row
 
 
 def _as_bytes(matrix: Bytes) -> list[bytes]:

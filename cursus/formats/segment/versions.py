@@ -32,7 +32,7 @@ Generation = Literal[
 ]
 
 #: The fields that every unversioned record has.
-_REQUIRED_FIELDS: Final = tuple(FIELDS)[:7]
+_REQUIRED_FIELDS: Final = ("topic", "partition", *older_records.B.fields)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,9 +61,9 @@ def decode_any(data: bytes, topic: bytes, partition: int) -> ForeignRecord:
     format, or one of the codes of :func:`decode`. A record in layout A gets the offset 0.
     """
     magic = data[:4]
-    reader = _DECODERS.get(magic)
-    if reader is not None:
-        return reader(data)
+    decoder = _DECODERS.get(magic)
+    if decoder is not None:
+        return decoder(data)
     if decoded := older_records.decode(data, topic, partition, (older_records.A,)):
         _, record = decoded
         return ForeignRecord("A", record)
@@ -82,16 +82,21 @@ def _decode_later(data: bytes) -> ForeignRecord:
         if data[:4] >= b"CDM5":
             if later_records.checksum_matches(data):
                 # No byte has changed, so some build wrote a layout that is unknown here.
-                return ForeignRecord(cast(Generation, data[:4].decode()), None)
+                return ForeignRecord(cast(Generation, data[:4].decode()), record=None)
             _refuse_changed_magic(data)
         raise
     assert isinstance(extended, ExtendedRecord)
     record = Record(*(getattr(extended, name) for name in FIELDS))
-    ids = (extended.event_id, extended.payload_digest)
+    has_ids = extended.event_id or extended.payload_digest
     # Without IDs, an ordinary CDM3 record ends with four zeros. Anything else is a checksum.
-    from_branch = extended.record_format == "CDM3" and not any(ids) and any(data[-4:])
+    from_branch = extended.record_format == "CDM3" and not has_ids and any(data[-4:])
     return ForeignRecord(
-        cast(Generation, extended.record_format), record, *ids, from_branch, extended
+        cast(Generation, extended.record_format),
+        record,
+        event_id=extended.event_id,
+        payload_digest=extended.payload_digest,
+        from_development_branch=from_branch,
+        extended=extended,
     )
 
 
@@ -100,7 +105,7 @@ def _recognise_unknown(data: bytes) -> ForeignRecord:
     _refuse_changed_magic(data)
     if any(later_records.checksum_matches(magic + data[4:]) for magic in later_records.LAYOUTS):
         raise later_records.checksum_error(data)  # only the magic has changed
-    return ForeignRecord(cast(Generation, data[:4].decode()), None)
+    return ForeignRecord(cast(Generation, data[:4].decode()), record=None)
 
 
 def _refuse_changed_magic(data: bytes) -> None:
@@ -124,11 +129,12 @@ def _decode_unversioned(data: bytes, topic: bytes, partition: int) -> ForeignRec
     reader = FieldReader(data, 0)
     try:
         values = reader.read(_REQUIRED_FIELDS)
-        # A group exists only if all earlier groups exist. Old builds ignored bytes after the last
-        # group.
+        # Optional fields come in groups. A group exists only if all earlier groups exist. Old
+        # builds ignored bytes after the last group.
         for group in older_records.GROUPS:
             # A single remaining byte cannot be the length field of a key, and is ignored.
-            if reader.left >= (2 if group == ("key",) else 1):
+            min_bytes = 2 if group == ("key",) else 1
+            if reader.remaining_bytes >= min_bytes:
                 values |= reader.read(group)
     except FormatError:
         raise unsupported_format_error(data) from None

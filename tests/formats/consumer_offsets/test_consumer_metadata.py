@@ -19,7 +19,7 @@ from cursus.catalogue import look_up_error
 from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.consumer_offsets import fast_decoder
-from cursus.formats.consumer_offsets import records as cm
+from cursus.formats.consumer_offsets import records as consumer_records
 from cursus.formats.consumer_offsets.foreign_records import LaterRecord
 from cursus.formats.consumer_offsets.keys import (
     SNAPSHOT,
@@ -44,7 +44,7 @@ OVERRIDES = {
 }
 
 
-def each(section: str) -> pytest.MarkDecorator:
+def for_each_vector(section: str) -> pytest.MarkDecorator:
     items = VECTORS[section]
     names = [str(item.get("name", number)) for number, item in enumerate(items)]
     return pytest.mark.parametrize("vector", items, ids=names)
@@ -56,11 +56,11 @@ def payload_of(vector: dict[str, Any]) -> bytes:
     return str(vector["payload"]).encode("utf-8", "surrogatepass")
 
 
-def record_of(value: dict[str, Any]) -> cm.ConsumerRecord:
+def record_of(value: dict[str, Any]) -> consumer_records.ConsumerRecord:
     def items(listed: list[dict[str, int]] | None) -> tuple[OffsetItem, ...]:
         return tuple(OffsetItem(i["partition"], i["offset"]) for i in listed or ())
 
-    return cm.ConsumerRecord(
+    return consumer_records.ConsumerRecord(
         version=value.get("version", 0),
         type=value.get("type", ""),
         group=value.get("group", ""),
@@ -70,55 +70,57 @@ def record_of(value: dict[str, Any]) -> cm.ConsumerRecord:
         revision=value.get("revision", 0),
         offsets=items(value.get("offsets")),
         initial_offsets=tuple(
-            cm.TopicSnapshot(i["topic"], i["revision"], items(i["offsets"]))
+            consumer_records.TopicSnapshot(i["topic"], i["revision"], items(i["offsets"]))
             for i in value.get("initial_offsets") or ()
         ),
         timestamp=timestamps.parse(value.get("timestamp", timestamps.ZERO_TEXT)),
     )
 
 
-@each("decode_accept")
+@for_each_vector("decode_accept")
 def test_accepted_payload(vector: dict[str, Any]) -> None:
     if vector["name"] in OVERRIDES:
         with pytest.raises(FormatError) as error:
-            cm.decode(payload_of(vector))
+            consumer_records.decode(payload_of(vector))
         assert error.value.code == OVERRIDES[vector["name"]]
         return
-    record = cm.decode(payload_of(vector))
-    assert cm.encode(record).decode() == vector["canonical_payload"]
+    record = consumer_records.decode(payload_of(vector))
+    assert consumer_records.encode(record).decode() == vector["canonical_payload"]
     assert record.key() == vector["key"]
 
 
-@each("decode_reject")
+@for_each_vector("decode_reject")
 def test_rejected_payload(vector: dict[str, Any]) -> None:
     with pytest.raises(FormatError) as error:
-        cm.decode(payload_of(vector))
+        consumer_records.decode(payload_of(vector))
     assert error.value.code == vector["code"]
     assert look_up_error(error.value.code)
     if vector.get("error_text_normative"):
         assert error.value.message == vector.get("error", vector.get("reference_error"))
 
 
-@each("encode")
+@for_each_vector("encode")
 def test_encoding_is_byte_identical(vector: dict[str, Any]) -> None:
     record = record_of(vector["record"])
-    data = cm.encode(record)
+    data = consumer_records.encode(record)
     assert data.hex() == vector["payload_hex"]
     assert record.key() == vector["key"]
     assert partition_of(record.key(), 4) == vector["partition_of_4"]
 
 
-@each("encode_reject")
+@for_each_vector("encode_reject")
 def test_rejected_encoding(vector: dict[str, Any]) -> None:
     if vector["name"] == "timestamp_year_10000":  # given in words
         last = timestamps.parse("9999-12-31T23:59:59Z")
-        record = cm.ConsumerRecord(TOMBSTONE, "g", 2, timestamp=last + timestamps.SECOND)
+        record = consumer_records.ConsumerRecord(
+            TOMBSTONE, "g", 2, timestamp=last + timestamps.SECOND
+        )
         with pytest.raises(FormatError) as late:
-            cm.encode(record)
+            consumer_records.encode(record)
         assert late.value.code == vector["code"]
         return
     with pytest.raises(FormatError) as error:
-        cm.encode(record_of(vector["record"]))
+        consumer_records.encode(record_of(vector["record"]))
     assert error.value.code == vector["code"]
     assert error.value.message == vector["error"]
 
@@ -130,7 +132,7 @@ def test_rejected_encoding(vector: dict[str, Any]) -> None:
 )
 def test_snapshots_in_a_row_are_byte_identical(vector: dict[str, Any]) -> None:
     record = record_of(vector["record"])
-    writer = cm.SnapshotWriter(record.group, record.topic, record.epoch)
+    writer = consumer_records.SnapshotWriter(record.group, record.topic, record.epoch)
     offsets = {item.partition: item.offset for item in record.offsets}
     assert writer.encode(record.revision, offsets, record.timestamp) == payload_of(vector)
     assert writer.key.decode() == vector["key"]
@@ -150,12 +152,12 @@ def test_snapshots_in_a_row_are_byte_identical(vector: dict[str, Any]) -> None:
 def test_a_writer_of_snapshots_writes_what_is_read(
     group: str, topic: str, epoch: int, revision: int, offsets: dict[int, int], timestamp: int
 ) -> None:
-    data = cm.SnapshotWriter(group, topic, epoch).encode(revision, offsets, timestamp)
-    found = cm.decode(data)
+    data = consumer_records.SnapshotWriter(group, topic, epoch).encode(revision, offsets, timestamp)
+    found = consumer_records.decode(data)
     assert (found.type, found.group, found.topic) == (SNAPSHOT, group, topic)
     assert (found.epoch, found.revision, found.timestamp) == (epoch, revision, timestamp)
     assert [(item.partition, item.offset) for item in found.offsets] == sorted(offsets.items())
-    assert data == cm.encode(found)
+    assert data == consumer_records.encode(found)
 
 
 @pytest.mark.parametrize(
@@ -171,17 +173,17 @@ def test_a_writer_of_snapshots_refuses_what_nobody_would_read(
     revision: int, offsets: dict[int, int], timestamp: int, code: str
 ) -> None:
     with pytest.raises(FormatError) as error:
-        cm.SnapshotWriter("g", "t", 1).encode(revision, offsets, timestamp)
+        consumer_records.SnapshotWriter("g", "t", 1).encode(revision, offsets, timestamp)
     assert error.value.code == code
 
 
 def test_group_name_that_is_not_utf8_cannot_be_found_again() -> None:
     vector = VECTORS["invalid_utf8_group"]
     assert group_key(base64.b64decode(vector["group_base64"])) == vector["key"]
-    assert cm.decode(payload_of(vector)).key() == vector["key_after_decode"]
+    assert consumer_records.decode(payload_of(vector)).key() == vector["key_after_decode"]
 
 
-@each("keys")
+@for_each_vector("keys")
 def test_key_and_partition(vector: dict[str, Any]) -> None:
     group = vector["group"]
     key = group_key(group) if vector["kind"] == "group" else offset_key(group, vector["topic"])
@@ -191,7 +193,7 @@ def test_key_and_partition(vector: dict[str, Any]) -> None:
         assert partition_of(key, int(count)) == partition
 
 
-@each("topic_match")
+@for_each_vector("topic_match")
 def test_topic_match(vector: dict[str, Any]) -> None:
     assert topic_matches(vector["pattern"], vector["topic"]) is vector["match"]
 
@@ -220,12 +222,12 @@ def test_hostile_patterns_do_not_explode() -> None:
     assert topic_matches("a*\n*b", "aXX\nYb")
 
 
-@each("internal_partition_count")
+@for_each_vector("internal_partition_count")
 def test_internal_partition_count(vector: dict[str, Any]) -> None:
     assert internal_partitions(vector["groups"]) == vector["partitions"]
 
 
-@each("unversioned_classification")
+@for_each_vector("unversioned_classification")
 def test_unversioned_shape(vector: dict[str, Any]) -> None:
     found = decode_unversioned(payload_of(vector))
     assert found.form == vector["shape"]
@@ -246,11 +248,11 @@ def test_unversioned_record_keeps_its_names_and_its_local_time() -> None:
 
 def test_a_timestamp_is_kept_as_it_was_written_and_changes_nothing() -> None:
     body = '{"version":1,"type":"group_tombstone","group":"g","epoch":2,"timestamp":"%s"}'
-    one = cm.decode((body % "2026-09-02T02:00:00.5000+02:00").encode())
-    other = cm.decode((body % "2026-09-02T00:00:00.5Z").encode())
+    one = consumer_records.decode((body % "2026-09-02T02:00:00.5000+02:00").encode())
+    other = consumer_records.decode((body % "2026-09-02T00:00:00.5Z").encode())
     assert one.timestamp_text == "2026-09-02T02:00:00.5000+02:00"
     assert one == other
-    assert cm.encode(one) == cm.encode(other)
+    assert consumer_records.encode(one) == consumer_records.encode(other)
 
 
 LATER = {
@@ -313,7 +315,7 @@ LATER = {
 def test_later_version_is_refused_and_read_as_evidence(name: str) -> None:
     payload, expected = LATER[name]
     with pytest.raises(FormatError) as error:
-        cm.decode(payload)
+        consumer_records.decode(payload)
     assert error.value.code == "unknown_field"
     assert error.value.detail["later"] == expected
 
@@ -321,21 +323,24 @@ def test_later_version_is_refused_and_read_as_evidence(name: str) -> None:
 def test_later_version_without_new_fields_has_the_code_of_its_version() -> None:
     payload = b'{"version":2,"type":"group_tombstone","group":"g","epoch":2}'
     with pytest.raises(FormatError) as error:
-        cm.decode(payload)
+        consumer_records.decode(payload)
     assert error.value.code == "unsupported_record_version"
     assert error.value.detail["later"].version == 2
 
 
 def test_names_are_quoted_as_the_reference_does() -> None:
-    assert cm.quoted('a"b\\c\n') == '"a\\"b\\\\c\\n"'
-    assert cm.quoted("\x00\x7f\x85\u202e\U000e0041") == '"\\x00\\x7f\\u0085\\u202e\\U000e0041"'
-    assert cm.quoted("Straße 🚚") == '"Straße 🚚"'
+    assert consumer_records.quoted('a"b\\c\n') == '"a\\"b\\\\c\\n"'
+    assert (
+        consumer_records.quoted("\x00\x7f\x85\u202e\U000e0041")
+        == '"\\x00\\x7f\\u0085\\u202e\\U000e0041"'
+    )
+    assert consumer_records.quoted("Straße 🚚") == '"Straße 🚚"'
 
 
 # -- snapshots as brokers write them, read in one go -------------------------------------------
 
 
-def outcome(read: Any, payload: bytes) -> object:
+def decode_or_describe_error(read: Any, payload: bytes) -> object:
     try:
         record = read(payload)
     except FormatError as error:
@@ -343,9 +348,11 @@ def outcome(read: Any, payload: bytes) -> object:
     return record, record.timestamp_text
 
 
-def written(payload: bytes) -> bool:
-    """Is it read in one go? If so, as JSON says it."""
-    assert outcome(cm.decode, payload) == outcome(cm._decode_strictly, payload)
+def compare_decoders(payload: bytes) -> bool:
+    """Assert that both decoders agree, and return whether the fast one accepts the payload."""
+    assert decode_or_describe_error(consumer_records.decode, payload) == decode_or_describe_error(
+        consumer_records._decode_strictly, payload
+    )
     return fast_decoder.read(payload) is not None
 
 
@@ -358,12 +365,14 @@ PAYLOADS = [
 
 
 def test_what_brokers_write_is_read_in_one_go() -> None:
-    writer = cm.SnapshotWriter("billing", "orders", 3)
+    writer = consumer_records.SnapshotWriter("billing", "orders", 3)
     for offsets in ({0: 0}, {0: 7, 3: 10**18}, dict.fromkeys(range(500), 12)):
         moment = timestamps.from_unix_ns(1_790_000_000_123_456_789)
         payload = writer.encode(9, offsets, moment)
-        assert written(payload)
-        assert cm.decode(payload).offsets == tuple(OffsetItem(*item) for item in offsets.items())
+        assert compare_decoders(payload)
+        assert consumer_records.decode(payload).offsets == tuple(
+            OffsetItem(*item) for item in offsets.items()
+        )
 
 
 @pytest.mark.parametrize(
@@ -409,12 +418,14 @@ def test_what_is_not_quite_that_is_read_as_json(before: str, after: str) -> None
         '"revision":9,"offsets":[{"partition":1,"offset":5},{"partition":2,"offset":6}],'
         '"timestamp":"2026-09-21T14:13:20Z"}'
     )
-    assert written(text.encode())
+    assert compare_decoders(text.encode())
     head, found, tail = text.rpartition(before)
     assert found
     payload = (head + after + tail).encode()
-    written(payload)
-    assert outcome(cm.decode, payload) == outcome(cm._decode_strictly, payload)
+    compare_decoders(payload)
+    assert decode_or_describe_error(consumer_records.decode, payload) == decode_or_describe_error(
+        consumer_records._decode_strictly, payload
+    )
 
 
 @pytest.mark.slow
@@ -422,7 +433,7 @@ def test_what_is_not_quite_that_is_read_as_json(before: str, after: str) -> None
 @given(data=st.data())
 def test_any_change_of_a_snapshot_reads_the_same_both_ways(data: st.DataObject) -> None:
     payload = bytearray(
-        cm.SnapshotWriter("g", "t", 1).encode(
+        consumer_records.SnapshotWriter("g", "t", 1).encode(
             data.draw(st.integers(1, 2**64 - 1)),
             data.draw(
                 st.dictionaries(st.integers(0, 2**31), st.integers(0, 2**64 - 1), min_size=1)
@@ -441,12 +452,16 @@ def test_any_change_of_a_snapshot_reads_the_same_both_ways(data: st.DataObject) 
             payload[at:at] = payload[at : at + data.draw(st.integers(1, 30))]
         if not payload:
             return
-    written(bytes(payload))
-    assert outcome(cm.decode, bytes(payload)) == outcome(cm._decode_strictly, bytes(payload))
+    compare_decoders(bytes(payload))
+    assert decode_or_describe_error(
+        consumer_records.decode, bytes(payload)
+    ) == decode_or_describe_error(consumer_records._decode_strictly, bytes(payload))
 
 
 def test_every_vector_reads_the_same_both_ways() -> None:
     assert len(PAYLOADS) > 80
-    assert any(map(written, PAYLOADS))
+    assert any(map(compare_decoders, PAYLOADS))
     for payload in PAYLOADS:
-        assert outcome(cm.decode, payload) == outcome(cm._decode_strictly, payload)
+        assert decode_or_describe_error(
+            consumer_records.decode, payload
+        ) == decode_or_describe_error(consumer_records._decode_strictly, payload)

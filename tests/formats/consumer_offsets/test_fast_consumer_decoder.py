@@ -9,7 +9,7 @@ import pytest
 
 from cursus.findings import FormatError
 from cursus.formats.consumer_offsets import fast_decoder
-from cursus.formats.consumer_offsets import records as cm
+from cursus.formats.consumer_offsets import records as consumer_records
 from cursus.replay.rows import snapshot_runs
 
 ITEMS = ",".join(f'{{"partition":{at},"offset":{at * 11}}}' for at in range(40))
@@ -32,21 +32,21 @@ VALUES = [
 ]
 
 
-def mutated(chance: random.Random) -> bytes:
-    tokens = TOKEN.findall(chance.choice(ORIGINALS) + TIME)
-    for _ in range(chance.choice([0, 1, 1, 1, 2])):
+def make_mutated_payload(rng: random.Random) -> bytes:
+    tokens = TOKEN.findall(rng.choice(ORIGINALS) + TIME)
+    for _ in range(rng.choice([0, 1, 1, 1, 2])):
         values = [at for at, token in enumerate(tokens) if token not in "{}[]:,"]
-        at, kind = chance.choice(values), chance.randrange(5)
+        at, kind = rng.choice(values), rng.randrange(5)
         if kind < 3:
-            tokens[at] = chance.choice(VALUES)
+            tokens[at] = rng.choice(VALUES)
         elif kind == 3:
-            del tokens[at : at + chance.choice([1, 4, 10])]
+            del tokens[at : at + rng.choice([1, 4, 10])]
         else:
-            tokens[at:at] = tokens[at : at + chance.choice([1, 4, 10])]
+            tokens[at:at] = tokens[at : at + rng.choice([1, 4, 10])]
     return "".join(tokens).encode("utf-8", "surrogateescape")
 
 
-def outcome(read, payload: bytes) -> object:
+def decode_or_describe_error(read, payload: bytes) -> object:
     try:
         record = read(payload)
     except FormatError as error:
@@ -60,23 +60,26 @@ def test_mutated_documents_read_the_same_both_ways(
     piece: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fast_decoder, "PIECE_BYTES", piece)
-    chance, fast = random.Random(piece), 0
-    key = cm.decode((ORIGINALS[0] + TIME).encode()).key().encode()
+    rng, fast_path_count = random.Random(piece), 0
+    key = consumer_records.decode((ORIGINALS[0] + TIME).encode()).key().encode()
     for _ in range(2000):
-        payload = mutated(chance)
-        strict = outcome(cm._decode_strictly, payload)
-        assert outcome(cm.decode, payload) == strict, payload
-        fast += fast_decoder.read(payload) is not None
-        valid = isinstance(strict[0], cm.ConsumerRecord) and strict[0].key().encode() == key
+        payload = make_mutated_payload(rng)
+        strict = decode_or_describe_error(consumer_records._decode_strictly, payload)
+        assert decode_or_describe_error(consumer_records.decode, payload) == strict, payload
+        fast_path_count += fast_decoder.read(payload) is not None
+        valid = (
+            isinstance(strict[0], consumer_records.ConsumerRecord)
+            and strict[0].key().encode() == key
+        )
         runs = snapshot_runs.reduce([0], [1], [0], [key], [payload]).runs()
         assert [(run.record(), run.time) for run in runs] == ([strict] if valid else []), payload
-    assert 400 < fast < 1600
+    assert 400 < fast_path_count < 1600
 
 
 def test_a_large_snapshot_is_decoded_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fast_decoder, "PIECE_BYTES", 800)
-    found = fast_decoder._read_in_pieces((ORIGINALS[1] + TIME).encode())
-    assert [(item.partition, item.offset) for item in found.offsets] == [
+    document = fast_decoder._read_in_pieces((ORIGINALS[1] + TIME).encode())
+    assert [(item.partition, item.offset) for item in document.offsets] == [
         (at, at * 11) for at in range(40)
     ]
 
@@ -86,5 +89,8 @@ def test_the_fast_reader_knows_the_calendar(year: int) -> None:
     for month in range(14):
         for day in (0, 1, 28, 29, 30, 31, 32):
             text = f'{ORIGINALS[3]}"timestamp":"{year:04}-{month:02}-{day:02}T00:00:00Z"}}'
-            valid = isinstance(outcome(cm._decode_strictly, text.encode())[0], cm.ConsumerRecord)
+            valid = isinstance(
+                decode_or_describe_error(consumer_records._decode_strictly, text.encode())[0],
+                consumer_records.ConsumerRecord,
+            )
             assert (fast_decoder.read(text.encode()) is not None) == valid

@@ -11,13 +11,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cursus.formats.json import canonical as cj
+from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json.canonical import INT64, UINT64, JsonError, Number
 
 
-def refused(data: bytes, **options: Any) -> JsonError:
+def expect_parse_error(data: bytes, **options: Any) -> JsonError:
     with pytest.raises(JsonError) as error:
-        cj.parse(data, **options)
+        canonical_json.parse(data, **options)
     return error.value
 
 
@@ -26,7 +26,9 @@ def refused(data: bytes, **options: Any) -> JsonError:
 
 def test_every_kind_of_value() -> None:
     data = b' {"a" : [1, -2.5e3, "x", true, false, null, {}, []]}\r\n\t '
-    assert cj.parse(data) == {"a": [Number("1"), Number("-2.5e3"), "x", True, False, None, {}, []]}
+    assert canonical_json.parse(data) == {
+        "a": [Number("1"), Number("-2.5e3"), "x", True, False, None, {}, []]
+    }
 
 
 @pytest.mark.parametrize(
@@ -73,45 +75,47 @@ def test_every_kind_of_value() -> None:
     ],
 )
 def test_refused_with_the_byte(data: bytes, kind: str, position: int) -> None:
-    error = refused(data)
+    error = expect_parse_error(data)
     assert (error.kind, error.position) == (kind, position)
 
 
 def test_what_follows_the_first_value_is_not_judged() -> None:
-    assert cj.parse_prefix(b' {"a":1} \n\xff{{{') == ({"a": Number("1")}, 10)
-    assert cj.parse_prefix(b"[] ") == ([], 3)
+    assert canonical_json.parse_prefix(b' {"a":1} \n\xff{{{') == ({"a": Number("1")}, 10)
+    assert canonical_json.parse_prefix(b"[] ") == ([], 3)
 
 
 def test_equal_keys_in_different_objects_are_fine() -> None:
-    assert cj.parse(b'{"a":{"a":1},"b":[{"a":1},{"a":1}]}')
+    assert canonical_json.parse(b'{"a":{"a":1},"b":[{"a":1},{"a":1}]}')
 
 
 def test_the_name_of_a_duplicate_key_is_told() -> None:
-    assert refused(b'{"topics":[],"topics":[]}').key == "topics"
+    assert expect_parse_error(b'{"topics":[],"topics":[]}').key == "topics"
 
 
 @pytest.mark.parametrize("bracket", [b"[", b'{"a":'])
 def test_depth_is_judged_before_the_parser_recurses(bracket: bytes) -> None:
     closing = {b"[": b"]", b'{"a":': b"}"}[bracket]
-    assert cj.parse(bracket * 63 + b"[]" + closing * 63)
-    error = refused(bracket * 64 + b"[]" + closing * 64)
+    assert canonical_json.parse(bracket * 63 + b"[]" + closing * 63)
+    error = expect_parse_error(bracket * 64 + b"[]" + closing * 64)
     assert (error.kind, error.position) == ("depth", 64 * len(bracket))
-    assert refused(bracket * 1_000_000).kind == "depth"
-    assert refused(b"[" * 3 + b"]" * 3, max_depth=2).position == 2
+    assert expect_parse_error(bracket * 1_000_000).kind == "depth"
+    assert expect_parse_error(b"[" * 3 + b"]" * 3, max_depth=2).position == 2
 
 
 def test_brackets_in_strings_do_not_count() -> None:
-    assert cj.parse(b'["' + b"[{" * 1000 + b'\\"]", "\\\\"]')
+    assert canonical_json.parse(b'["' + b"[{" * 1000 + b'\\"]", "\\\\"]')
 
 
 def test_lone_surrogates_become_the_replacement_character() -> None:
-    assert cj.parse(rb'["\ud800", "x\udc00y", "\ud83d\ude00"]') == [
+    assert canonical_json.parse(rb'["\ud800", "x\udc00y", "\ud83d\ude00"]') == [
         "\ufffd",
         "x\ufffdy",
         "\U0001f600",
     ]
-    assert cj.parse(rb'{"\udfff": {"\ud800": 1}}') == {"\ufffd": {"\ufffd": Number("1")}}
-    assert refused(rb'{"\ud800":1,"\ud801":2}').kind == "duplicate_key"
+    assert canonical_json.parse(rb'{"\udfff": {"\ud800": 1}}') == {
+        "\ufffd": {"\ufffd": Number("1")}
+    }
+    assert expect_parse_error(rb'{"\ud800":1,"\ud801":2}').kind == "duplicate_key"
 
 
 # -- numbers ---------------------------------------------------------------------
@@ -129,7 +133,7 @@ def test_lone_surrogates_become_the_replacement_character() -> None:
 )
 def test_integers_in_range(literal: str, limits: tuple[int, int], value: int) -> None:
     assert Number(literal).as_int(*limits) == value
-    assert cj.parse(literal.encode()) == Number(literal)
+    assert canonical_json.parse(literal.encode()) == Number(literal)
 
 
 @pytest.mark.parametrize(
@@ -148,7 +152,7 @@ def test_integers_in_range(literal: str, limits: tuple[int, int], value: int) ->
     ],
 )
 def test_numbers_that_are_no_integers_in_range(literal: str, limits: tuple[int, int]) -> None:
-    value = cj.parse(f"[{literal}]".encode())
+    value = canonical_json.parse(f"[{literal}]".encode())
     assert value == [Number(literal)]
     with pytest.raises(ValueError, match=r"integer in range|out of range|negative") as error:
         Number(literal).as_int(*limits)
@@ -187,7 +191,7 @@ def test_numbers_that_are_no_integers_in_range(literal: str, limits: tuple[int, 
 def test_hostile_documents_take_linear_time(data: bytes) -> None:
     start = time.process_time()
     with suppress(JsonError):
-        cj.parse(data)
+        canonical_json.parse(data)
     assert time.process_time() - start < 5  # quadratic would be hours
 
 
@@ -201,20 +205,21 @@ def test_escapes() -> None:
         "\\u0010\\u0011\\u0012\\u0013\\u0014\\u0015\\u0016\\u0017\\u0018\\u0019\\u001a\\u001b"
         "\\u001c\\u001d\\u001e\\u001f"
     )
-    assert cj.quote(controls) == f'"{expected}"'
+    assert canonical_json.quote(controls) == f'"{expected}"'
     assert (
-        cj.quote("<a href='x'>&\u2028\u2029") == "\"\\u003ca href='x'\\u003e\\u0026\\u2028\\u2029\""
+        canonical_json.quote("<a href='x'>&\u2028\u2029")
+        == "\"\\u003ca href='x'\\u003e\\u0026\\u2028\\u2029\""
     )
-    assert cj.quote('"\\/\x7f\u00e9\U0001f600') == '"\\"\\\\/\x7f\u00e9\U0001f600"'
-    assert cj.quote("\ud800x\udcff") == '"\ufffdx\ufffd"'
+    assert canonical_json.quote('"\\/\x7f\u00e9\U0001f600') == '"\\"\\\\/\x7f\u00e9\U0001f600"'
+    assert canonical_json.quote("\ud800x\udcff") == '"\ufffdx\ufffd"'
 
 
 def test_compact_and_pretty() -> None:
     value: Any = {"a": [1, "x", None, True, False], "b": [], "c": {}, "d": {"e": [[2**64 - 1]]}}
-    assert cj.compact(value) == (
+    assert canonical_json.compact(value) == (
         b'{"a":[1,"x",null,true,false],"b":[],"c":{},"d":{"e":[[18446744073709551615]]}}'
     )
-    assert cj.pretty(value) == (
+    assert canonical_json.pretty(value) == (
         b'{\n  "a": [\n    1,\n    "x",\n    null,\n    true,\n    false\n  ],\n  "b": [],\n'
         b'  "c": {},\n  "d": {\n    "e": [\n      [\n        18446744073709551615\n      ]\n'
         b"    ]\n  }\n}\n"
@@ -223,29 +228,33 @@ def test_compact_and_pretty() -> None:
 
 def test_a_number_is_written_as_it_was_read() -> None:
     data = b'{"n":1.50e+07,"m":-0,"k":' + b"7" * 5000 + b"}"
-    assert cj.compact(cj.parse(data)) == data
+    assert canonical_json.compact(canonical_json.parse(data)) == data
 
 
 @pytest.mark.parametrize(
     "value", [None, True, "", '\u2028<&>\\"\b', [[], {}], {"": {"a": ["\x00"]}}, [[[]], [{}]]]
 )
 def test_what_is_written_can_be_read(value: Any) -> None:
-    assert cj.parse(cj.compact(value)) == value
-    assert cj.parse(cj.pretty(value)) == value
-    assert json.loads(cj.pretty(value)) == value
+    assert canonical_json.parse(canonical_json.compact(value)) == value
+    assert canonical_json.parse(canonical_json.pretty(value)) == value
+    assert json.loads(canonical_json.pretty(value)) == value
 
 
-def both_ways(value: Any) -> None:
-    """By the library, and by the writer that is the definition."""
-    assert cj.compact(value) == cj._write(value, None, "").encode()
-    assert cj.pretty(value) == (cj._write(value, "  ", "\n") + "\n").encode()
+def assert_writers_agree(value: Any) -> None:
+    """Compare the output of msgspec with that of the reference writer in pure Python."""
+    assert canonical_json.compact(value) == canonical_json._write(value, None, "").encode()
+    assert (
+        canonical_json.pretty(value) == (canonical_json._write(value, "  ", "\n") + "\n").encode()
+    )
 
 
 @pytest.mark.full_size
 def test_every_character_is_written_as_the_definition_has_it() -> None:
     characters = [chr(code) for code in range(0x110000)]
     for start in range(0, len(characters), 4096):
-        both_ways(["".join(characters[start : start + 4096]), *characters[start : start + 4096]])
+        assert_writers_agree(
+            ["".join(characters[start : start + 4096]), *characters[start : start + 4096]]
+        )
 
 
 @pytest.mark.slow
@@ -257,14 +266,14 @@ def test_every_character_is_written_as_the_definition_has_it() -> None:
         | st.integers(-(2**70), 2**70)
         | st.text(st.characters() | st.sampled_from('<>&"\\\n\x00\ud800\u2028'))
         | st.from_regex(r"-?(0|[1-9][0-9]{0,30})(\.[0-9]+)?(e[0-9]+)?", fullmatch=True).map(
-            cj.Number
+            canonical_json.Number
         ),
         lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner) | st.tuples(inner),
         max_leaves=20,
     )
 )
 def test_any_value_is_written_as_the_definition_has_it(value: Any) -> None:
-    both_ways(value)
+    assert_writers_agree(value)
 
 
 # -- where a document ends ---------------------------------------------------------
@@ -282,4 +291,4 @@ def test_any_value_is_written_as_the_definition_has_it(value: Any) -> None:
     ],
 )
 def test_document_end(data: bytes, end: int | None) -> None:
-    assert cj.document_end(data) == end
+    assert canonical_json.document_end(data) == end

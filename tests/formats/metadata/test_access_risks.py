@@ -18,7 +18,7 @@ POLICIES = [
 CLOSED = Policy(auth_policy="acl")
 
 
-def admitted(policy):
+def list_allowed_accesses(policy):
     clients = product(("", "ann", "bob", "anybody"), ("read", "write"))
     return {it for it in clients if may_use(TopicDefinition(policy=policy), *it)}
 
@@ -26,7 +26,9 @@ def admitted(policy):
 def test_a_topic_is_named_exactly_if_the_broker_would_admit_another_client():
     for new, old in product(POLICIES, repeat=2):
         named = access_risks.find_risks({"t": new}, {"a": {"t": new}, "b": {"t": old}})
-        assert [it.sources for it in named] == [("b",)] * bool(admitted(new) - admitted(old))
+        assert [it.sources for it in named] == [("b",)] * bool(
+            list_allowed_accesses(new) - list_allowed_accesses(old)
+        )
 
 
 @pytest.mark.parametrize(
@@ -41,17 +43,17 @@ def test_a_topic_is_named_exactly_if_the_broker_would_admit_another_client():
     ],
 )
 def test_a_lost_compaction_is_named(old, new, named):
-    found = access_risks.find_risks(
+    risks = access_risks.find_risks(
         {"t": Policy(cleanup_policy=new)}, {"a": {"t": Policy(cleanup_policy=old)}}
     )
-    assert [it.kind for it in found] == ["lost_compaction"] * named
+    assert [it.kind for it in risks] == ["lost_compaction"] * named
 
 
 def test_the_first_lines_name_five_topics_and_count_the_rest():
-    found = access_risks.find_risks(
+    risks = access_risks.find_risks(
         dict.fromkeys("abcdefgh", Policy()), {"X": dict.fromkeys("abcdefg", CLOSED)}, "h"
     )
-    assert list(access_risks.risk_warnings(found)) == [
+    assert list(access_risks.risk_warnings(risks)) == [
         'OPEN TO EVERYONE: "h", whose settings are unknown',
         'ACCESS WIDENS: "a", "b", "c", "d", "e" and 2 more will admit clients that X denies',
     ]

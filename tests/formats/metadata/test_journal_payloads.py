@@ -1,4 +1,4 @@
-"""The typed reader of journal payloads agrees with the strict reader, and packing loses nothing."""
+"""The fast reader of journal payloads agrees with the strict reader, and packing loses nothing."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from support.journal_vectors import GOLDEN
 
 from cursus.findings import FormatError
 from cursus.formats.json import canonical as canonical_json
-from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata import journal
 
-PROFILES = (frozenset({1}), frozenset({1, 2, 3}))
+VERSION_SETS = (frozenset({1}), frozenset({1, 2, 3}))
 LIMITS = [2**15, 2**32, 2**63, 2**64]
 VALUES = [
     *(b"%d" % (sign * limit + step) for limit in LIMITS for sign in (1, -1) for step in (-1, 0)),
@@ -26,35 +26,42 @@ VALUES = [
 #: A member whose value is not an object or an array.
 MEMBER = re.compile(rb'("\w+":)("(?:[^"\\]|\\.)*"|[\w.+-]+)')
 NAME = re.compile(rb'"\w+":')
-STATE = tj.Transaction(
+STATE = journal.Transaction(
     id="a<b",
     producer="p\u2028é",
     revision=3,
     state="open",
     messages=[
-        tj.StagedRecord("t", 1, tj.Message(payload='"&\n', control_batch_key=b"\0\xff"), 7, True),
-        tj.StagedRecord("u", 0, tj.Message(sequence=9, retry=True, control_batch_value=b"")),
+        journal.StagedRecord(
+            "t", 1, journal.Message(payload='"&\n', control_batch_key=b"\0\xff"), 7, True
+        ),
+        journal.StagedRecord(
+            "u", 0, journal.Message(sequence=9, retry=True, control_batch_value=b"")
+        ),
     ],
     offsets=[
-        tj.StagedOffset("t", "g", "m", -1, 0, 5, 0),
-        tj.StagedOffset("t", "g", "", 1, 1, 6, 2),
+        journal.StagedOffset("t", "g", "m", -1, 0, 5, 0),
+        journal.StagedOffset("t", "g", "", 1, 1, 6, 2),
     ],
 )
 
 
-def payloads() -> list[bytes]:
+def load_payloads() -> list[bytes]:
     """The small payloads of all vectors, and one with every member that this broker writes."""
-    found = set()
+    payloads = set()
     for path in (GOLDEN / "journal").rglob("*.journal"):
         data = path.read_bytes()
-        while data[4:].startswith(tj.PAYLOAD_START):
+        while data[4:].startswith(journal.PAYLOAD_START):
             length = int.from_bytes(data[:4], "big")
-            found.add(data[4 : 4 + length])
-            data = data[tj.OVERHEAD + length :]
-    return [*sorted(item for item in found if len(item) < 2500), *[tj.encode_payload(STATE)] * 20]
+            payloads.add(data[4 : 4 + length])
+            data = data[journal.OVERHEAD + length :]
+    return [
+        *sorted(item for item in payloads if len(item) < 2500),
+        *[journal.encode_payload(STATE)] * 20,
+    ]
 
 
-def mutated(rng: Random, data: bytes) -> bytes:
+def mutate(rng: Random, data: bytes) -> bytes:
     members = list(MEMBER.finditer(data))
     at = rng.randrange(len(data) + 1)
     if not members or rng.random() < 0.15:
@@ -78,7 +85,7 @@ def mutated(rng: Random, data: bytes) -> bytes:
     return data[: member.start()] + replacement + (after if replacement else after.lstrip(b","))
 
 
-def outcome(decode, data: bytes, versions: frozenset[int]) -> str:
+def decode_or_describe_error(decode, data: bytes, versions: frozenset[int]) -> str:
     """The value or the error as text, in which 1 and True differ."""
     try:
         return repr(decode(data, versions=versions))
@@ -89,15 +96,15 @@ def outcome(decode, data: bytes, versions: frozenset[int]) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_both_readers_give_the_same_value_or_error(seed: int) -> None:
-    rng, originals, seen = Random(seed), payloads(), Counter()
+    rng, originals, seen = Random(seed), load_payloads(), Counter()
     for _ in range(1000):
         data = rng.choice(originals)
         for _ in range(rng.choice([0, 1, 1, 1, 2])):
-            data = mutated(rng, data)
-        versions = rng.choice(PROFILES)
-        expected = outcome(tj.decode_strictly, data, versions)
-        assert outcome(tj.decode, data, versions) == expected, data
-        seen[tj._TYPED_READER.read(data) is None, expected.startswith("error")] += 1
+            data = mutate(rng, data)
+        versions = rng.choice(VERSION_SETS)
+        expected = decode_or_describe_error(journal.decode_strictly, data, versions)
+        assert decode_or_describe_error(journal.decode, data, versions) == expected, data
+        seen[journal._FAST_READER.read(data) is None, expected.startswith("error")] += 1
     assert len(seen) == 4, "each reader must see valid and invalid payloads"
     assert min(seen.values()) > 30
 
@@ -108,26 +115,31 @@ def test_both_readers_give_the_same_value_or_error(seed: int) -> None:
 )
 def test_both_readers_agree_on_every_limit(member: bytes) -> None:
     for value in VALUES:
-        data = re.sub(rb'(?<="%b":)\d+' % member, lambda _, v=value: v, tj.encode_payload(STATE))
-        assert outcome(tj.decode, data, PROFILES[0]) == outcome(
-            tj.decode_strictly, data, PROFILES[0]
+        data = re.sub(
+            rb'(?<="%b":)\d+' % member, lambda _, v=value: v, journal.encode_payload(STATE)
         )
+        assert decode_or_describe_error(
+            journal.decode, data, VERSION_SETS[0]
+        ) == decode_or_describe_error(journal.decode_strictly, data, VERSION_SETS[0])
 
 
 def test_what_brokers_write_needs_no_strict_reader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(canonical_json, "parse")
-    own = tj.encode_payload(STATE)
-    assert tj.decode(own).transaction == STATE
-    older = own.replace(b'"EventID":"","PayloadDigest":"",', b"")
-    assert older != own
-    assert tj.decode(older).transaction == STATE
-    assert tj.decode(b'{"version":3,"next_producer_epoch":0}', versions=PROFILES[1]).watermark == 0
+    payload = journal.encode_payload(STATE)
+    assert journal.decode(payload).transaction == STATE
+    older = payload.replace(b'"EventID":"","PayloadDigest":"",', b"")
+    assert older != payload
+    assert journal.decode(older).transaction == STATE
+    assert (
+        journal.decode(b'{"version":3,"next_producer_epoch":0}', versions=VERSION_SETS[1]).watermark
+        == 0
+    )
 
 
 def test_a_packed_state_is_the_same_state() -> None:
-    packed = tj.pack_staged(STATE)
+    packed = journal.pack_staged(STATE)
     assert (packed, repr(packed)) == (STATE, repr(STATE))
     assert packed.messages != STATE.messages[:1]
     assert (packed.messages[-1], packed.offsets[:1]) == (STATE.messages[-1], STATE.offsets[:1])
-    assert tj.encode_frame(packed) == tj.encode_frame(STATE)
-    assert tj.staged_size(packed.messages) == tj.staged_size(STATE.messages)
+    assert journal.encode_frame(packed) == journal.encode_frame(STATE)
+    assert journal.staged_size(packed.messages) == journal.staged_size(STATE.messages)

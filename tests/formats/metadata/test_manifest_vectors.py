@@ -11,7 +11,7 @@ from support.manifest_vectors import GOLDEN, VECTORS, definition_of, plain, poli
 from cursus.catalogue import look_up_error
 from cursus.findings import FormatError
 from cursus.formats.json.schema import to_json_object
-from cursus.formats.metadata import manifest as tm
+from cursus.formats.metadata import manifest
 
 OVERRIDES = {
     item["name"]: item
@@ -20,7 +20,7 @@ OVERRIDES = {
 }
 
 
-def named(section: str) -> Any:
+def for_each_vector(section: str) -> Any:
     items = VECTORS[section]
     return pytest.mark.parametrize("vector", items, ids=[str(i) for i in range(len(items))])
 
@@ -30,56 +30,56 @@ def code_of(error: pytest.ExceptionInfo[FormatError]) -> str:
     return error.value.code
 
 
-@named("topic_names")
+@for_each_vector("topic_names")
 def test_topic_name(vector: dict[str, Any]) -> None:
     if vector["valid"]:
-        tm.check_topic_name(vector["name"])
+        manifest.check_topic_name(vector["name"])
     else:
         with pytest.raises(FormatError) as error:
-            tm.check_topic_name(vector["name"])
+            manifest.check_topic_name(vector["name"])
         assert code_of(error) == vector["code"]
 
 
-@named("cleanup_policy_normalization")
+@for_each_vector("cleanup_policy_normalization")
 def test_cleanup_policy(vector: dict[str, Any]) -> None:
     if vector["valid"]:
-        assert tm.normalize_cleanup_policy(vector["input"]) == vector["canonical"]
+        assert manifest.normalize_cleanup_policy(vector["input"]) == vector["canonical"]
     else:
         with pytest.raises(FormatError) as error:
-            tm.normalize_cleanup_policy(vector["input"])
+            manifest.normalize_cleanup_policy(vector["input"])
         assert code_of(error) == vector["code"]
 
 
-@named("policy_normalization")
+@for_each_vector("policy_normalization")
 def test_policy(vector: dict[str, Any]) -> None:
     if vector["valid"]:
-        found = tm.normalize_policy(policy_of(vector["input"]))
-        assert json.loads(tm.canonical_json.compact(to_json_object(found, tm.POLICY))) == {
-            **vector["canonical"]
-        }
+        actual = manifest.normalize_policy(policy_of(vector["input"]))
+        assert json.loads(
+            manifest.canonical_json.compact(to_json_object(actual, manifest.POLICY))
+        ) == {**vector["canonical"]}
     else:
         with pytest.raises(FormatError) as error:
-            tm.normalize_policy(policy_of(vector["input"]))
+            manifest.normalize_policy(policy_of(vector["input"]))
         assert code_of(error) == vector["code"]
 
 
-@named("canonical_saves")
+@for_each_vector("canonical_saves")
 def test_save_is_byte_identical(vector: dict[str, Any]) -> None:
     expected = (GOLDEN / "manifest" / vector["file"]).read_bytes()
-    assert tm.encode([definition_of(d) for d in vector["input_definitions"]]) == expected
-    decoded = [plain(d) for d in tm.decode(expected).definitions]
+    assert manifest.encode([definition_of(d) for d in vector["input_definitions"]]) == expected
+    decoded = [plain(d) for d in manifest.decode(expected).definitions]
     assert decoded == [plain(definition_of(d)) for d in vector["decoded"]]
 
 
-@named("rejected_saves")
+@for_each_vector("rejected_saves")
 def test_rejected_save(vector: dict[str, Any]) -> None:
     if vector["name"] == "oversize":  # described in words: one ACL entry as long as the limit
-        policy = tm.Policy(read_acl=("x" * tm.MAX_BYTES,))
-        definitions = [tm.TopicDefinition("a", 1, 1, 1, 1, policy=policy)]
+        policy = manifest.Policy(read_acl=("x" * manifest.MAX_BYTES,))
+        definitions = [manifest.TopicDefinition("a", 1, 1, 1, 1, policy=policy)]
     else:
         definitions = [definition_of(d) for d in vector["input_definitions"]]
     with pytest.raises(FormatError) as error:
-        tm.encode(definitions)
+        manifest.encode(definitions)
     assert code_of(error) == vector["code"]
 
 
@@ -92,25 +92,25 @@ def test_read(vector: dict[str, Any]) -> None:
         code = override["value"] if override["field"] == "code" else override["code"]
     data = vector["text"].encode("utf-8", "surrogatepass")
     if valid:
-        found = [plain(d) for d in tm.decode(data).definitions]
-        assert found == [plain(definition_of(d)) for d in vector["decoded"]]
+        actual = [plain(d) for d in manifest.decode(data).definitions]
+        assert actual == [plain(definition_of(d)) for d in vector["decoded"]]
     else:
         with pytest.raises(FormatError) as error:
-            tm.decode(data)
+            manifest.decode(data)
         assert code_of(error) == code
         loads = vector.get("broker_loader_accepts") and vector.get("broker_load_stage")
         if loads:
-            assert tm.decode(data, whole_definition_rules=False)
+            assert manifest.decode(data, whole_definition_rules=False)
 
 
-@named("manifest_reads_generated")
+@for_each_vector("manifest_reads_generated")
 def test_read_at_the_limit(vector: dict[str, Any]) -> None:
     data = vector["text_prefix"].encode().ljust(vector["pad_with_spaces_to_bytes"])
     if vector["valid"]:
-        assert tm.decode(data).definitions == ()
+        assert manifest.decode(data).definitions == ()
     else:
         with pytest.raises(FormatError) as error:
-            tm.decode(data)
+            manifest.decode(data)
         assert code_of(error) == vector["code"]
 
 
@@ -119,9 +119,9 @@ def test_patch(vector: dict[str, Any]) -> None:
     current = definition_of(vector["current"]) if vector["topic_exists"] else None
     name = vector["current"]["name"]
     if "result" in vector:
-        found, _ = tm.patch(current, name, vector["patch"])
-        assert plain(found) == plain(definition_of(vector["result"]))
+        actual, _ = manifest.patch(current, name, vector["patch"])
+        assert plain(actual) == plain(definition_of(vector["result"]))
     else:
         with pytest.raises(FormatError) as error:
-            tm.patch(current, name, vector["patch"])
+            manifest.patch(current, name, vector["patch"])
         assert code_of(error) == vector["code"]

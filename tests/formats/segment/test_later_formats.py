@@ -20,7 +20,7 @@ VECTORS = json.loads((GOLDEN / "vectors.json").read_bytes())["records"]
 each_vector = pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["name"])
 
 
-def refusal(decode, *arguments):
+def expect_format_error(decode, *arguments):
     with pytest.raises(FormatError) as caught:
         decode(*arguments)
     return caught.value
@@ -29,18 +29,18 @@ def refusal(decode, *arguments):
 @each_vector
 def test_a_vector_decodes_to_its_fields(vector):
     data = bytes.fromhex(vector["record_hex"])
-    found = later_records.decode(data)
+    decoded = later_records.decode(data)
     wanted = {"record_format": vector["magic"]}
     for name, value in vector["fields"].items():
         wanted[name.removesuffix("_hex")] = bytes.fromhex(value) if "_hex" in name else value
-    assert {name: getattr(found, name) for name in found.__struct_fields__} == wanted
-    assert decode_any(data, b"", 0).extended == found
+    assert {name: getattr(decoded, name) for name in decoded.__struct_fields__} == wanted
+    assert decode_any(data, b"", 0).extended == decoded
     assert f"{later_records.crc32c(data[:-4]):08x}" == vector["crc32c"]
     length = later_records.record_length(lambda at, n: data[at : at + n], 0, len(data))
     assert length == vector["length"]
     last = list(fields_of(len(data).to_bytes(4) + data))[-1]
     assert (last.name, last.value) == ("checksum", int(vector["crc32c"], 16))
-    assert refusal(record.decode, data).code == "unsupported_record_format"
+    assert expect_format_error(record.decode, data).code == "unsupported_record_format"
 
 
 @pytest.mark.slow
@@ -49,11 +49,14 @@ def test_no_changed_bit_and_no_cut_goes_unnoticed(vector):
     data = bytes.fromhex(vector["record_hex"])
     for bit in range(8 * len(data)):
         changed = (int.from_bytes(data) ^ 1 << bit).to_bytes(len(data))
-        error = refusal(decode_any, changed, b"", 0)
+        error = expect_format_error(decode_any, changed, b"", 0)
         codes = {"record_checksum_mismatch", "unsupported_record_format"}
         assert error.code in codes or changed.startswith(b"CDM2")
     for size in range(4, len(data)):
-        assert refusal(later_records.decode, data[:size]).code == "record_checksum_mismatch"
+        assert (
+            expect_format_error(later_records.decode, data[:size]).code
+            == "record_checksum_mismatch"
+        )
 
 
 @pytest.mark.parametrize(
@@ -67,23 +70,32 @@ def test_no_changed_bit_and_no_cut_goes_unnoticed(vector):
     ],
 )
 def test_numbers_out_of_range_are_refused_despite_a_right_checksum(members, code):
-    assert refusal(later_records.decode, later.frame(6, "t", 0, "v", **members)[4:]).code == code
+    assert (
+        expect_format_error(later_records.decode, later.frame(6, "t", 0, "v", **members)[4:]).code
+        == code
+    )
 
 
 def test_fields_must_end_at_the_checksum():
     body = later.frame(5, "t", 0, "v")[4:-4]
-    assert refusal(later_records.decode, later.checked(body + b"x")).code == "record_trailing_bytes"
-    assert refusal(later_records.decode, later.checked(body[:-1])).code == "record_field_truncated"
+    assert (
+        expect_format_error(later_records.decode, later.checked(body + b"x")).code
+        == "record_trailing_bytes"
+    )
+    assert (
+        expect_format_error(later_records.decode, later.checked(body[:-1])).code
+        == "record_field_truncated"
+    )
 
 
 @pytest.mark.parametrize("version", [3, 4])
 def test_the_new_members_of_a_manifest_pass_under_both_versions(version):
     more = {"revision": 5, "lifecycle_epoch": 3, "truncate_revision": 4, "truncate_epoch": 3}
     topic = later.definition("t", event_sourcing=True, policy={"aggregate_replay": True}, **more)
-    found = later_manifest.decode(later.manifest(topic, version=version))
-    assert (found.version, found.retention_time) == (version, True)
-    assert found.topics["t"].definition.revision == 5
-    assert found.topics["t"].additions() == {
+    decoded = later_manifest.decode(later.manifest(topic, version=version))
+    assert (decoded.version, decoded.retention_time) == (version, True)
+    assert decoded.topics["t"].definition.revision == 5
+    assert decoded.topics["t"].additions() == {
         "instance_id": later.INSTANCE,
         "truncate_revision": 4,
         "truncate_epoch": 3,
@@ -106,12 +118,12 @@ def test_the_new_members_of_a_manifest_pass_under_both_versions(version):
     ],
 )
 def test_a_manifest_that_breaks_a_rule_is_refused(members):
-    refusal(later_manifest.decode, later.manifest(later.definition("t", **members)))
+    expect_format_error(later_manifest.decode, later.manifest(later.definition("t", **members)))
 
 
 def test_a_manifest_of_an_unknown_version_is_not_decoded():
     data = later.manifest(version=5)
-    assert refusal(later_manifest.decode, data).code == "manifest_version_unsupported"
+    assert expect_format_error(later_manifest.decode, data).code == "manifest_version_unsupported"
 
 
 @pytest.mark.parametrize(
@@ -148,8 +160,8 @@ BAD = ONE.replace(b"one", b"onE")
 )
 def test_the_new_snapshot_file(body, wanted):
     data = b"CRSSNP2\n" + body
-    found = later_snapshots.read(lambda at, n: data[at : at + n], len(data))
-    assert [it.code if isinstance(it, FormatError) else it.payload for it in found] == wanted
+    decoded = later_snapshots.read(lambda at, n: data[at : at + n], len(data))
+    assert [it.code if isinstance(it, FormatError) else it.payload for it in decoded] == wanted
 
 
 OWNER = {"transactional_id": "x", "producer_id": "p"}
@@ -194,9 +206,9 @@ def reservations(*held, revision=1):
 )
 def test_the_rules_of_consumer_metadata(valid, written):
     key, payload = written
-    found = later_consumer_records.decode(payload.encode())
-    assert (later_consumer_records.find_violated_rule(found, key.encode()) is None) == valid
-    assert later_consumer_records.find_violated_rule(found, b"another key")
+    decoded = later_consumer_records.decode(payload.encode())
+    assert (later_consumer_records.find_violated_rule(decoded, key.encode()) is None) == valid
+    assert later_consumer_records.find_violated_rule(decoded, b"another key")
 
 
 @pytest.mark.parametrize(

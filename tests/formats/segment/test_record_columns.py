@@ -30,19 +30,19 @@ from cursus.replay.rows import records as replay_rows
 from cursus.replay.rows.records import ScannedRecord
 from cursus.replay.survey.partition_files import PartitionListing
 
-FEW = st.sampled_from([b"", b"a", b"b", b"a\0", b"a\0\0", b"longer than eight bytes"])
+SIMILAR_VALUES = st.sampled_from([b"", b"a", b"b", b"a\0", b"a\0\0", b"longer than eight bytes"])
 RECORDS = st.lists(
     st.builds(
         Record,
         topic=st.just(b"orders"),
         offset=st.integers(0, 2**64 - 1),
-        producer_id=FEW,
+        producer_id=SIMILAR_VALUES,
         sequence=st.one_of(st.integers(0, 5), st.integers(2**64 - 3, 2**64 - 1)),
         epoch=st.sampled_from([0, 1, 2**63 - 1]),
         payload=st.binary(max_size=12),
         aggregate_version=st.one_of(st.integers(0, 4), st.just(2**64 - 1)),
-        key=FEW,
-        transactional_id=FEW,
+        key=SIMILAR_VALUES,
+        transactional_id=SIMILAR_VALUES,
         transaction_state=st.sampled_from([b"", b"open", b"open", b"opem"]),
         transaction_marker=st.sampled_from([b"", b"", b"commit", b"abort", b"x"]),
         control_coordinator_epoch=st.integers(-(2**63), 2**63 - 1),
@@ -51,11 +51,11 @@ RECORDS = st.lists(
 )
 
 
-def items(records: list[Record]) -> list[ScannedRecord]:
+def as_scanned_records(records: list[Record]) -> list[ScannedRecord]:
     return [ScannedRecord(100 * at, 90 + at, record) for at, record in enumerate(records)]
 
 
-def ref(**changes: Any) -> SegmentRef:
+def make_segment_ref(**changes: Any) -> SegmentRef:
     values: dict[str, Any] = {
         "path": "orders/partition_0_segment_00000000000000000000.log",
         "topic": "orders",
@@ -71,17 +71,17 @@ def ref(**changes: Any) -> SegmentRef:
 
 
 def batch_of(records: list[Record], **changes: Any) -> Batch:
-    return Batch(ref(**changes), items(records), reachable=True)
+    return Batch(make_segment_ref(**changes), as_scanned_records(records), reachable=True)
 
 
-def plain(value: Any) -> Any:
+def to_comparable(value: Any) -> Any:
     """Arrays as lists, so that values can be compared."""
     if isinstance(value, np.ndarray):
         return (str(value.dtype), value.tolist())
     if isinstance(value, (list, tuple)):
-        return [plain(item) for item in value]
+        return [to_comparable(item) for item in value]
     if hasattr(value, "__dataclass_fields__"):
-        return {item.name: plain(getattr(value, item.name)) for item in fields(value)}
+        return {item.name: to_comparable(getattr(value, item.name)) for item in fields(value)}
     return value
 
 
@@ -96,28 +96,32 @@ def test_columns_give_the_records_back(records: list[Record]) -> None:
 
 
 @pytest.mark.slow
-@given(values=st.lists(st.one_of(FEW, st.binary(max_size=3), st.binary(max_size=90)), max_size=60))
+@given(
+    values=st.lists(
+        st.one_of(SIMILAR_VALUES, st.binary(max_size=3), st.binary(max_size=90)), max_size=60
+    )
+)
 def test_a_column_knows_its_values(values: list[bytes]) -> None:
     column = column_of(values)
     assert column.values() == values
     assert [column.at(row) for row in range(len(values))] == values
     assert column.all_empty == (not any(values))
     assert column.present.tolist() == [bool(value) for value in values]
-    different, codes = column.distinct()
-    assert different == list(dict.fromkeys(values))
-    assert [different[code] for code in codes.tolist()] == values
+    distinct_values, codes = column.distinct()
+    assert distinct_values == list(dict.fromkeys(values))
+    assert [distinct_values[code] for code in codes.tolist()] == values
     for wanted in {*values, b"absent"}:
         assert column.equals(wanted).tolist() == [value == wanted for value in values]
 
 
 @pytest.mark.slow
-@given(values=st.lists(st.one_of(FEW, st.binary(max_size=70)), max_size=60))
+@given(values=st.lists(st.one_of(SIMILAR_VALUES, st.binary(max_size=70)), max_size=60))
 def test_values_whose_hashes_collide_are_told_apart(values: list[bytes]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(text_column, "_HASH_FACTORS", np.zeros(2, np.uint64))
-        different, codes = column_of(values).distinct()
-    assert different == list(dict.fromkeys(values))
-    assert [different[code] for code in codes.tolist()] == values
+        distinct_values, codes = column_of(values).distinct()
+    assert distinct_values == list(dict.fromkeys(values))
+    assert [distinct_values[code] for code in codes.tolist()] == values
 
 
 def column_of(values: list[bytes]) -> TextColumn:
@@ -137,32 +141,32 @@ def test_a_value_outside_of_the_window_is_not_read() -> None:
 @settings(max_examples=100)
 @given(records=RECORDS)
 def test_rows_from_columns_are_rows_from_records(records: list[Record]) -> None:
-    scanned, columns = items(records), batch_of(records).columns()
+    scanned, columns = as_scanned_records(records), batch_of(records).columns()
     pairs = [
         (replay_rows.transaction_rows(columns), replay_rows.transaction_rows_of(scanned)),
         (replay_rows.producer_runs(columns), replay_rows.producer_runs_of(scanned)),
         (replay_rows.aggregate_events(columns), replay_rows.aggregate_events_of(scanned)),
     ]
     for fast, slow in pairs:
-        assert plain(fast) == plain(slow)
+        assert to_comparable(fast) == to_comparable(slow)
 
 
-def finished(index: ProducerIndex | AggregateIndex) -> Any:
+def finish_index(index: ProducerIndex | AggregateIndex) -> Any:
     """Return the result of an index in a directory without checkpoints."""
     with TemporaryDirectory() as empty, LogDirectory.at(empty) as evidence:
         log = scanned_log(evidence, "orders", 0, PartitionListing())
         return index.finish(evidence, log, openable=True)
 
 
-def replayed(batches: list[RecordBatch]) -> Any:
-    """What three visitors have in hand behind these batches."""
+def replay_batches(batches: list[RecordBatch]) -> Any:
+    """Return the state of the transaction, producer and aggregate indexes after these batches."""
     transactions, producers = TransactionIndex("orders", 0), ProducerIndex("orders", 0)
     aggregates = AggregateIndex("orders", 0, event_sourcing=True)
     for batch in batches:
         for visitor in (transactions, producers, aggregates):
             visitor.visit(batch.to_rows())
-    state, files = finished(producers), finished(aggregates)
-    return plain(
+    state, files = finish_index(producers), finish_index(aggregates)
+    return to_comparable(
         [
             {key: (o.first_offset, o.count, o.addresses) for key, o in transactions.open.items()},
             transactions.markers,
@@ -184,15 +188,16 @@ def test_the_replay_does_not_see_how_records_were_cut_into_batches(
     records: list[Record], cuts: list[int], base: int
 ) -> None:
     """One record a batch leaves nothing to be reduced: that is the definition."""
-    scanned = items(records)
-    one_by_one = [Batch(ref(base=base), [item], reachable=True) for item in scanned]
+    scanned = as_scanned_records(records)
+    one_by_one = [Batch(make_segment_ref(base=base), [item], reachable=True) for item in scanned]
     bounds = [0, *sorted(cuts), len(scanned)]
     parts = [
-        Batch(ref(base=base), scanned[a:b], reachable=True) for a, b in itertools.pairwise(bounds)
+        Batch(make_segment_ref(base=base), scanned[a:b], reachable=True)
+        for a, b in itertools.pairwise(bounds)
     ]
     reduced_parts = [pickle.loads(pickle.dumps(part.to_rows())) for part in parts]
-    assert replayed([*parts]) == replayed([*one_by_one])
-    assert replayed(reduced_parts) == replayed([*one_by_one])
+    assert replay_batches([*parts]) == replay_batches([*one_by_one])
+    assert replay_batches(reduced_parts) == replay_batches([*one_by_one])
 
 
 @pytest.mark.slow
@@ -244,8 +249,8 @@ def test_evidence_has_no_rows(changes: dict[str, bool]) -> None:
     record = Record(
         b"orders", 0, 0, b"p", 1, key=b"k", aggregate_version=1, transaction_marker=b"commit"
     )
-    segment = ref(deleted=changes.get("deleted", False))
-    batch = Batch(segment, items([record]), reachable=changes.get("reachable", True))
+    segment = make_segment_ref(deleted=changes.get("deleted", False))
+    batch = Batch(segment, as_scanned_records([record]), reachable=changes.get("reachable", True))
     rows = batch.to_rows()
     assert not rows.transactions
     assert not len(rows.producers)

@@ -35,14 +35,14 @@ _TEXT_TAGS: Final = {
 class Node:
     """A value in a document.
 
-    ``null`` marks an empty value, ``null`` and ``~``. ``shared`` marks a value that a YAML alias
-    refers to.
+    ``is_null`` marks an empty value, ``null`` and ``~``. ``is_anchored`` marks a value that a YAML
+    alias refers to.
     """
 
     value: str | list[Node] | dict[str, Node]
     quoted: bool = False
     null: bool = False
-    shared: bool = False
+    is_anchored: bool = False
 
     def raw_text(self) -> str:
         """Return the text as the user wrote it, even if it is ``null``."""
@@ -54,7 +54,7 @@ class Node:
         """Return the text, which is empty for null."""
         return "" if self.null else self.raw_text()
 
-    def items(self) -> list[Node]:
+    def as_list(self) -> list[Node]:
         """Return the items of a list, or no items for null."""
         if self.null:
             return []
@@ -62,12 +62,12 @@ class Node:
             raise ConfigError("a list is expected, such as [a, b]")
         return self.value
 
-    def members(self, what: str) -> dict[str, Node]:
-        """Return the fields of a mapping, or none for null. ``what`` names them in an error."""
+    def members(self, description: str) -> dict[str, Node]:
+        """Return the fields of a mapping, or none for null. ``description`` is for the error."""
         if self.null:
             return {}
         if not isinstance(self.value, dict):
-            raise ConfigError(f"{what} are expected, each written as 'name: value'")
+            raise ConfigError(f"{description} are expected, each written as 'name: value'")
         return self.value
 
 
@@ -110,13 +110,14 @@ def _unique_fields(pairs: Iterable[tuple[str, Node]]) -> dict[str, Node]:
 
 def _syntax_error(text: str, index: int, language: str, advice: str) -> ConfigError:
     """Create the error for position ``index``. Common paste mistakes get their own advice."""
-    start = text.rfind("\n", 0, index) + 1
-    number, line = text.count("\n", 0, index) + 1, text[start:].partition("\n")[0]
+    line_start = text.rfind("\n", 0, index) + 1
+    line_number = text.count("\n", 0, index) + 1
+    line = text[line_start:].partition("\n")[0]
     # A no-break space at the start of a line, or after a colon, comma or hyphen.
-    if space := re.search("(^|[:,-]) *\u00a0", text[: start + len(line)], re.MULTILINE):
+    if space := re.search("(^|[:,-]) *\u00a0", text[: line_start + len(line)], re.MULTILINE):
         # YAML takes it for a letter, and may fail only on a later line.
-        where = text.count("\n", 0, space.end()) + 1
-        advice = f"replace the no-break space in line {where} with a normal space"
+        space_line_number = text.count("\n", 0, space.end()) + 1
+        advice = f"replace the no-break space in line {space_line_number} with a normal space"
     elif not text.strip():
         advice = "the file is empty"
     elif line.startswith("```"):
@@ -125,19 +126,25 @@ def _syntax_error(text: str, index: int, language: str, advice: str) -> ConfigEr
         advice = "replace the curly quotes with straight quotes"
     elif text.startswith("\t", index):
         advice = "use spaces instead of tabs"
-    return ConfigError(f"line {number}, column {index - start + 1}: not valid {language}; {advice}")
+    return ConfigError(
+        f"line {line_number}, column {index - line_start + 1}: not valid {language}; {advice}"
+    )
 
 
 # -- JSON ------------------------------------------------------------------------------------
 
 
 def _parse_json(text: str) -> Node:
-    def mapping(pairs: list[tuple[str, Any]]) -> Node:
-        return Node(_unique_fields((key, _json_node(value)) for key, value in pairs))
+    def build_mapping(pairs: list[tuple[str, Any]]) -> Node:
+        return Node(_unique_fields((key, _convert_json_value(value)) for key, value in pairs))
 
     try:
         root = json.loads(
-            text, object_pairs_hook=mapping, parse_int=Node, parse_float=Node, parse_constant=Node
+            text,
+            object_pairs_hook=build_mapping,
+            parse_int=Node,
+            parse_float=Node,
+            parse_constant=Node,
         )
     except json.JSONDecodeError as error:
         message, _, position = normalize_error(error)
@@ -148,15 +155,18 @@ def _parse_json(text: str) -> Node:
         elif rest.startswith(("}", "]")) and text[:position].rstrip().endswith(","):
             advice = "remove the comma after the last item"
         raise _syntax_error(text, position, "JSON", advice) from None
-    return _json_node(root)
+    return _convert_json_value(root)
 
 
-def _json_node(value: Node | list[Any] | str | bool | None) -> Node:
+def _convert_json_value(value: Node | list[Any] | str | bool | None) -> Node:
     if isinstance(value, list):
-        return Node([_json_node(item) for item in value])
+        return Node([_convert_json_value(item) for item in value])
     if isinstance(value, bool):
         return Node(str(value).lower())
-    return Node(value, quoted=True) if isinstance(value, str) else value or NULL
+    if isinstance(value, str):
+        return Node(value, quoted=True)
+    # The parser's hooks have converted numbers and objects already.
+    return NULL if value is None else value
 
 
 # -- YAML ------------------------------------------------------------------------------------
@@ -182,7 +192,7 @@ def _parse_yaml(text: str) -> Node:
         raise ConfigError(
             f"{_format_position(roots[1])}: a second document begins; remove the line ---"
         )
-    return _yaml_node(roots[0], _find_aliased_nodes(roots[0])) if roots else NULL
+    return _convert_yaml_node(roots[0], _find_aliased_nodes(roots[0])) if roots else NULL
 
 
 def _format_position(node: yaml.Node) -> str:
@@ -192,12 +202,15 @@ def _format_position(node: yaml.Node) -> str:
 def _find_aliased_nodes(root: yaml.Node) -> set[yaml.Node]:
     """Return the nodes that aliases refer to, and check the size of the expanded document."""
     seen: set[yaml.Node] = set()
-    shared: set[yaml.Node] = set()
+    aliased: set[yaml.Node] = set()
     # The stack has pairs of node and depth. Only an alias makes a node appear a second time.
-    stack, count = [(root, 0)], 0
+    stack = [(root, 0)]
+    count = 0
     while stack:
         node, depth = stack.pop()
-        (shared if node in seen else seen).add(node)
+        if node in seen:
+            aliased.add(node)
+        seen.add(node)
         count += 1
         if count + len(stack) > MAX_VALUES:
             raise ConfigError(f"the file has more than {MAX_VALUES:,} values")
@@ -207,19 +220,26 @@ def _find_aliased_nodes(root: yaml.Node) -> set[yaml.Node]:
             stack += [(value, depth + 1) for _, value in node.value]
         elif isinstance(node, yaml.SequenceNode):
             stack += [(item, depth + 1) for item in node.value]
-    return shared
+    return aliased
 
 
-def _yaml_node(node: yaml.Node, shared: set[yaml.Node]) -> Node:
+def _convert_yaml_node(node: yaml.Node, aliased: set[yaml.Node]) -> Node:
     if isinstance(node, yaml.ScalarNode):
         if node.tag not in _TEXT_TAGS:
             raise ConfigError(
                 f"{_format_position(node)}: YAML tags are not supported; quote the value"
             )
         # A scalar has a ``style`` if it is quoted or a block.
-        return Node(node.value, bool(node.style), node.tag == _TAG + "null", node in shared)
+        return Node(
+            node.value,
+            quoted=bool(node.style),
+            null=node.tag == _TAG + "null",
+            is_anchored=node in aliased,
+        )
     if isinstance(node, yaml.SequenceNode):
-        return Node([_yaml_node(item, shared) for item in node.value], shared=node in shared)
+        return Node(
+            [_convert_yaml_node(item, aliased) for item in node.value], is_anchored=node in aliased
+        )
     merged: dict[str, Node] = {}
     own_fields = []
     for key, value in node.value:
@@ -227,7 +247,7 @@ def _yaml_node(node: yaml.Node, shared: set[yaml.Node]) -> Node:
             raise ConfigError(
                 f"{_format_position(key)}: a name is expected; is this an unfilled template?"
             )
-        child = _yaml_node(value, shared)
+        child = _convert_yaml_node(value, aliased)
         if key.tag == _TAG + "merge":  # the key ``<<``; earlier sources and own fields win
             for source in child.value if isinstance(child.value, list) else [child]:
                 merged = source.members(f"{_format_position(key)}: values to merge") | merged
@@ -237,4 +257,4 @@ def _yaml_node(node: yaml.Node, shared: set[yaml.Node]) -> Node:
             )
         else:
             own_fields.append((key.value, child))
-    return Node(merged | _unique_fields(own_fields), shared=node in shared)
+    return Node(merged | _unique_fields(own_fields), is_anchored=node in aliased)

@@ -15,27 +15,30 @@ from typing import Final
 
 from cursus.console.display import safe_text
 from cursus.settings.document import Node
-from cursus.settings.table import ALIASES, GUARDED, SETTINGS, WITHOUT_EFFECT, ConfigError
+from cursus.settings.table import ALIASES, SAFETY_SETTINGS, SETTINGS, WITHOUT_EFFECT, ConfigError
 
 #: The key that asks for cluster mode. It is no setting, because it can only be false.
-CLUSTER: Final = "enabled_distribution"
+CLUSTER_MODE_KEY: Final = "enabled_distribution"
 
 
 def _normalize(name: str) -> str:
     return re.sub(r"[\W_]", "", name.lower())
 
 
-#: The canonical key for each normalised name that a file may use.
-_KEYS: Final = {
-    _normalize(name): key
-    for name, key in (
-        *((name, key) for key, s in SETTINGS.items() for name in (key, s.json_key)),
-        *((f"distribution.{key}", key) for key in SETTINGS if key.startswith("advertised")),
-        *((name, CLUSTER) for name in (CLUSTER, "enable_distribution")),
-        *((name, CLUSTER) for name in ("distribution.enabled", "distribution.enable")),
-        *ALIASES.items(),
-    )
-}
+def _list_spellings() -> Iterator[tuple[str, str]]:
+    """Yield each name that a file may use, with its canonical key."""
+    for key, setting in SETTINGS.items():
+        yield key, key
+        yield setting.json_key, key
+        if key.startswith("advertised"):
+            yield f"distribution.{key}", key
+    yield CLUSTER_MODE_KEY, CLUSTER_MODE_KEY
+    for name in ("enable_distribution", "distribution.enabled", "distribution.enable"):
+        yield name, CLUSTER_MODE_KEY
+    yield from ALIASES.items()
+
+
+_CANONICAL_KEYS: Final = {_normalize(name): key for name, key in _list_spellings()}
 _IGNORED: Final = frozenset(map(_normalize, WITHOUT_EFFECT))
 #: Beginnings of the keys that only a cluster uses.
 _CLUSTER_PREFIXES: Final = re.compile(r"raft|internal|distribution(?!enable|mode|$)")
@@ -47,54 +50,55 @@ _SAFETY_WORDS: Final = re.compile(
 
 
 def find_settings(
-    fields: Mapping[str, Node], warnings: list[str], section: str = "", shared: bool = False
+    fields: Mapping[str, Node], warnings: list[str], section: str = "", in_anchor: bool = False
 ) -> Iterator[tuple[str, str, Node]]:
     """Yield each setting as its name in the file, its canonical key and its value.
 
     Warnings about other keys are appended to ``warnings``. ``section`` is the prefix of nested
-    keys, and ``shared`` is true inside a YAML anchor.
+    keys. Inside a YAML anchor, unknown keys are ignored.
 
     Raises :class:`ConfigError` for an unknown key that it would be dangerous to ignore.
     """
-    for written, node in fields.items():
-        name = safe_text(section + written, 120)
-        letters = _normalize(section + written)
-        unprefixed = letters.removeprefix("broker")
-        key = _KEYS.get(letters) or _KEYS.get(unprefixed)
+    for raw_key, node in fields.items():
+        name = safe_text(section + raw_key, 120)
+        normalized = _normalize(section + raw_key)
+        unprefixed = normalized.removeprefix("broker")
+        key = _CANONICAL_KEYS.get(normalized) or _CANONICAL_KEYS.get(unprefixed)
         if key is not None:
             yield name, key, node
         elif isinstance(node.value, dict):
             yield from find_settings(
-                node.value, warnings, f"{section}{written}.", shared or node.shared
+                node.value, warnings, f"{section}{raw_key}.", in_anchor or node.is_anchored
             )
         elif unprefixed in _IGNORED or _CLUSTER_PREFIXES.match(unprefixed):
             warnings.append(f"{name} has no effect in this broker")
         elif not unprefixed:
             # The key ``broker`` alone must be a section or empty. This call raises otherwise.
             node.members(f"{name}: settings by name")
-        elif not (shared or node.shared):  # an anchor takes effect where its alias is
+        elif not (in_anchor or node.is_anchored):  # an anchor takes effect where its alias is
             if node.value and not node.null:
                 _refuse_if_safety_related(name, unprefixed)
-            elif ":" in written or "=" in written:
+            elif ":" in raw_key or "=" in raw_key:
                 raise ConfigError("a key has no value; write 'name: value', with a space")
             warnings.append(f"{name} is not a setting")
 
 
 def refuse_misplaced(fields: Mapping[str, Node]) -> None:
     """Refuse a setting of the broker that is indented so far that it is part of a list entry."""
-    for written in fields:
-        if key := _KEYS.get(_normalize(written)):
+    for raw_key in fields:
+        if key := _CANONICAL_KEYS.get(_normalize(raw_key)):
             raise ConfigError(f"{key} is a setting of the broker; indent it less")
 
 
-def _refuse_if_safety_related(name: str, letters: str) -> None:
+def _refuse_if_safety_related(name: str, normalized: str) -> None:
     """Reject an unknown key that looks like a setting for retention or security."""
     # Split the name into words, at punctuation and at the capitals of camelCase.
     words = " ".join(re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)).lower()
-    # At most one known key, with a similarity of at least 0.8. ``GUARDED`` has the settings that
-    # protect data or restrict access.
-    similar = [_KEYS[match] for match in get_close_matches(letters, _KEYS, 1, 0.8)]
-    if _SAFETY_WORDS.search(words) or set(similar) & {*GUARDED, CLUSTER}:
+    similar = [
+        _CANONICAL_KEYS[match]
+        for match in get_close_matches(normalized, _CANONICAL_KEYS, n=1, cutoff=0.8)
+    ]
+    if _SAFETY_WORDS.search(words) or set(similar) & {*SAFETY_SETTINGS, CLUSTER_MODE_KEY}:
         advice = f"did you mean {similar[0]}?" if similar else "see docs/broker-reference.md"
         raise ConfigError(
             f"{name} is not a setting, and ignoring it could delete data or open access; {advice}"

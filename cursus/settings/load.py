@@ -3,7 +3,7 @@
 The sources are, from lowest to highest priority: defaults, command-line options, the configuration
 file, environment variables. The file overrides the command-line options, because existing
 deployments rely on this order. Unusable values are then corrected, except those of retention and
-security (``GUARDED``), which are errors. Finally, related settings are checked together.
+security (``SAFETY_SETTINGS``), which are errors. Finally, related settings are checked together.
 
 Source: docs/spec/broker.md, sections 6.1 to 6.6; docs/spec/README.md, decision 88.
 """
@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from cursus.settings import document, keys, lookalikes
 from cursus.settings.table import (
-    GUARDED,
+    SAFETY_SETTINGS,
     SETTINGS,
     Config,
     ConfigError,
@@ -67,7 +67,7 @@ def load(
         *(_from_file(path, warnings) if path else ()),
         *_from_environment(environment, warnings),
     ):
-        if key in GUARDED and sources[key].startswith("option") and values[key] != value:
+        if key in SAFETY_SETTINGS and sources[key].startswith("option") and values[key] != value:
             warnings.append(f"{key}: the {source} overrides the {sources[key]}")
         values[key], sources[key] = value, source
     for key, value in values.items():
@@ -75,15 +75,22 @@ def load(
             values[key] = _correct_value(key, value, warnings)
     config = _reconcile(Config(**values))
     _validate(config)
+    warnings += _warn_of_ineffective_settings(config, sources, environment)
+    return Loaded(config, MappingProxyType(sources), tuple(warnings))
+
+
+def _warn_of_ineffective_settings(
+    config: Config, sources: Mapping[str, str], environment: Mapping[str, str]
+) -> Iterator[str]:
+    """Yield warnings. Raises :class:`ConfigError` for a variable that is dangerous to ignore."""
     for name, text in sorted(environment.items()):
         is_ignored = text and name not in _VARIABLES and name not in _CLUSTER_VARIABLES
         if is_ignored and (warning := lookalikes.check_variable(name, text, config)):
-            warnings.append(warning)
+            yield warning
     if config.sasl_users and sources["enable_sasl"] == "default":
-        warnings.append("sasl_users is set, but without enable_sasl no client has to log in")
+        yield "sasl_users is set, but without enable_sasl no client has to log in"
     if config.tls_cert_path and sources["use_tls"] == "default":
-        warnings.append("tls_cert_path is set, but without use_tls no connection is encrypted")
-    return Loaded(config, MappingProxyType(sources), tuple(warnings))
+        yield "tls_cert_path is set, but without use_tls no connection is encrypted"
 
 
 def load_exactly(settings: Mapping[str, object]) -> Config:
@@ -94,14 +101,14 @@ def load_exactly(settings: Mapping[str, object]) -> Config:
     values = {}
     for key, supplied in settings.items():
         if key not in SETTINGS:
-            similar = get_close_matches(key, SETTINGS, 1)
+            similar = get_close_matches(key, SETTINGS, n=1)
             advice = f"did you mean {similar[0]}?" if similar else "see docs/broker-reference.md"
             raise ConfigError(f"{key} is not a setting; {advice}")
         with error_context(key):
             value = from_node(SETTINGS[key], document.from_python(supplied))
         if value is None or corrected(key, value) != value:
             raise ConfigError(f"{key} cannot be {supplied!r}")
-        values[key] = _correct_value(key, value, [])
+        values[key] = _correct_value(key, value, warnings=[])
     config = _reconcile(Config(**values))
     _validate(config)
     return config
@@ -120,27 +127,32 @@ def load_to_predict(file: str, *, strict: bool = False) -> Loaded:
     try:
         return load(file=file)
     except ConfigError as error:
-        refusal, usable = f"{REJECTED}: {error}", None
-    with suppress(OSError, ConfigError):
-        usable = None if strict else usable_settings(file)
-    if usable is None:
+        refusal = f"{REJECTED}: {error}"
+    if strict:
         raise ConfigError(refusal)
+    try:
+        valid_settings = read_valid_settings(file)
+    except (OSError, ConfigError):
+        raise ConfigError(refusal) from None
     warning = f"{refusal}; only its valid settings are used"
-    return Loaded(Config(**usable), dict.fromkeys(usable, f"file {file}"), (warning,))
+    return Loaded(
+        Config(**valid_settings), dict.fromkeys(valid_settings, f"file {file}"), (warning,)
+    )
 
 
-def usable_settings(file: str) -> dict[str, Any]:
+def read_valid_settings(file: str) -> dict[str, Any]:
     """Return the settings that are valid on their own, from a file that :func:`load` may reject.
 
     Raises ``OSError`` or :class:`ConfigError` if the file is not a mapping of settings.
     """
     settings = {}
-    for name, member in document.read(os.path.expanduser(file)).members("settings by name").items():
+    root = document.read(os.path.expanduser(file))
+    for name, member in root.members("settings by name").items():
         with suppress(ConfigError):
-            for _, key, node in keys.find_settings({name: member}, []):
+            for _, key, node in keys.find_settings({name: member}, warnings=[]):
                 with suppress(ConfigError):
                     if key in SETTINGS and (value := from_node(SETTINGS[key], node)) is not None:
-                        settings[key] = _correct_value(key, value, [])
+                        settings[key] = _correct_value(key, value, warnings=[])
     return settings
 
 
@@ -149,8 +161,8 @@ def _correct_value(key: str, value: Any, warnings: list[str]) -> Any:
     effective = corrected(key, value)
     if effective != value:
         # A size limit of 0 means no limit, so that correction changes only the spelling.
-        if key in GUARDED and key != "log_retention_bytes":
-            raise ConfigError(f"{key} cannot be {value!r}; {GUARDED[key]}")
+        if key in SAFETY_SETTINGS and key != "log_retention_bytes":
+            raise ConfigError(f"{key} cannot be {value!r}; {SAFETY_SETTINGS[key]}")
         warnings.append(f"{key} cannot be {value!r}: {effective!r} is used")
     if key in _PATHS and effective.startswith("~"):
         if not os.path.lexists(effective):
@@ -162,9 +174,10 @@ def _correct_value(key: str, value: Any, warnings: list[str]) -> Any:
 
 def _reconcile(config: Config) -> Config:
     """Correct settings that depend on other settings."""
-    session, check = config.consumer_session_timeout_ms, config.consumer_heartbeat_check_ms
-    if check >= session:
-        config = replace(config, consumer_heartbeat_check_ms=max(session // 2, 1))
+    session_timeout_ms = config.consumer_session_timeout_ms
+    check_interval_ms = config.consumer_heartbeat_check_ms
+    if check_interval_ms >= session_timeout_ms:
+        config = replace(config, consumer_heartbeat_check_ms=max(session_timeout_ms // 2, 1))
     # Streams must leave 16 connections for other requests.
     streams = min(config.max_stream_connections, max(config.max_client_connections - 16, 1))
     return replace(config, max_stream_connections=streams)
@@ -179,8 +192,9 @@ def _validate(config: Config) -> None:
     for name, count in Counter(user.principal for user in config.sasl_users).items():
         if count > 1:
             raise ConfigError(f"sasl_users has the principal {name!r} twice")
-    # The exporter's port counts only if the exporter is enabled.
-    listening = ["broker_port", "health_check_port", *["exporter_port"] * config.enable_exporter]
+    listening = ["broker_port", "health_check_port"]
+    if config.enable_exporter:
+        listening.append("exporter_port")
     key_by_port: dict[int, str] = {}
     for key in (*listening, "advertised_broker_port"):
         port = getattr(config, key)
@@ -208,15 +222,15 @@ def _from_file(path: str, warnings: list[str]) -> Iterator[_SourcedValue]:
         raise ConfigError(f"configured file {path} does not exist") from None
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
-    names: dict[str, str] = {}
+    spelling_by_key: dict[str, str] = {}
     file_warnings = [] if members else ["the file has no settings"]
     with error_context(path):
         for name, key, node in keys.find_settings(members, file_warnings):
-            if key in names:
-                raise ConfigError(f"{key} is set twice, as {names[key]} and as {name}")
-            names[key] = name
+            if key in spelling_by_key:
+                raise ConfigError(f"{key} is set twice, as {spelling_by_key[key]} and as {name}")
+            spelling_by_key[key] = name
             with error_context(name):
-                if key == keys.CLUSTER:
+                if key == keys.CLUSTER_MODE_KEY:
                     _refuse_cluster(node.text())
                 elif (value := from_node(SETTINGS[key], node)) is not None:
                     yield key, value, f"file {path}"
@@ -234,7 +248,7 @@ def _from_environment(
             try:
                 yield setting.key, from_text(setting, text), f"variable {name}"
             except ConfigError as error:
-                if setting.key in GUARDED or setting.key in _PATHS:
+                if setting.key in SAFETY_SETTINGS or setting.key in _PATHS:
                     raise ConfigError(f"{name}: {error}") from None
                 # Kubernetes sets BROKER_PORT=tcp://... for a service named broker.
                 warnings.append(f"{name} is ignored: {error}")
@@ -261,13 +275,21 @@ def shown(config: Config) -> dict[str, Any]:
         value = getattr(config, key)
         if key == "sasl_users":
             value = [
-                {"principal": u.principal, "token": REDACTED, "permissions": sorted(u.permissions)}
-                for u in value
+                {
+                    "principal": user.principal,
+                    "token": REDACTED,
+                    "permissions": sorted(user.permissions),
+                }
+                for user in value
             ]
         elif key == "static_consumer_groups":
             value = [
-                {"name": g.name, "topics": g.topics, "topic_partitions": dict(g.partitions)}
-                for g in value
+                {
+                    "name": group.name,
+                    "topics": group.topics,
+                    "topic_partitions": dict(group.partitions),
+                }
+                for group in value
             ]
         by_json_key[setting.json_key] = value
     return by_json_key

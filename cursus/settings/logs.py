@@ -12,10 +12,11 @@ from typing import Any, Final, Self
 
 from cursus.compatibility import old_fields
 from cursus.formats.metadata.manifest import TopicDefinition
-from cursus.settings.table import DEFAULTS, SETTINGS, checked_policy, corrected
+from cursus.settings.table import DEFAULTS, SETTINGS, corrected, parse_cleanup_policy
 
 DELETE: Final = "delete"
 COMPACT: Final = "compact"
+_NO_LIMIT: Final = -1
 
 
 # Earlier releases had these keyword arguments. They are still accepted, and have no effect.
@@ -56,8 +57,8 @@ class LogSettings:
 
     def corrected(self) -> Self:
         """Replace invalid values as the table of settings says, and return the result."""
-        shared = {item.name for item in fields(self)} & set(SETTINGS)
-        values = {name: corrected(name, getattr(self, name)) for name in shared}
+        names_in_table = {item.name for item in fields(self)} & set(SETTINGS)
+        values = {name: corrected(name, getattr(self, name)) for name in names_in_table}
         if self.channel_buffer_size <= 0:
             values["channel_buffer_size"] = 100_000
         return replace(self, **values)
@@ -68,9 +69,9 @@ class LogSettings:
 
         Raises ``ValueError`` for an unknown cleanup policy, because the default deletes records.
         """
-        checked_policy(settings.get("log_cleanup_policy") or DELETE)
-        known = {item.name for item in fields(cls)}
-        return cls(**{name: settings[name] for name in known & set(settings)}).corrected()
+        parse_cleanup_policy(settings.get("log_cleanup_policy") or DELETE)
+        field_names = {item.name for item in fields(cls)}
+        return cls(**{name: settings[name] for name in field_names & set(settings)}).corrected()
 
     def for_topic(
         self,
@@ -87,12 +88,12 @@ class LogSettings:
         An event-sourcing topic has no retention limits, because aggregates are built from all of
         its events (docs/spec/manifest.md, section 2.4; docs/spec/segments.md, section 12).
         """
-        # -1 means no limit, and overrides the other values. 0 lets the next value apply.
-        unlimited = -1 if event_sourcing else 0
+        if event_sourcing:
+            retention_hours = retention_bytes = _NO_LIMIT
         return replace(
             self,
-            log_retention_hours=unlimited or retention_hours or self.log_retention_hours,
-            log_retention_bytes=unlimited or retention_bytes or self.log_retention_bytes,
+            log_retention_hours=retention_hours or self.log_retention_hours,
+            log_retention_bytes=retention_bytes or self.log_retention_bytes,
             log_cleanup_policy=policy or self.log_cleanup_policy,
             event_sourcing=event_sourcing,
         )

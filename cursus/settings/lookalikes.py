@@ -45,33 +45,37 @@ def check_variable(name: str, text: str, config: Config) -> str | None:
 
     Raises :class:`ConfigError` if ignoring the variable could delete data or open access.
     """
-    intended = next(
+    intended_name = next(
         (key for key, names in _MISSPELLINGS.items() if names.fullmatch(name.upper())), None
     )
-    if intended is not None and not _is_harmless(intended, text, config):
+    if intended_name is not None and not _is_harmless(intended_name, text, config):
         advice = (
-            f"use {intended}" if intended != "ENABLE_DISTRIBUTION" else "there is no cluster mode"
+            f"use {intended_name}"
+            if intended_name != "ENABLE_DISTRIBUTION"
+            else "there is no cluster mode"
         )
         raise ConfigError(
             f"{name} is not a setting, and ignoring it could delete data or open access; "
             f"unset it; {advice}"
         )
-    if intended is not None or name in VARIABLES_WITHOUT_EFFECT or _VAGUE.fullmatch(name):
+    if intended_name is not None or name in VARIABLES_WITHOUT_EFFECT or _VAGUE.fullmatch(name):
         return f"{name} has no effect in this broker"
     return None
 
 
-def _is_harmless(intended: str, text: str, config: Config) -> bool:
+def _is_harmless(intended_name: str, text: str, config: Config) -> bool:
     """Check whether the configuration is at least as safe as the ignored variable requests."""
-    if intended == "LOG_RETENTION_HOURS":
+    if intended_name == "LOG_RETENTION_HOURS":
         return config.log_retention_hours < 0
-    if intended == "LOG_RETENTION_BYTES":
+    if intended_name == "LOG_RETENTION_BYTES":
         return config.log_retention_bytes <= 0 and config.log_retention_hours < 0
-    if intended == "LOG_CLEANUP_POLICY":
+    if intended_name == "LOG_CLEANUP_POLICY":
         return text == config.log_cleanup_policy
-    # The feature is on anyway. Otherwise, the variable is harmless only if it says "off".
-    if {"USE_TLS": config.use_tls, "ENABLE_SASL": config.enable_sasl}.get(intended):
+    if intended_name == "USE_TLS" and config.use_tls:
         return True
+    if intended_name == "ENABLE_SASL" and config.enable_sasl:
+        return True
+    # The feature is off, so the variable is harmless only if it says "off" too.
     try:
         return not parse_boolean(text)
     except ConfigError:

@@ -22,7 +22,7 @@ T = TypeVar("T")
 Correction = Callable[[Any, Any], Any]
 
 #: The key under which a field of :class:`Config` has its description in its metadata.
-_KEY: Final = "setting"
+_METADATA_KEY: Final = "setting"
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")
 COMPRESSIONS: Final = ("none", "gzip", "snappy", "lz4")
 
@@ -73,15 +73,15 @@ class StaticGroup:
     partitions: Mapping[str, int]
 
 
-def _positive(value: Any, default: Any) -> Any:
+def _default_unless_positive(value: Any, default: Any) -> Any:
     return value if value > 0 else default
 
 
-def _not_negative(value: Any, _default: Any) -> Any:
+def _clamp_to_zero(value: Any, _default: Any) -> Any:
     return max(value, 0)
 
 
-def _one_of(allowed: tuple[str, ...]) -> Correction:
+def _default_unless_in(allowed: tuple[str, ...]) -> Correction:
     return lambda value, default: value if value in allowed else default
 
 
@@ -90,12 +90,12 @@ def dirty_ratio(value: float) -> float:
     return value if 0 < value < 1 else DEFAULTS.log_min_cleanable_dirty_ratio
 
 
-def checked_policy(text: str) -> str:
+def parse_cleanup_policy(text: str) -> str:
     """Return the canonical form of a cleanup policy. Raises :class:`ConfigError`."""
     try:
         return normalize_cleanup_policy(text)
     except ValueError:
-        advice = GUARDED["log_cleanup_policy"]
+        advice = SAFETY_SETTINGS["log_cleanup_policy"]
         raise ConfigError(f"{text[:40]!r} is not a cleanup policy; {advice}") from None
 
 
@@ -121,8 +121,8 @@ def _setting(
     The other arguments are stored in the field's metadata, from which :func:`_build_table` creates
     the :class:`Setting`.
     """
-    facts = (json_key, flag, variable, form, meaning, correct)
-    return field(default=default, metadata={_KEY: facts})
+    description = (json_key, flag, variable, form, meaning, correct)
+    return field(default=default, metadata={_METADATA_KEY: description})
 
 
 def _positive_setting(default: int, meaning: str, flag: str = "", variable: str = "") -> int:
@@ -130,7 +130,7 @@ def _positive_setting(default: int, meaning: str, flag: str = "", variable: str 
 
     If the configured number is 0 or less, the default is used.
     """
-    return _setting(default, meaning, flag, variable, correct=_positive)
+    return _setting(default, meaning, flag, variable, correct=_default_unless_positive)
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,13 +158,13 @@ class Config:
         0,
         "Port that METADATA and FIND_COORDINATOR return. If 0, broker_port is used.",
         variable="ADVERTISED_BROKER_PORT",
-        correct=_not_negative,
+        correct=_clamp_to_zero,
     )
     log_level: str = _setting(
         "info",
         "Minimum log level: debug, info, warn or error.",
         "--log-level",
-        correct=_one_of(LOG_LEVELS),
+        correct=_default_unless_in(LOG_LEVELS),
         json_key="log_level",
     )
     log_format: str = _setting(
@@ -172,7 +172,7 @@ class Config:
         "Format of the log lines: text, or json for one JSON object on each line.",
         "--log-format",
         "LOG_FORMAT",
-        correct=_one_of(("text", "json")),
+        correct=_default_unless_in(("text", "json")),
         json_key="log_format",
     )
     shutdown_timeout_ms: int = _positive_setting(
@@ -198,7 +198,7 @@ class Config:
         604_800_000,
         "Age in milliseconds at which a segment is closed. 0 for never.",
         "--segment-roll-time-ms",
-        correct=_not_negative,
+        correct=_clamp_to_zero,
     )
     log_index_size_bytes: int = _setting(
         10 << 20,
@@ -257,14 +257,14 @@ class Config:
         67_108_864,
         "Minimum free disk space in bytes. With less, the broker rejects writes. 0 for no minimum.",
         variable="STORAGE_MIN_FREE_BYTES",
-        correct=_not_negative,
+        correct=_clamp_to_zero,
     )
     storage_min_free_percent: float = _setting(
         1.0,
         "Minimum free disk space in percent. With less, the broker rejects writes. 0 for no "
         "minimum.",
         variable="STORAGE_MIN_FREE_PERCENT",
-        correct=_not_negative,
+        correct=_clamp_to_zero,
     )
 
     # -- topics and producers
@@ -306,7 +306,7 @@ class Config:
         5000,
         "Time limit in milliseconds for acknowledging a PUBLISH. After that, the broker closes the "
         "connection. 0 for no limit.",
-        correct=_not_negative,
+        correct=_clamp_to_zero,
     )
 
     # -- transactions
@@ -409,8 +409,7 @@ class Config:
     sasl_users: tuple[User, ...] = _setting(
         (),
         "Users with their tokens and permissions.",
-        "",
-        "SASL_USERS",
+        variable="SASL_USERS",
         json_key="sasl.users",
         form="list of principal, token and permissions; in the environment principal:token:a|b",
     )
@@ -439,8 +438,10 @@ class Config:
     @property
     def advertised_address(self) -> tuple[str, int]:
         """The host and the port that clients are told to connect to."""
-        own = "localhost" if self.listens_everywhere or self.host == "127.0.0.1" else self.host
-        host = self.advertised_client_host or self.advertised_host or own
+        listening_host = (
+            "localhost" if self.listens_everywhere or self.host == "127.0.0.1" else self.host
+        )
+        host = self.advertised_client_host or self.advertised_host or listening_host
         return host, self.advertised_broker_port or self.broker_port
 
 
@@ -450,7 +451,7 @@ _FORMS: Final = {bool: "true or false", int: "number", float: "number", str: "te
 def _build_table() -> Mapping[str, Setting]:
     settings = {}
     for item in fields(Config):
-        json_key, flag, variable, form, meaning, correct = item.metadata[_KEY]
+        json_key, flag, variable, form, meaning, correct = item.metadata[_METADATA_KEY]
         settings[item.name] = Setting(
             item.name,
             json_key or item.name.replace("_", "."),
@@ -469,7 +470,7 @@ DEFAULTS: Final = Config()
 
 #: Settings that protect data or restrict access, some with advice for an unusable value. The broker
 #: obeys such a setting or does not start; it never uses the default instead.
-GUARDED: Final = MappingProxyType(
+SAFETY_SETTINGS: Final = MappingProxyType(
     {
         "log_retention_hours": "write hours (720), days (30d), or -1 for no time limit",
         "log_retention_check_interval_ms": "to keep old records, set log_retention_hours to -1",

@@ -3,8 +3,9 @@
 ``load`` calls :func:`from_text` and :func:`from_node`. Every function raises :class:`ConfigError`
 for invalid input.
 
-A :class:`Node` is a value from a YAML or JSON file that still has its original text. ``GUARDED``
-has the settings that protect data or restrict access, with advice for an invalid value.
+A :class:`Node` is a value from a YAML or JSON file that still has its original text.
+``SAFETY_SETTINGS`` has the settings that protect data or restrict access, with advice for an
+invalid value.
 
 Source: docs/spec/broker.md, sections 6.2, 6.5 and 6.6; docs/spec/README.md, decision 88.
 """
@@ -23,13 +24,13 @@ from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.settings.document import NULL, Node
 from cursus.settings.keys import refuse_misplaced
 from cursus.settings.table import (
-    GUARDED,
     LOG_LEVELS,
+    SAFETY_SETTINGS,
     ConfigError,
     Setting,
     StaticGroup,
     User,
-    checked_policy,
+    parse_cleanup_policy,
 )
 
 PERMISSIONS: Final = ("admin", "topic.read", "topic.write", "group", "transaction", "*")
@@ -38,7 +39,7 @@ _BOOLEANS: Final = {
     **dict.fromkeys(("1", "t", "true", "yes", "on"), True),
     **dict.fromkeys(("0", "f", "false", "no", "off"), False),
 }
-_HOURS: Final = {"h": 1, "d": 24, "w": 168}
+_HOURS_PER_UNIT: Final = {"h": 1, "d": 24, "w": 168}
 
 
 @contextmanager
@@ -58,7 +59,7 @@ def from_text(setting: Setting, text: str) -> Any:
     if setting.key == "log_level":
         return _parse_log_level(text)
     if setting.key == "log_cleanup_policy":
-        return checked_policy(text)
+        return parse_cleanup_policy(text)
     if setting.key == "log_retention_hours":
         return _parse_hours(text)
     if setting.key == "host":
@@ -75,16 +76,18 @@ def from_text(setting: Setting, text: str) -> Any:
 def from_node(setting: Setting, node: Node) -> Any:
     """Parse a value in a file. Return ``None`` if the file leaves the setting unset."""
     if setting.key == "sasl_users":
-        return tuple(_parse_user_node(number, item) for number, item in enumerate(node.items(), 1))
+        return tuple(
+            _parse_user_node(number, item) for number, item in enumerate(node.as_list(), 1)
+        )
     if setting.key == "static_consumer_groups":
-        return tuple(_parse_static_group(item) for item in node.items())
+        return tuple(_parse_static_group(item) for item in node.as_list())
     if node.null:
         # Often a template whose variable was not set.
-        if setting.key in GUARDED or setting.key in {"log_dir", "log_level"}:
+        if setting.key in SAFETY_SETTINGS or setting.key in {"log_dir", "log_level"}:
             raise ConfigError("the value is missing; give one, or remove the key")
         return None
     if setting.key == "log_cleanup_policy" and isinstance(node.value, list):
-        return checked_policy(",".join(item.text() for item in node.value))
+        return parse_cleanup_policy(",".join(item.text() for item in node.value))
     text = node.text()
     value = from_text(setting, text)
     # A quoted value with a unit, such as "30d", is allowed.
@@ -133,13 +136,13 @@ def _parse_integer(text: str) -> int:
 
 
 def _parse_hours(text: str) -> int:
-    if unit := re.fullmatch(r"(\d{1,9}) ?(h|hours?|d|days?|w|weeks?)", text.lower()):
-        # The number, times the hours for the first letter of the unit.
-        return int(unit[1]) * _HOURS[unit[2][0]]
+    if match := re.fullmatch(r"(\d{1,9}) ?(h|hours?|d|days?|w|weeks?)", text.lower()):
+        amount, unit = match.groups()
+        return int(amount) * _HOURS_PER_UNIT[unit[0]]
     try:
         return _parse_integer(text)
     except ConfigError:
-        advice = GUARDED["log_retention_hours"]
+        advice = SAFETY_SETTINGS["log_retention_hours"]
         raise ConfigError(f"{text[:40]!r} is not a whole number of hours; {advice}") from None
 
 
@@ -172,7 +175,8 @@ def _parse_user_text(text: str) -> User:
             "an entry is not principal:token:permission|permission; a token cannot contain ':' or "
             f"',' here, and the permissions are {', '.join(PERMISSIONS)}"
         )
-    return _checked_user(parts[0], parts[1], permissions)
+    principal, token, _ = parts
+    return _build_user(principal, token, permissions)
 
 
 def _parse_user_node(number: int, node: Node) -> User:
@@ -184,15 +188,15 @@ def _parse_user_node(number: int, node: Node) -> User:
         with error_context("token"):
             token = check_name(fields.pop("token", NULL).text())
         with error_context("permissions"):
-            permissions = [item.text() for item in fields.pop("permissions", NULL).items()]
+            permissions = [item.text() for item in fields.pop("permissions", NULL).as_list()]
         if any(other.null for other in fields.values()):
             # In {token: ab,cd}, YAML ends the token at the comma.
             raise ConfigError("a key has no value; quote a token that contains a comma")
-        return _checked_user(principal, token, permissions)
+        return _build_user(principal, token, permissions)
 
 
-def _checked_user(principal: str, token: str, permissions: Sequence[str]) -> User:
-    """Check a user. Error messages never contain the token."""
+def _build_user(principal: str, token: str, permissions: Sequence[str]) -> User:
+    """Validate and create a user. Error messages never contain the token."""
     if not principal.strip():
         raise ConfigError("a user has no principal")
     if not token.strip():
@@ -214,7 +218,7 @@ def _parse_static_group(node: Node) -> StaticGroup:
     with error_context("name"):
         group = check_name(fields.get("name", NULL).raw_text())
     with error_context("topics"):
-        topics = tuple(check_name(item.raw_text()) for item in fields.get("topics", NULL).items())
+        topics = tuple(check_name(item.raw_text()) for item in fields.get("topics", NULL).as_list())
     counts = {}
     with error_context("topic_partitions"):
         for topic, item in fields.get("topic_partitions", NULL).members("counts").items():

@@ -38,7 +38,7 @@ _MAX_BACKUPS: Final = 2
 _CUT_SECONDS: Final = 60.0
 
 
-class CutService:
+class BackupEndpoint:
     """The broker's end of the channel, from construction until :meth:`close`.
 
     If the channel cannot be opened, the broker logs a warning and runs without it.
@@ -68,7 +68,8 @@ class CutService:
     async def _accept(self) -> None:
         while self._listener is not None:
             try:
-                self._admit((await self._loop.sock_accept(self._listener))[0])
+                connection, _ = await self._loop.sock_accept(self._listener)
+                self._admit(connection)
             except OSError:  # for example, no descriptor is free
                 await asyncio.sleep(1)
             await asyncio.sleep(0)  # `sock_accept` does not yield if a connection is waiting
@@ -76,9 +77,9 @@ class CutService:
     def _admit(self, connection: socket.socket) -> None:
         """Start a thread for a new connection, or tell the command why it is refused."""
         if channel.peer_account(connection) not in {0, os.geteuid()}:
-            why = "only its own account or root may make a backup"
+            problem = "only its own account or root may make a backup"
         elif len(self._connections) >= _MAX_BACKUPS:
-            why = f"{_MAX_BACKUPS} backups are running already; try again when one has ended"
+            problem = f"{_MAX_BACKUPS} backups are running already; try again when one has ended"
         else:
             self._connections.add(connection)
             try:
@@ -86,9 +87,9 @@ class CutService:
                 return
             except RuntimeError:
                 self._connections.discard(connection)
-                why = "it cannot start another thread"
+                problem = "it cannot start another thread"
         with connection:
-            _refuse(connection, why)
+            _refuse(connection, problem)
 
     def _serve(self, connection: socket.socket) -> None:
         """Serve one backup. This runs in the backup's own thread."""
@@ -106,7 +107,7 @@ class CutService:
             pass  # the command has finished or was killed
         except CutLostError as error:
             log.warning("a backup must be retried: %s", safe_text(str(error)))
-            _refuse(connection, str(error), again=True)
+            _refuse(connection, str(error), retryable=True)
         except TimeoutError:
             log.warning("a backup was aborted, because the disk or the command did not respond")
             _refuse(connection, "it has waited too long for its disk or for this command")
@@ -138,11 +139,11 @@ def _listen(log_dir: str) -> socket.socket:
     return listener
 
 
-def _refuse(connection: socket.socket, why: str, *, again: bool = False) -> None:
-    """Tell the command that the backup has failed. ``again`` means that a retry may succeed."""
+def _refuse(connection: socket.socket, problem: str, *, retryable: bool = False) -> None:
+    """Tell the command that the backup has failed."""
     with suppress(OSError):
         connection.setblocking(False)
-        channel.send(connection, CutFailed(os.fsencode(why), again))
+        channel.send(connection, CutFailed(os.fsencode(problem), retryable))
 
 
 def _send_files(cut: Cut, connection: socket.socket, storage: Storage) -> None:
@@ -168,7 +169,9 @@ def _send_files(cut: Cut, connection: socket.socket, storage: Storage) -> None:
             continue
         message = CutEntry(os.fsencode(entry.path), entry.status, log_bytes(entry.path, listing))
         content = entry.content
-        with _as_file(content, storage.log_dir) if isinstance(content, bytes) else content as file:
+        if isinstance(content, bytes):
+            content = _as_file(content, storage.log_dir)
+        with content as file:
             assert isinstance(file, OpenFile)
             channel.send(connection, message, file)
 

@@ -38,7 +38,7 @@ from cursus.host.processes import end_with_parent
 from cursus.host.threads import start_thread
 from cursus.server import gc_tuning, logs
 from cursus.server.child_launcher import PROCESS_LIMIT
-from cursus.server.context.auth import EVERYTHING
+from cursus.server.context.auth import WILDCARD
 from cursus.server.monitoring.readiness import describe_refusal
 from cursus.server.network import listener
 from cursus.server.network.tls import Certificate
@@ -83,16 +83,17 @@ def serve() -> None:
         health_check_port=0,
         exporter_port=0,
         enable_sasl=True,
-        sasl_users=(User(request["principal"], request["token"], frozenset({EVERYTHING})),),
+        sasl_users=(User(request["principal"], request["token"], frozenset({WILDCARD})),),
     )
     logs.set_up("error")
     for log in (log_once.log, listener.log):
         log.addHandler(_ProblemForwarder(parent))
-    # ASGI middleware for the health and metrics pages.
-    guard = partial(_require_token_prefix, request["token"])
+    http_middleware = partial(_require_token_prefix, request["token"])
     with _exit_afterwards(parent):
-        process = Process(Loaded(config, {}), Certificate(config), guard=guard)
-        gc_tuning.run(_run(process, parent, _describe_briefly), in_bulk=True)
+        process = Process(
+            Loaded(config, sources={}), Certificate(config), http_middleware=http_middleware
+        )
+        gc_tuning.run(_run(process, parent, _describe_briefly), for_throughput=True)
 
 
 def serve_test() -> None:
@@ -101,20 +102,20 @@ def serve_test() -> None:
     # If a test forks, the forked process keeps the socket open, so watch the parent's ID too.
     # Without ``grace``, the broker would end with the thread that started it.
     end_with_parent(request["parent"], grace=0.1)
-    clients, health, metrics = request["ports"]
+    client_port, health_port, metrics_port = request["ports"]
     config = replace(
         load_exactly(request["settings"]),
         log_dir=request["log_dir"],
         host=_HOST,
-        broker_port=clients,
-        health_check_port=health,
-        exporter_port=metrics,
+        broker_port=client_port,
+        health_check_port=health_port,
+        exporter_port=metrics_port,
     )
     logs.set_up(config.log_level, config.log_format)
     # The whole configuration would fill the screen of a failed test.
     logging.getLogger("cursus").addFilter(lambda line: line.msg != CONFIGURATION_LINE)
     with _exit_afterwards(parent):
-        process = Process(Loaded(config, {}), Certificate(config))
+        process = Process(Loaded(config, sources={}), Certificate(config))
         gc_tuning.run(_run(process, parent, describe_refusal))
 
 
@@ -154,7 +155,7 @@ def _describe_briefly(diagnostics: Diagnostics) -> str:
 
 
 async def _run(
-    process: Process, parent: socket.socket, describe: Callable[[Diagnostics], str]
+    process: Process, parent: socket.socket, describe_failure: Callable[[Diagnostics], str]
 ) -> None:
     """Run the broker, and send the parent its ports or the reason why it does not start."""
 
@@ -163,7 +164,7 @@ async def _run(
         if (diagnostics := process.readiness.diagnostics) is None:
             _send_to_parent(parent, ports=process.ports or [])  # a test can switch the metrics off
         else:
-            _send_to_parent(parent, problem=describe(diagnostics))
+            _send_to_parent(parent, problem=describe_failure(diagnostics))
 
     reporting = asyncio.create_task(report_startup())
     try:

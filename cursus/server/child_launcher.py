@@ -1,7 +1,7 @@
 """Start a broker as a private child process, and parse its status messages.
 
 ``inspect-db recover`` and ``cursus.testing`` use this; ``child_broker`` is the child's side. The
-caller sends a start request on :attr:`PrivateChild.control_socket`, a socket. It then reads from
+caller sends a start request on :attr:`PrivateChild.control_socket`. It then reads from
 that socket, with or without an event loop, and passes the bytes to :meth:`PrivateChild.feed`. This
 module does not import the broker.
 """
@@ -20,7 +20,7 @@ from typing import IO, Final
 from cursus.host.processes import python_command
 
 PROCESS_LIMIT: Final = "the account has reached its limit of processes (ulimit -u)"
-#: NumPy would start threads, and uvicorn fails if the application's variable is not a number.
+#: NumPy would start threads, and uvicorn fails if an inherited WEB_CONCURRENCY is no number.
 _ENVIRONMENT: Final = {"OPENBLAS_NUM_THREADS": "1", "WEB_CONCURRENCY": "1"}
 
 
@@ -39,8 +39,8 @@ class PrivateChild:
         self.last_stderr_line = ""
         self._partial_line = b""
         self.control_socket, child_end = socket.socketpair()
-        with child_end, ExitStack() as undo:
-            undo.enter_context(self.control_socket)
+        with child_end, ExitStack() as close_on_error:
+            close_on_error.enter_context(self.control_socket)
             self.process = subprocess.Popen(
                 python_command("cursus.server.child_broker", function),
                 stdin=child_end.fileno(),
@@ -50,7 +50,7 @@ class PrivateChild:
                 env=os.environ | _ENVIRONMENT,
                 start_new_session=True,  # Ctrl-C reaches only the parent
             )
-            undo.pop_all()
+            close_on_error.pop_all()
 
     def feed(self, data: bytes) -> bool:
         """Parse bytes from the child. Return False at the end of input or after a problem."""
@@ -72,7 +72,7 @@ class PrivateChild:
     def kill(self) -> None:
         """End the broker and its own children at once, if it still runs."""
         if self.process.returncode is None:  # until then, no other process can get its ID
-            with suppress(ProcessLookupError, PermissionError):  # macOS says so of a zombie
+            with suppress(ProcessLookupError, PermissionError):  # macOS: EPERM for a zombie
                 os.killpg(self.process.pid, signal.SIGKILL)
             self.process.wait()
 

@@ -34,9 +34,9 @@ _THRESHOLDS: Final = 700, 10, 10
 _DESCRIPTORS: Final = 1 << 16
 
 
-def run(main: Coroutine[Any, Any, None], *, in_bulk: bool = False) -> None:
-    """Run a broker until it stops. With ``in_bulk``, tune for throughput instead of latency."""
-    if not in_bulk:
+def run(main: Coroutine[Any, Any, None], *, for_throughput: bool = False) -> None:
+    """Run a broker until it stops. Unless it is ``for_throughput``, tune it for latency."""
+    if not for_throughput:
         sys.setswitchinterval(_SWITCH_SECONDS)
     _tune_process()
     with asyncio.Runner() as runner:

@@ -23,7 +23,7 @@ from typing import Final
 from cursus.console.terminal import counted
 
 #: Bytes that may wait for the reader.
-_BACKLOG: Final = 1 << 20
+_MAX_BACKLOG_BYTES: Final = 1 << 20
 #: While the reader keeps up, the caller waits for its line, so that a kill does not lose it.
 _LINE_SECONDS: Final = 0.01
 #: The time that the reader has for the backlog when the process ends.
@@ -34,7 +34,7 @@ def create_handler() -> logging.Handler:
     """Return a handler for stderr. A regular file has no reader, so it is written directly."""
     with suppress(AttributeError, OSError, ValueError):
         if not stat.S_ISREG(os.fstat(fd := sys.stderr.fileno()).st_mode):
-            return _Handler(_writer_of(fd))
+            return _Handler(_get_writer(fd))
     return logging.StreamHandler()
 
 
@@ -44,17 +44,17 @@ class _Handler(logging.Handler):
         self._writer = writer
         writer.handler = self
 
-    def encoded(self, record: logging.LogRecord) -> bytes:
+    def encode_line(self, record: logging.LogRecord) -> bytes:
         return f"{self.format(record)}\n".encode(sys.stderr.encoding, "backslashreplace")
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            self._writer.add(self.encoded(record))
+            self._writer.add(self.encode_line(record))
         except Exception:
             self.handleError(record)
 
     def flush(self) -> None:
-        self._writer.wait(_EXIT_SECONDS)
+        self._writer.wait_until_written(_EXIT_SECONDS)
 
 
 class _Writer:
@@ -70,46 +70,51 @@ class _Writer:
         self._changed = threading.Condition()
         #: The first item is being written.
         self._backlog: deque[bytes] = deque()
-        self._size = self._dropped = 0
+        self._backlog_bytes = self._dropped_lines = 0
         # The thread inherits the mask. It must not take a signal that the main thread has blocked.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
-            threading.Thread(target=self._work, name="log", daemon=True).start()
+            threading.Thread(target=self._write_forever, name="log", daemon=True).start()
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def add(self, lines: bytes) -> None:
         with self._changed:
-            if self._dropped or self._size >= _BACKLOG:
-                self._dropped += lines.count(b"\n")
+            if self._dropped_lines or self._backlog_bytes >= _MAX_BACKLOG_BYTES:
+                self._dropped_lines += lines.count(b"\n")
                 return
             self._append(lines)
             # No earlier line is waiting, so the reader is keeping up.
             if len(self._backlog) == 1:
-                self.wait(_LINE_SECONDS)
+                self.wait_until_written(_LINE_SECONDS)
 
-    def wait(self, seconds: float) -> None:
+    def wait_until_written(self, seconds: float) -> None:
         with self._changed:
             self._changed.wait_for(lambda: not self._backlog, seconds)
 
     def _append(self, lines: bytes) -> None:
         self._backlog.append(lines)
-        self._size += len(lines)
+        self._backlog_bytes += len(lines)
         self._changed.notify_all()
 
-    def _work(self) -> None:
+    def _write_forever(self) -> None:
         while True:
             with self._changed:
                 self._changed.wait_for(lambda: self._backlog)
             self._write(self._backlog[0])
             with self._changed:
-                self._size -= len(self._backlog.popleft())
-                if self._dropped and not self._backlog:
-                    text = f"dropped {counted(self._dropped, 'log line')} while stderr was not read"
-                    notice = logging.LogRecord("cursus", logging.WARNING, "", 0, text, (), None)
-                    self._dropped = 0
-                    self._append(self.handler.encoded(notice))
+                self._backlog_bytes -= len(self._backlog.popleft())
+                if self._dropped_lines and not self._backlog:
+                    self._report_dropped_lines()
                 self._changed.notify_all()
+
+    def _report_dropped_lines(self) -> None:
+        text = f"dropped {counted(self._dropped_lines, 'log line')} while stderr was not read"
+        notice = logging.LogRecord(
+            "cursus", logging.WARNING, pathname="", lineno=0, msg=text, args=(), exc_info=None
+        )
+        self._dropped_lines = 0
+        self._append(self.handler.encode_line(notice))
 
     def _write(self, lines: bytes) -> None:
         while lines:
@@ -122,4 +127,4 @@ class _Writer:
 
 
 #: Returns the one writer of a descriptor, and creates it at the first call.
-_writer_of: Final = cache(_Writer)
+_get_writer: Final = cache(_Writer)

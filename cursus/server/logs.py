@@ -24,12 +24,12 @@ _LEVELS: Final = {
     "warn": logging.WARNING,
     "error": logging.ERROR,
 }
-_NAMES: Final = {logging.WARNING: "WARN", logging.CRITICAL: "FATAL"}
+_LEVEL_NAMES: Final = {logging.WARNING: "WARN", logging.CRITICAL: "FATAL"}
 
 
 class _TextFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
-        level = _NAMES.get(record.levelno, record.levelname)
+        level = _LEVEL_NAMES.get(record.levelno, record.levelname)
         timestamp = time.strftime("%Y/%m/%d %H:%M:%SZ", time.gmtime(record.created))
         lines = record.getMessage().split("\n")
         if record.exc_info:
@@ -42,17 +42,17 @@ class _JsonFormatter(logging.Formatter):
         timestamp = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         event = {
             "time": timestamp.replace("+00:00", "Z"),
-            "level": _NAMES.get(record.levelno, record.levelname).lower(),
+            "level": _LEVEL_NAMES.get(record.levelno, record.levelname).lower(),
             "logger": record.name,
             "message": record.getMessage(),
         }
         if record.exc_info:
             event["exception"] = self.formatException(record.exc_info)
         # A name from the network can contain invalid UTF-8, which JSON parsers refuse.
-        valid = {
+        escaped_event = {
             key: text.encode(errors="backslashreplace").decode() for key, text in event.items()
         }
-        return json.dumps(valid)
+        return json.dumps(escaped_event)
 
 
 def _escape_line(line: str) -> str:
@@ -63,10 +63,10 @@ def _escape_line(line: str) -> str:
     return safe_line(line).replace("\\\\", "\\")
 
 
-def set_up(level: str, form: str = "text") -> None:
+def set_up(level: str, log_format: str = "text") -> None:
     """Log to stderr from now on, and omit lines below ``level``."""
     handler = log_writer.create_handler()
-    handler.setFormatter(_JsonFormatter() if form == "json" else _TextFormatter())
+    handler.setFormatter(_JsonFormatter() if log_format == "json" else _TextFormatter())
     logging.basicConfig(handlers=[handler], level=_LEVELS[level], force=True)
     logging.captureWarnings(True)
     # Hide the messages of the HTTP servers about their startup, and about each invalid request.
@@ -77,19 +77,20 @@ def set_up(level: str, form: str = "text") -> None:
 class LogThrottle:
     """Limits log lines that clients can trigger to one in ``seconds`` for each subject."""
 
-    _MOST_SUBJECTS: Final = 10_000
+    _MAX_SUBJECTS: Final = 10_000
 
     def __init__(self, clock: Callable[[], float], seconds: float = 60.0) -> None:
         self._clock = clock
         self._seconds = seconds
-        self._logged: dict[Hashable, float] = {}
+        self._last_logged_at: dict[Hashable, float] = {}
 
-    def is_due(self, subject: Hashable) -> bool:
+    def should_log(self, subject: Hashable) -> bool:
         """Return whether the line should be logged now. If so, a new interval begins."""
-        now, last = self._clock(), self._logged.get(subject)
+        now = self._clock()
+        last = self._last_logged_at.get(subject)
         if last is not None and now - last < self._seconds:
             return False
-        if len(self._logged) > self._MOST_SUBJECTS:
-            self._logged.clear()
-        self._logged[subject] = now
+        if len(self._last_logged_at) > self._MAX_SUBJECTS:
+            self._last_logged_at.clear()
+        self._last_logged_at[subject] = now
         return True

@@ -39,9 +39,10 @@ from cursus.console.terminal import counted
 from cursus.evidence.directory import LogDirectoryError
 from cursus.host.access import Account, directory_warning
 from cursus.replay.losses import signs_of_loss
+from cursus.replay.plan import Plan
 from cursus.replay.verdict_text import headline, page
 from cursus.server import gc_tuning, logs
-from cursus.server.backup_endpoint import CutService
+from cursus.server.backup_endpoint import BackupEndpoint
 from cursus.server.monitoring import health, metrics
 from cursus.server.monitoring.http import HttpServer
 from cursus.server.monitoring.readiness import Phase, Readiness
@@ -67,59 +68,63 @@ class FatalError(Exception):
 
 
 class Process:
-    """The broker of this process. After SIGHUP, ``load_again`` returns the new configuration.
+    """The broker of this process. After SIGHUP, ``reload_config`` returns the new configuration.
 
-    ``guard`` is ASGI middleware for the health and metrics pages.
+    ``http_middleware`` wraps the health and metrics pages.
     """
 
     def __init__(
         self,
         loaded: Loaded,
         certificate: Certificate,
-        load_again: Callable[[], Loaded] | None = None,
-        guard: Callable[[ASGIApp], ASGIApp] = lambda pages: pages,
+        reload_config: Callable[[], Loaded] | None = None,
+        http_middleware: Callable[[ASGIApp], ASGIApp] = lambda pages: pages,
     ) -> None:
-        self._guard = guard
-        self._reloader = Reloader(loaded.config, certificate, load_again)
+        self._http_middleware = http_middleware
+        self._reloader = Reloader(loaded.config, certificate, reload_config)
         self.config = loaded.config
         self._loaded = loaded
         self.readiness = Readiness()
         self._certificate = certificate
         #: An event that is set when the broker is ready or in diagnostics mode.
         self.startup_finished = asyncio.Event()
-        self._stop = asyncio.Event()
-        self._health: HttpServer | None = None
-        self._metrics: HttpServer | None = None
+        self._stop_requested = asyncio.Event()
+        self._health_server: HttpServer | None = None
+        self._metrics_server: HttpServer | None = None
         self._startup: asyncio.Task[Runtime] | None = None
         self._runtime: Runtime | None = None
-        self._serving: Serving | None = None
+        self._client_server: Serving | None = None
         #: Passes a consistent set of the directory's files to ``cursus backup``.
-        self._backups: CutService | None = None
+        self._backup_endpoint: BackupEndpoint | None = None
 
     @property
     def ports(self) -> tuple[int, int, int] | None:
         """The ports for clients, health and metrics, or ``None`` unless all three are open."""
-        if self._serving is None or self._health is None or self._metrics is None:
+        if (
+            self._client_server is None
+            or self._health_server is None
+            or self._metrics_server is None
+        ):
             return None
-        return self._serving.port, self._health.port, self._metrics.port
+        return self._client_server.port, self._health_server.port, self._metrics_server.port
 
     async def run(self) -> None:
         """Start the broker, wait for a signal, and shut down. Raises :class:`FatalError`."""
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(number, self._stop.set)
-        loop.add_signal_handler(signal.SIGHUP, lambda: self._reloader.reload(self._clients()))
+        for signal_number in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(signal_number, self._stop_requested.set)
+        loop.add_signal_handler(signal.SIGHUP, lambda: self._reloader.reload(self._get_clients()))
         self._log_configuration()
-        self._check_access()
+        self._warn_about_directory_access()
         self.config = fit_to_descriptor_limit(self.config)
         # ``cursus serve`` blocks SIGHUP, which would end the process while no handler exists.
-        blocked = signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
+        previous_mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
         try:
             await self._start(loop)
             self.startup_finished.set()
-            await self._stop.wait()
+            await self._stop_requested.wait()
         finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
             await self._shut_down()
 
     def _log_configuration(self) -> None:
@@ -136,7 +141,7 @@ class Process:
                 "can read and delete data; use --host 127.0.0.1, or set enable_sasl"
             )
 
-    def _check_access(self) -> None:
+    def _warn_about_directory_access(self) -> None:
         log_dir = self.config.log_dir
         if os.path.isdir(log_dir) and (warning := directory_warning(log_dir, Account.current())):
             log.warning("%s To correct this, run as root: %s", *warning)
@@ -158,41 +163,30 @@ class Process:
         await _wait_for_first(startup, loop.create_task(locked.wait()))
         if locked.is_set():
             log.info("checking %s", self.config.log_dir)
-            app = health.application(self.readiness.checks)
-            self._health = await self._start_http_server(
+            app = health.create_app(self.readiness.run_checks)
+            self._health_server = await self._start_http_server(
                 app, self.config.health_check_port, "health server"
             )
         try:
             runtime = self._runtime = await self._await_startup(startup)
         except _STARTUP_ERRORS as error:
             raise FatalError(f"lock broker storage: {error}") from error
-        plan = self.readiness.plan = runtime.plan
-        records = sum(item.log.record_count for item in plan.partitions.values())
-        seconds = time.monotonic() - started
-        log.info(
-            "checked %s and %s in %.1f s: %s",
-            counted(len(plan.topics.topics), "topic"),
-            counted(records, "record"),
-            seconds,
-            # The first element is the verdict as a short phrase.
-            headline(plan.verdict, plan.findings)[0].lower(),
-        )
+        self.readiness.plan = runtime.plan
+        _log_check_summary(runtime.plan, started)
         if runtime.storage is None:
             await self._enter_diagnostics_mode(runtime)
-        else:
-            # ``page`` yields the lines of the whole report.
-            if plan.verdict == "starts_with_damage" or signs_of_loss(plan.findings):
-                log.warning("%s", "\n".join(page(plan)))
-            # Free the parts of the plan that grow with the data.
-            runtime._reduce_plan()
-            plan = self.readiness.plan = runtime.plan
-            gc_tuning.freeze_startup_objects()
-            await self._start_serving(loop, runtime)
-            log.info("ready after %.1f s", time.monotonic() - started)
+            return
+        _log_report_if_damaged(runtime.plan)
+        # Free the parts of the plan that grow with the data.
+        runtime._reduce_plan()
+        self.readiness.plan = runtime.plan
+        gc_tuning.freeze_startup_objects()
+        await self._start_serving(loop, runtime)
+        log.info("ready after %.1f s", time.monotonic() - started)
 
     async def _await_startup(self, startup: asyncio.Task[Runtime]) -> Runtime:
         """Wait until startup is complete, even if a signal asks the broker to stop."""
-        stop = asyncio.ensure_future(self._stop.wait())
+        stop = asyncio.ensure_future(self._stop_requested.wait())
         await _wait_for_first(startup, stop)
         stop.cancel()
         if not startup.done():
@@ -220,42 +214,44 @@ class Process:
 
     async def _serve_metrics(self, runtime: Runtime) -> None:
         if self.config.enable_exporter:
-            app = metrics.application(self.readiness, runtime, self._clients)
-            self._metrics = await self._start_http_server(
+            app = metrics.create_app(self.readiness, runtime, self._get_clients)
+            self._metrics_server = await self._start_http_server(
                 app, self.config.exporter_port, "metrics exporter"
             )
 
-    async def _start_http_server(self, app: Any, port: int, what: str) -> HttpServer:
+    async def _start_http_server(self, app: Any, port: int, server_name: str) -> HttpServer:
         """Start an HTTP server. Raises :class:`FatalError`."""
         try:
-            server = HttpServer(self._guard(app), listener.bind(port, self.config.host))
+            server = HttpServer(self._http_middleware(app), listener.bind(port, self.config.host))
         except OSError as error:
-            raise self._bind_error(what, port, error) from error
+            raise self._bind_error(server_name, port, error) from error
         await server.start()
         return server
 
-    def _bind_error(self, what: str, port: int, error: OSError) -> FatalError:
-        return FatalError(f"start {what}: {self._describe_port(port)}: {error.strerror or error}")
+    def _bind_error(self, server_name: str, port: int, error: OSError) -> FatalError:
+        return FatalError(
+            f"start {server_name}: {self._describe_port(port)}: {error.strerror or error}"
+        )
 
     def _describe_port(self, port: int) -> str:
         return f"port {port} of {self.config.host}" if self.config.host else f"port {port}"
 
-    def _clients(self) -> Clients | None:
-        return self._serving.clients if self._serving is not None else None
+    def _get_clients(self) -> Clients | None:
+        return self._client_server.clients if self._client_server is not None else None
 
     async def _start_serving(self, loop: asyncio.AbstractEventLoop, runtime: Runtime) -> None:
         """Open the backup channel, the client port and ``/metrics``, and report readiness."""
         storage = runtime.storage
         assert storage is not None
-        self._backups = CutService(storage, loop)
+        self._backup_endpoint = BackupEndpoint(storage, loop)
         try:
-            serving = self._serving = await Serving.open(self.config, storage, loop)
+            serving = self._client_server = await Serving.open(self.config, storage, loop)
         except OSError as error:
             raise self._bind_error("client listener", self.config.broker_port, error) from error
         await self._serve_metrics(runtime)
         self._reloader.apply_users(serving.clients)  # SIGHUP can arrive during the startup
         serving.accept(lambda: self._certificate.context)
-        self.readiness.accepting = lambda: serving.failure
+        self.readiness.get_accept_failure = lambda: serving.accept_failure
         self.readiness.services = serving.services
         self.readiness.phase = Phase.SERVING
         log.info("clients are served on %s", self._describe_port(self.config.broker_port))
@@ -267,7 +263,7 @@ class Process:
         self.readiness.phase = Phase.STOPPING
         log.info("shutting down")
         try:
-            await asyncio.wait_for(self._close(), self.config.shutdown_timeout_ms / 1000)
+            await asyncio.wait_for(self._close_components(), self.config.shutdown_timeout_ms / 1000)
         except TimeoutError:
             raise FatalError(
                 "the shutdown took too long; the broker will recover at startup"
@@ -276,13 +272,13 @@ class Process:
             raise FatalError(f"storage did not close: {error}") from error
         log.info("stopped")
 
-    async def _close(self) -> None:
-        if self._backups is not None:
-            await self._backups.close()
-        if self._serving is not None:
-            await self._serving.close()
-        if self._metrics is not None:
-            await self._metrics.stop()
+    async def _close_components(self) -> None:
+        if self._backup_endpoint is not None:
+            await self._backup_endpoint.close()
+        if self._client_server is not None:
+            await self._client_server.close()
+        if self._metrics_server is not None:
+            await self._metrics_server.stop()
         if self._runtime is None and self._startup is not None:
             # The error has been reported already.
             with suppress(*_STARTUP_ERRORS):
@@ -291,10 +287,27 @@ class Process:
             if self._runtime is not None:
                 await self._runtime.close()
         finally:
-            if self._serving is not None:
-                self._serving.release()
-            if self._health is not None:
-                await self._health.stop()
+            if self._client_server is not None:
+                self._client_server.release()
+            if self._health_server is not None:
+                await self._health_server.stop()
+
+
+def _log_check_summary(plan: Plan, started: float) -> None:
+    records = sum(partition.log.record_count for partition in plan.partitions.values())
+    verdict_phrase = headline(plan.verdict, plan.findings)[0]
+    log.info(
+        "checked %s and %s in %.1f s: %s",
+        counted(len(plan.topics.topics), "topic"),
+        counted(records, "record"),
+        time.monotonic() - started,
+        verdict_phrase.lower(),
+    )
+
+
+def _log_report_if_damaged(plan: Plan) -> None:
+    if plan.verdict == "starts_with_damage" or signs_of_loss(plan.findings):
+        log.warning("%s", "\n".join(page(plan)))
 
 
 class _ProgressLogger:
@@ -327,12 +340,12 @@ async def _wait_for_first(*tasks: asyncio.Future[Any]) -> None:
 
 
 def run(
-    loaded: Loaded, certificate: Certificate, load_again: Callable[[], Loaded] | None = None
+    loaded: Loaded, certificate: Certificate, reload_config: Callable[[], Loaded] | None = None
 ) -> int:
     """Run a broker until a signal stops it. Return the exit status."""
     logs.set_up(loaded.config.log_level, loaded.config.log_format)
     try:
-        gc_tuning.run(Process(loaded, certificate, load_again).run())
+        gc_tuning.run(Process(loaded, certificate, reload_config).run())
     except FatalError as error:
         log.critical("%s", error)
         return 1

@@ -31,23 +31,25 @@ class Reloader:
 
     def reload(self, clients: Clients | None) -> None:
         """Read the certificate, the users and the log settings again."""
-        old, new = self.config, self._read()
-        names = [*_LOG_SETTINGS]
-        # If these were switched off, their settings may be gone too, and the old ones must remain.
-        names += ["sasl_users"] if new.enable_sasl == old.enable_sasl else []
-        names += ["tls_cert_path", "tls_key_path"] if new.use_tls == old.use_tls else []
-        self.config = replace(old, **{name: getattr(new, name) for name in names})
+        old = self.config
+        new = self._load_or_keep_config()
+        reloadable = [*_LOG_SETTINGS]
+        # Switching SASL or TLS off needs a restart. Until then, the old users and files must stay.
+        if new.enable_sasl == old.enable_sasl:
+            reloadable.append("sasl_users")
+        if new.use_tls == old.use_tls:
+            reloadable += ["tls_cert_path", "tls_key_path"]
+        self.config = replace(old, **{name: getattr(new, name) for name in reloadable})
         if any(getattr(old, name) != getattr(new, name) for name in _LOG_SETTINGS):
             logs.set_up(new.log_level, new.log_format)
-        if need_restart := [
-            key for key in SETTINGS if getattr(new, key) != getattr(self.config, key)
-        ]:
+        need_restart = [key for key in SETTINGS if getattr(new, key) != getattr(self.config, key)]
+        if need_restart:
             log.warning("these changed settings need a restart: %s", ", ".join(need_restart))
         self._certificate.reload(self.config)
         if clients is not None:
             self.apply_users(clients)
 
-    def _read(self) -> Config:
+    def _load_or_keep_config(self) -> Config:
         if self._load is None:
             return self.config
         try:

@@ -55,7 +55,7 @@ def decoded(frame: bytes) -> dict[str, Any]:
     return actual
 
 
-def _as_decided(reply: dict[str, Any]) -> dict[str, Any]:
+def _convert_read_stream_error(reply: dict[str, Any]) -> dict[str, Any]:
     """Turn a recorded error of READ_STREAM into a frame (docs/spec/README.md, decision 83)."""
     text = reply.get("text")
     if reply["command"] != Command.READ_STREAM or not text or text["status"] != "ERROR":
@@ -95,8 +95,10 @@ def compare(expected: Any, actual: Any, rules: Mapping[str, Any], path: str = "r
             assert sorted(value.split(",")) == sorted(actual[name].split(",")), where
         else:
             compare(value, actual[name], rules, where)
-    more = set(actual) - set(expected)
-    assert not more or (rules.get("subset") and len(path) > len("reply")), f"{path}: {more}"
+    unexpected_fields = set(actual) - set(expected)
+    assert not unexpected_fields or (rules.get("subset") and len(path) > len("reply")), (
+        f"{path}: {unexpected_fields}"
+    )
 
 
 class _Peer:
@@ -175,7 +177,7 @@ class Session:
         if send:
             peer.socket.sendall(self._request(send))
         rules = step.get("compare", {})
-        expected = [_as_decided(decoded(bytes.fromhex(reply))) for reply in replies]
+        expected = [_convert_read_stream_error(decoded(bytes.fromhex(reply))) for reply in replies]
         if rules.get("stream"):
             self._stream(peer, step, expected)
             return

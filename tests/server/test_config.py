@@ -22,7 +22,7 @@ _SPECIAL = {
     "log_index_size_bytes": ("2000000", "3000000"),
 }
 #: What other settings depend on: times, numbers of connections, files and users.
-AROUND = {
+PREREQUISITES = {
     "consumer_session_timeout_ms": "90000",
     "max_client_connections": "9000",
     "tls_cert_path": "certificate",
@@ -32,7 +32,7 @@ AROUND = {
 SIMPLE = [s for s in SETTINGS.values() if s.key != "static_consumer_groups"]
 
 
-def texts(setting: Setting) -> tuple[str, str]:
+def sample_texts(setting: Setting) -> tuple[str, str]:
     return _SPECIAL.get(setting.key) or _TEXTS.get(type(setting.default), ("one", "two"))
 
 
@@ -44,7 +44,7 @@ def in_document(setting: Setting, text: str) -> Any:
     return yaml.safe_load(text) if type(setting.default) in _TEXTS else text
 
 
-def value(key: str, **sources: Any) -> tuple[Any, str]:
+def load_value_and_source(key: str, **sources: Any) -> tuple[Any, str]:
     loaded = load(**sources)
     return getattr(loaded.config, key), loaded.sources[key]
 
@@ -53,31 +53,34 @@ def value(key: str, **sources: Any) -> tuple[Any, str]:
 def test_the_environment_beats_the_file_and_the_file_beats_options(
     setting: Setting, tmp_path: Path
 ) -> None:
-    around = {key: text for key, text in AROUND.items() if key != setting.key}
-    first, second = texts(setting)
+    prerequisites = {key: text for key, text in PREREQUISITES.items() if key != setting.key}
+    first, second = sample_texts(setting)
     file = tmp_path / "broker.yaml"
     file.write_text(yaml.safe_dump({setting.key: in_document(setting, first)}))
-    alone = value(setting.key, options=around, file=str(file))
-    assert alone[1] == f"file {file}"
-    option = {**around, setting.key: second}
-    assert value(setting.key, options=option)[0] != alone[0]
-    assert value(setting.key, options=option, file=str(file)) == alone
+    from_file = load_value_and_source(setting.key, options=prerequisites, file=str(file))
+    assert from_file[1] == f"file {file}"
+    option = {**prerequisites, setting.key: second}
+    assert load_value_and_source(setting.key, options=option)[0] != from_file[0]
+    assert load_value_and_source(setting.key, options=option, file=str(file)) == from_file
     if setting.variable:
-        found = value(
-            setting.key, options=around, environment={setting.variable: second}, file=str(file)
+        found = load_value_and_source(
+            setting.key,
+            options=prerequisites,
+            environment={setting.variable: second},
+            file=str(file),
         )
-        assert found[0] == value(setting.key, options=option)[0]
+        assert found[0] == load_value_and_source(setting.key, options=option)[0]
         assert found[1] == f"variable {setting.variable}"
 
 
 @pytest.mark.parametrize("setting", SIMPLE, ids=lambda setting: setting.key)
 def test_a_json_file_has_names_of_its_own(setting: Setting, tmp_path: Path) -> None:
-    around = {key: text for key, text in AROUND.items() if key != setting.key}
-    text = texts(setting)[0]
+    prerequisites = {key: text for key, text in PREREQUISITES.items() if key != setting.key}
+    text = sample_texts(setting)[0]
     file = tmp_path / "broker.json"
     file.write_text(json.dumps({setting.json_key: in_document(setting, text)}))
-    wanted = value(setting.key, options={**around, setting.key: text})[0]
-    assert value(setting.key, options=around, file=str(file))[0] == wanted
+    wanted = load_value_and_source(setting.key, options={**prerequisites, setting.key: text})[0]
+    assert load_value_and_source(setting.key, options=prerequisites, file=str(file))[0] == wanted
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ from inspect_db.failure import Failure
 from server.process_help import get, is_open, run_process
 
 
-def directory(path, topics):
+def make_log_dir(path, topics):
     with BlockingRuntime.start(str(path), Settings(LogSettings(log_segment_bytes=1024))) as runtime:
         for name, count in topics.items():
             runtime.storage.create_topic(name, {"partitions": count})
@@ -35,16 +35,16 @@ def directory(path, topics):
     return path
 
 
-def foreseen(log_dir, *words):
-    words = ["--json", *map(str, words), str(log_dir)]
-    done = CliRunner().invoke(verdict.command, words, catch_exceptions=False)
+def run_verdict(log_dir, *arguments):
+    arguments = ["--json", *map(str, arguments), str(log_dir)]
+    done = CliRunner().invoke(verdict.command, arguments, catch_exceptions=False)
     return json.loads(done.stdout)
 
 
-def started(log_dir, file=None, work=None, **settings):
+def start_broker(log_dir, file=None, work=None, **settings):
     """Start a broker, check its ports, and return the verdict that it acted on."""
 
-    async def look(process):
+    async def check_broker(process):
         ready = process.readiness.plan.verdict != "refuses"
         answer = await get(process.config.health_check_port, "/ready")
         assert (answer.status == 200, is_open(process.config.broker_port)) == (ready, ready)
@@ -52,7 +52,7 @@ def started(log_dir, file=None, work=None, **settings):
             await work(process.readiness.services.storage)
 
     settings = {"host": "127.0.0.1", "enable_exporter": False, **settings}
-    return run_process(log_dir, look, file and str(file), **settings).readiness.plan.verdict
+    return run_process(log_dir, check_broker, file and str(file), **settings).readiness.plan.verdict
 
 
 #: For each key, values that a broker accepts and one that it rejects.
@@ -77,43 +77,43 @@ VALUES = {
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("CURSUS_CONFIGURATIONS", "24"))))
 def test_the_verdict_and_a_real_start_agree(tmp_path, seed, record_property):
-    dice = random.Random(seed)
-    topics = {f"t{n}": dice.randint(1, 6) for n in range(dice.randint(1, 3))}
-    log_dir = directory(tmp_path / "logs", topics)
+    rng = random.Random(seed)
+    topics = {f"t{n}": rng.randint(1, 6) for n in range(rng.randint(1, 3))}
+    log_dir = make_log_dir(tmp_path / "logs", topics)
     logs = sorted(log_dir.glob("t0/partition_0_*.log"))
-    match dice.randrange(8):
+    match rng.randrange(8):
         case 0:
             logs[-1].write_bytes(logs[-1].read_bytes() + b"\0\0")
         case 1:
-            os.truncate(dice.choice(logs), 100)
+            os.truncate(rng.choice(logs), 100)
         case 2:
-            dice.choice([*logs, log_dir / "__topic_metadata.json"]).unlink()
-    values = {key: dice.choice(VALUES[key][0]) for key in dice.sample(list(VALUES), 4)}
-    if bad := dice.random() < 0.25:
-        key = dice.choice(list(VALUES))
+            rng.choice([*logs, log_dir / "__topic_metadata.json"]).unlink()
+    values = {key: rng.choice(VALUES[key][0]) for key in rng.sample(list(VALUES), 4)}
+    if bad := rng.random() < 0.25:
+        key = rng.choice(list(VALUES))
         values[key] = VALUES[key][1]
-    values = {key.replace("_", dice.choice("_.")): value for key, value in values.items()}
-    name, dump = dice.choice([("c.json", json.dumps), ("c.yaml", yaml.safe_dump)])
+    values = {key.replace("_", rng.choice("_.")): value for key, value in values.items()}
+    name, dump = rng.choice([("c.json", json.dumps), ("c.yaml", yaml.safe_dump)])
     file = tmp_path / name
-    text = dump(dice.choice([values, {"broker": values}]))
-    file.write_text(text, dice.choice(["utf-8", "utf-8-sig", "utf-16"]))
+    text = dump(rng.choice([values, {"broker": values}]))
+    file.write_text(text, rng.choice(["utf-8", "utf-8-sig", "utf-16"]))
     if bad:
         with pytest.raises(Failure) as inspector:
-            foreseen(log_dir, "--config", file)
+            run_verdict(log_dir, "--config", file)
         with pytest.raises(ConfigError) as broker:
-            started(log_dir, file)
+            start_broker(log_dir, file)
         assert str(broker.value) in str(inspector.value)
     else:
-        said = foreseen(log_dir, "--config", file)["verdict"]
-        record_property("verdict", said)
-        assert started(log_dir, file) == said
+        predicted = run_verdict(log_dir, "--config", file)["verdict"]
+        record_property("verdict", predicted)
+        assert start_broker(log_dir, file) == predicted
 
 
 @pytest.mark.parametrize("text", ["a: 1\na: 2", 'max_topics: "1"', "enabled_distribution: true"])
 def test_the_inspector_reports_a_file_that_the_broker_rejects(tmp_path, text):
     (tmp_path / "c.yaml").write_text(text)
     with pytest.raises(Failure, match="a broker does not start with this configuration"):
-        foreseen(tmp_path, "--config", tmp_path / "c.yaml")
+        run_verdict(tmp_path, "--config", tmp_path / "c.yaml")
 
 
 def test_other_commands_use_the_valid_settings_of_a_rejected_file(tmp_path, capsys):
@@ -134,7 +134,7 @@ def test_the_inspector_uses_effective_values_but_not_its_environment(tmp_path, m
 
 @pytest.mark.slow
 def test_a_default_limit_counts(tmp_path):
-    log_dir = directory(tmp_path / "logs", {"wide": 1})
+    log_dir = make_log_dir(tmp_path / "logs", {"wide": 1})
     manifest = json.loads((log_dir / "__topic_metadata.json").read_text())
     manifest["topics"][-1]["partitions"] = 1025
     (log_dir / "__topic_metadata.json").write_text(json.dumps(manifest))
@@ -142,16 +142,16 @@ def test_a_default_limit_counts(tmp_path):
         (log_dir / "wide" / f"partition_{number}_segment_{0:020}.log").touch()
     file = tmp_path / "c.yaml"
     file.touch()
-    said = foreseen(log_dir, "--config", file)
-    assert said["verdict"] == started(log_dir, file) == "refuses"
-    assert "topic_capacity_exceeded" in {item["code"] for item in said["findings"]}
-    said = foreseen(log_dir)
-    assert said["verdict"] == "starts_clean"
-    assert "default_capacity_exceeded" in {item["code"] for item in said["findings"]}
+    predicted = run_verdict(log_dir, "--config", file)
+    assert predicted["verdict"] == start_broker(log_dir, file) == "refuses"
+    assert "topic_capacity_exceeded" in {item["code"] for item in predicted["findings"]}
+    predicted = run_verdict(log_dir)
+    assert predicted["verdict"] == "starts_clean"
+    assert "default_capacity_exceeded" in {item["code"] for item in predicted["findings"]}
 
 
 def test_no_time_limit_keeps_old_segments(tmp_path):
-    log_dir = directory(tmp_path / "logs", {"kept": 1, "short": 1})
+    log_dir = make_log_dir(tmp_path / "logs", {"kept": 1, "short": 1})
     for path in log_dir.glob("*/*.log"):
         os.utime(path, (1, 1))
 
@@ -161,7 +161,7 @@ def test_no_time_limit_keeps_old_segments(tmp_path):
             while len(list(log_dir.glob("short/*.log"))) > 1:
                 await asyncio.sleep(0.01)
 
-    started(log_dir, None, work, log_retention_hours=-1, log_retention_check_interval_ms=10)
+    start_broker(log_dir, None, work, log_retention_hours=-1, log_retention_check_interval_ms=10)
     assert len(list(log_dir.glob("kept/*.log"))) == 3
 
 
@@ -172,12 +172,14 @@ def test_new_topics_get_the_configured_cleanup_policy(tmp_path, caplog):
         topics = [storage.topics.definition(name) for name in ("old", "new", "events")]
         assert [topic.policy.cleanup_policy for topic in topics] == ["delete", "compact", "delete"]
 
-    started(directory(tmp_path / "logs", {"old": 1}), None, work, log_cleanup_policy="compact")
+    start_broker(
+        make_log_dir(tmp_path / "logs", {"old": 1}), None, work, log_cleanup_policy="compact"
+    )
     assert "retention still applies to 1 topic: old" in caplog.text
 
 
 def test_a_static_group_that_does_not_match_is_skipped(tmp_path, caplog):
-    log_dir = directory(tmp_path / "logs", {"grown": 1, "same": 1})
+    log_dir = make_log_dir(tmp_path / "logs", {"grown": 1, "same": 1})
     file = tmp_path / "c.yaml"
     file.write_text(
         "static_consumer_groups:\n- {name: a, topics: [missing]}\n- {name: b, topics: [grown]}\n"
@@ -188,9 +190,9 @@ def test_a_static_group_that_does_not_match_is_skipped(tmp_path, caplog):
         assert [name for name in "abcd" if storage.groups.get(name)] == ["b", "d"]
         await storage.lifecycle.create_topic("grown", {"partitions": 2})
 
-    started(log_dir, file, work)
+    start_broker(log_dir, file, work)
     caplog.clear()
-    assert started(log_dir, file, work) == "starts_clean"
+    assert start_broker(log_dir, file, work) == "starts_clean"
     assert [n for n in "abcd" if f"group {n} is skipped" in caplog.text] == ["a", "b", "c"]
 
 
@@ -205,7 +207,7 @@ def test_the_host_applies_to_all_three_ports(tmp_path, monkeypatch, caplog):
         assert [s.getsockname()[0] for s in bound if s.fileno() >= 0] == ["127.0.0.1"] * 3
 
     monkeypatch.setattr(socket, "create_server", recording)
-    started(tmp_path, None, work, host="localhost", enable_exporter=True)
+    start_broker(tmp_path, None, work, host="localhost", enable_exporter=True)
     assert "every interface" not in caplog.text
 
 
@@ -213,5 +215,5 @@ def test_the_host_applies_to_all_three_ports(tmp_path, monkeypatch, caplog):
 def test_a_broker_that_is_open_to_everyone_warns(tmp_path, caplog, logins):
     # The lock ends this broker before it opens a port.
     with closing(lock_log_directory(str(tmp_path))), pytest.raises(FatalError):
-        started(tmp_path, host="", enable_sasl=logins, sasl_users="a:b:admin")
+        start_broker(tmp_path, host="", enable_sasl=logins, sasl_users="a:b:admin")
     assert ("every interface without logins" in caplog.text) is not logins

@@ -21,7 +21,7 @@ ROOT = Path(__file__).resolve().parents[2] / "fixtures"
 STARTS = {"starts_clean", "starts_with_repairs", "starts_with_damage"}
 
 
-def judged(log_dir: Path, as_of: int) -> Plan:
+def check_directory(log_dir: Path, as_of: int) -> Plan:
     with LogDirectory.at(str(log_dir), held=True) as evidence:
         return plan(evidence, as_of=as_of)
 
@@ -38,13 +38,13 @@ def test_a_directory_is_served_or_explained(
     if lock.exists() and not stat.S_ISREG(os.lstat(lock).st_mode):
         pytest.skip("nobody can take the lock of this directory")
 
-    async def look(process: Process) -> None:
-        config, found = process.config, process.readiness.plan
-        assert found is not None
+    async def check_broker(process: Process) -> None:
+        config, startup_plan = process.config, process.readiness.plan
+        assert startup_plan is not None
         assert (await get(config.health_check_port, "/live")).json == {"status": "live"}
         ready = await get(config.health_check_port, "/ready")
         metrics = (await get(config.exporter_port, "/metrics")).body.decode()
-        if found.verdict in STARTS:
+        if startup_plan.verdict in STARTS:
             assert ready.status == 200, ready.body
             assert is_open(config.broker_port)
             assert "cursus_broker_ready 1.0" in metrics
@@ -52,23 +52,23 @@ def test_a_directory_is_served_or_explained(
         assert ready.status == 503
         assert not is_open(config.broker_port)
         assert "cursus_broker_ready 0.0" in metrics
-        cause = found.first_cause
+        cause = startup_plan.first_cause
         assert cause is not None
         text = "\n".join(ready.json["checks"].values())
         assert f"step {cause.step} " in text
         assert cause.code in text
         if cause.step and cause.step > 2:
-            phase = found.consumers.status.phase if cause.step == 3 else "ready"
+            phase = startup_plan.consumers.status.phase if cause.step == 3 else "ready"
             assert f'recovery_ready{{phase="{phase}"}} {float(cause.step != 3)}' in metrics
-        assert "\n".join(page(found)) in caplog.text
+        assert "\n".join(page(startup_plan)) in caplog.text
 
-    process = run_process(log_dir, look)
-    found = process.readiness.plan
-    assert found is not None
-    now = judged(log_dir, found.as_of)
-    if found.verdict not in STARTS:
+    process = run_process(log_dir, check_broker)
+    startup_plan = process.readiness.plan
+    assert startup_plan is not None
+    now = check_directory(log_dir, startup_plan.as_of)
+    if startup_plan.verdict not in STARTS:
         assert entries(log_dir) == before, "diagnostics mode has touched the directory"
-        assert now.verdict == found.verdict
+        assert now.verdict == startup_plan.verdict
     else:
         assert now.verdict in STARTS
 

@@ -29,7 +29,7 @@ from server.running import Client, RefusedError, free_port, wait_for
 
 PRODUCERS, MEMBERS, PARTITIONS = 14, 6, 4
 #: Seconds of load before the end of a round, at most: a choice of moments, not a measure.
-LONGEST = 0.7
+MAX_LOAD_SECONDS = 0.7
 
 
 class Load:
@@ -39,7 +39,7 @@ class Load:
         self.log_dir = log_dir
         self.rng = random.Random(seed)
         self.port = 0
-        self.over = False
+        self.round_is_over = False
         self.acknowledged: dict[str, int] = {}
         self.sequences: dict[str, int] = {}
         self.commits: set[tuple[int, int]] = set()
@@ -73,7 +73,7 @@ class Load:
         """Send numbered batches of one idempotent producer; repeat each until it is there."""
         partition = int(name[1:]) % PARTITIONS
         client: Client | None = None
-        while not self.over:
+        while not self.round_is_over:
             sequence = self.sequences.get(name, 0) + 1
             records = [
                 WireRecord(payload=f"{name}-{n}".encode(), producer_id=name.encode(), sequence=n)
@@ -96,18 +96,18 @@ class Load:
 
     def consume(self, name: str) -> None:
         """A member that commits what it has read."""
-        while not self.over:
+        while not self.round_is_over:
             with suppress(OSError, EOFError, RefusedError), Client(self.port) as client:
                 me = {"topic": "orders", "group": "readers"}
                 words = client.values("JOIN_GROUP", **me, member=name)
                 me |= {"member": words["member"], "generation": words["generation"]}
                 name = words["member"]  # a join with this ID does not add another member
-                while not self.over:
+                while not self.round_is_over:
                     client.ask("HEARTBEAT", **me)
                     for partition in range(PARTITIONS):
-                        self._step(client, me, partition)
+                        self._read_and_commit(client, me, partition)
 
-    def _step(self, client: Client, me: dict[str, str], partition: int) -> None:
+    def _read_and_commit(self, client: Client, me: dict[str, str], partition: int) -> None:
         """Read and commit; a partition of somebody else is refused."""
         found = client.ask("CONSUME", **me, partition=partition, offset=0)
         records = decode_batch(found).records
@@ -119,7 +119,7 @@ class Load:
 
     def inspect(self) -> None:
         """Judge the directory beside the broker."""
-        while not self.over:
+        while not self.round_is_over:
             with LogDirectory.at(str(self.log_dir)) as evidence:
                 found = plan(evidence)
             if found.verdict == "refuses" and found.in_use is False:
@@ -128,7 +128,7 @@ class Load:
 
     def round(self, process: subprocess.Popen[bytes], end: signal.Signals) -> int:
         """Load for a while, then end the process."""
-        self.over = False
+        self.round_is_over = False
         work = [(self.produce, f"p{n}") for n in range(PRODUCERS)]
         work += [(self.consume, f"m{n}") for n in range(MEMBERS)]
         threads = [threading.Thread(target=job, args=(name,)) for job, name in work]
@@ -138,10 +138,10 @@ class Load:
             thread.start()
         with suppress(AssertionError):  # the threads must end before the test fails
             wait_for(lambda: len(self.commits) > before)
-        time.sleep(self.rng.uniform(0.2, LONGEST))
+        time.sleep(self.rng.uniform(0.2, MAX_LOAD_SECONDS))
         process.send_signal(end)
         status = process.wait(30)
-        self.over = True
+        self.round_is_over = True
         for thread in threads:
             thread.join()
         assert len(self.commits) > before, "no commit was acknowledged in this round"
@@ -167,32 +167,36 @@ class Load:
     def check(self) -> None:
         """What was acknowledged is there, once and in order; offsets did not go back."""
         client = Client(self.port)
-        found: dict[str, list[int]] = {}
+        sequences_by_producer: dict[str, list[int]] = {}
         for partition in range(PARTITIONS):
-            at = 0
+            next_offset = 0
             while True:
                 data = client.ask(
-                    "CONSUME", topic="orders", partition=partition, offset=at, member="check",
-                    group=f"check-{partition}", generation=0, batch=8192,
+                    "CONSUME", topic="orders", partition=partition, offset=next_offset,
+                    member="check", group=f"check-{partition}", generation=0, batch=8192,
                 )  # fmt: skip
                 records = decode_batch(data).records
                 if not records:
                     break
                 for record in records:
                     name, number = record.payload.decode().split("-")
-                    found.setdefault(name, []).append(int(number))
-                at = records[-1].offset + 1
+                    sequences_by_producer.setdefault(name, []).append(int(number))
+                next_offset = records[-1].offset + 1
             words = client.values(
                 "FETCH_OFFSET", topic="orders", partition=partition, group="readers"
             )
             offset = int(words["offset"])
-            assert all(offset >= told for number, told in self.commits if number == partition)
-            assert (offset, at - offset) == self.inspected.get(partition, (0, at))
-        for name, numbers in found.items():
+            assert all(
+                offset >= acknowledged_offset
+                for number, acknowledged_offset in self.commits
+                if number == partition
+            )
+            assert (offset, next_offset - offset) == self.inspected.get(partition, (0, next_offset))
+        for name, numbers in sequences_by_producer.items():
             assert numbers == list(range(1, len(numbers) + 1)), f"{name} has gaps or repetitions"
             self.sequences[name] = max(self.sequences.get(name, 0), len(numbers))
         for name, last in self.acknowledged.items():
-            assert len(found.get(name, ())) >= last, f"{name}: {last} acknowledged"
+            assert len(sequences_by_producer.get(name, ())) >= last, f"{name}: {last} acknowledged"
 
 
 def test_a_killed_broker_keeps_its_word(tmp_path: Path, pytestconfig: pytest.Config) -> None:

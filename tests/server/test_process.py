@@ -60,7 +60,7 @@ def test_a_second_broker_ends_without_opening_a_port(tmp_path: Path) -> None:
 
 
 def test_readiness_names_a_partition_that_cannot_be_written(tmp_path: Path) -> None:
-    async def look(process: Process) -> None:
+    async def check_broker(process: Process) -> None:
         services = process.readiness.services
         assert services is not None
         await services.storage.lifecycle.create_topic("orders", {"partitions": 1})
@@ -71,7 +71,7 @@ def test_readiness_names_a_partition_that_cannot_be_written(tmp_path: Path) -> N
         assert "orders_0 is not writable" in answer.json["checks"]["storage"]
         assert (await get(process.config.health_check_port, "/live")).status == 200
 
-    run_process(tmp_path / "logs", look)
+    run_process(tmp_path / "logs", check_broker)
 
 
 def test_static_groups_are_there_from_the_start(tmp_path: Path) -> None:
@@ -82,14 +82,14 @@ def test_static_groups_are_there_from_the_start(tmp_path: Path) -> None:
         assert process.readiness.services is not None
         await process.readiness.services.storage.lifecycle.create_topic("orders", {})
 
-    async def look(process: Process) -> None:
+    async def check_broker(process: Process) -> None:
         assert process.readiness.services is not None
         group = process.readiness.services.storage.groups.get("billing")
         assert group is not None
         assert (group.topic, group.partition_count) == ("orders", 4)
 
     run_process(tmp_path / "logs", create, file=str(file))
-    run_process(tmp_path / "logs", look, file=str(file))
+    run_process(tmp_path / "logs", check_broker, file=str(file))
 
 
 def test_a_long_judgement_says_how_far_it_is(
@@ -140,7 +140,7 @@ async def served_certificate(port: int) -> bytes:
 def test_a_renewed_certificate_is_served_after_a_hangup(tmp_path: Path) -> None:
     certificate, key = make_certificate(tmp_path, "first")
 
-    async def look(process: Process) -> None:
+    async def check_broker(process: Process) -> None:
         port = process.config.broker_port
         first = await served_certificate(port)
         make_certificate(tmp_path, "second")
@@ -155,7 +155,7 @@ def test_a_renewed_certificate_is_served_after_a_hangup(tmp_path: Path) -> None:
         assert await served_certificate(port) == second, "a bad pair changes nothing"
 
     files = {"use_tls": "true", "tls_cert_path": certificate, "tls_key_path": key}
-    run_process(tmp_path / "logs", look, **files)
+    run_process(tmp_path / "logs", check_broker, **files)
 
 
 def encrypt(key: Path, phrase: str) -> None:
@@ -190,12 +190,12 @@ def test_a_tls_client_leaves_without_a_warning(
 ) -> None:
     certificate, key = make_certificate(tmp_path, "first")
 
-    async def look(process: Process) -> None:
+    async def check_broker(process: Process) -> None:
         for _ in range(2):
             await served_certificate(process.config.broker_port)
 
     run_process(
-        tmp_path / "logs", look, use_tls="true", tls_cert_path=certificate, tls_key_path=key
+        tmp_path / "logs", check_broker, use_tls="true", tls_cert_path=certificate, tls_key_path=key
     )
     assert not [record.message for record in caplog.records if record.name == "asyncio"]
 

@@ -14,7 +14,7 @@ ALIASES = "a0: &a0 [x]\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n" f
 
 
 @pytest.fixture
-def typed(tmp_path):
+def load_text(tmp_path):
     def loaded(text, options=None, **environment):
         file = tmp_path / ("broker.json" if text.startswith("{") else "broker.yaml")
         file.write_text(text)
@@ -52,23 +52,23 @@ def typed(tmp_path):
         ),
     ],
 )
-def test_a_file_means_what_was_typed(typed, text, meant):
-    loaded = typed(text)
+def test_a_file_means_what_was_typed(load_text, text, meant):
+    loaded = load_text(text)
     assert (loaded.config, loaded.warnings) == (Config(**meant, max_stream_connections=984), ())
 
 
 @pytest.mark.parametrize("token", ["0123", "1e5", "no", "12:30", "2026-13-45"])
-def test_a_token_keeps_its_text(typed, token):
-    assert typed(USER % token).config.sasl_users[0].token == token
+def test_a_token_keeps_its_text(load_text, token):
+    assert load_text(USER % token).config.sasl_users[0].token == token
 
 
 @pytest.mark.parametrize("word", ["yes", "ON", "tRue", "1"])
-def test_logins_and_tls_are_switched_on_by_every_spelling(typed, word):
+def test_logins_and_tls_are_switched_on_by_every_spelling(load_text, word):
     text = USER % "t" + "tls: {cert_path: c, key_path: k}\n"
     for loaded in (
-        typed(text, ENABLE_SASL=word, USE_TLS=word),
-        typed(text, {"enable_sasl": word, "use_tls": word}),
-        typed(text + f"broker: {{enable_sasl: {word}, use_tls: '{word}'}}"),
+        load_text(text, ENABLE_SASL=word, USE_TLS=word),
+        load_text(text, {"enable_sasl": word, "use_tls": word}),
+        load_text(text + f"broker: {{enable_sasl: {word}, use_tls: '{word}'}}"),
     ):
         assert (loaded.config.enable_sasl, loaded.config.use_tls) == (True, True)
 
@@ -107,9 +107,9 @@ def test_logins_and_tls_are_switched_on_by_every_spelling(typed, word):
         ("sasl_users: [{principal: a, token: b,s3cret, permissions: [admin]}]", "comma"),
     ],
 )
-def test_a_file_is_refused_with_the_cause_and_without_its_token(typed, text, cause):
+def test_a_file_is_refused_with_the_cause_and_without_its_token(load_text, text, cause):
     with pytest.raises(ConfigError, match=cause) as raised:
-        typed(text)
+        load_text(text)
     assert "s3cret" not in str(raised.value)
 
 
@@ -128,17 +128,19 @@ def test_a_guarding_variable_is_never_ignored(given):
     assert "s3cret" not in str(raised.value)
 
 
-def test_a_file_that_overrides_a_guarding_option_is_named(typed):
-    (warning,) = typed("enable_sasl: no", {"enable_sasl": "true"}).warnings
+def test_a_file_that_overrides_a_guarding_option_is_named(load_text):
+    (warning,) = load_text("enable_sasl: no", {"enable_sasl": "true"}).warnings
     assert warning.endswith("overrides the option --enable-sasl")
 
 
-def test_an_empty_file_is_named(typed):
-    assert typed("").warnings[0].endswith("the file has no settings")
+def test_an_empty_file_is_named(load_text):
+    assert load_text("").warnings[0].endswith("the file has no settings")
 
 
-def test_the_storage_gets_no_default_that_deletes(typed):
-    assert storage_settings(typed("log_retention_hours: -1").config).log.log_retention_hours == -1
+def test_the_storage_gets_no_default_that_deletes(load_text):
+    assert (
+        storage_settings(load_text("log_retention_hours: -1").config).log.log_retention_hours == -1
+    )
     with pytest.raises(ValueError, match="compacted"):
         Settings.from_settings({"log_cleanup_policy": "compacted"})
 
@@ -156,26 +158,26 @@ def test_the_advertised_address(environment, address):
     assert load(environment=environment).config.advertised_address == address
 
 
-def test_a_tilde_is_home_unless_data_is_stored_under_that_name(typed, tmp_path, monkeypatch):
+def test_a_tilde_is_home_unless_data_is_stored_under_that_name(load_text, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", "/home/ann")
     monkeypatch.chdir(tmp_path)
-    assert typed("log_dir: ~/data").config.log_dir == "/home/ann/data"
+    assert load_text("log_dir: ~/data").config.log_dir == "/home/ann/data"
     (tmp_path / "~" / "data").mkdir(parents=True)
-    assert typed("log_dir: ~/data").config.log_dir == "~/data"
+    assert load_text("log_dir: ~/data").config.log_dir == "~/data"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
 def test_files_as_windows_saves_them(tmp_path, encoding):
-    def saved(name, text):
+    def save_file(name, text):
         (tmp_path / name).write_text(text, encoding, newline="\r\n")
         (tmp_path / name).chmod(0o600)
         return str(tmp_path / name)
 
-    assert load(file=saved("a.yaml", "log_dir: bücher\n")).config.log_dir == "bücher"
-    assert load(file=saved("A.JSON", '{\n\t"log.dir": "bücher"}')).config.log_dir == "bücher"
-    token = saved("token", "0123\n")
+    assert load(file=save_file("a.yaml", "log_dir: bücher\n")).config.log_dir == "bücher"
+    assert load(file=save_file("A.JSON", '{\n\t"log.dir": "bücher"}')).config.log_dir == "bücher"
+    token = save_file("token", "0123\n")
     text = f"2026:\n  broker: a:1\n  principal: 007\n  tls: 'On'\n  token_file: {token}\n"
-    found = resolve({}, "2026", 1, {"CURSUS_CONFIG": saved("profiles.yaml", text)})
+    found = resolve({}, "2026", 1, {"CURSUS_CONFIG": save_file("profiles.yaml", text)})
     assert found == Target("a:1", "007", "0123", True, "", 1)
 
 

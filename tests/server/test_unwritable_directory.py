@@ -30,7 +30,7 @@ def test_a_journal_that_keeps_failing_shows_in_ready_until_it_works(tmp_path, mo
     def denied(_self, path):
         raise PermissionError(errno.EACCES, "Permission denied", path)
 
-    async def look(process):
+    async def check_broker(process):
         async def ready():
             answer = await get(process.config.health_check_port, "/ready")
             return answer.status, answer.json["checks"]["transaction_journal"]
@@ -58,4 +58,4 @@ def test_a_journal_that_keeps_failing_shows_in_ready_until_it_works(tmp_path, mo
             client.timeout = 30
             await commit()
 
-    run_process(tmp_path / "logs", look)
+    run_process(tmp_path / "logs", check_broker)

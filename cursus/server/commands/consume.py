@@ -3,11 +3,9 @@
 STREAM and READ_STREAM share the functions that parse arguments, fetch records and encode batches.
 Before each read, a handler reserves memory for its response in ``services.responses``.
 
-A *page* (:class:`Fetched`) is the result of one read of one partition. Its ``runs`` are blocks of
-consecutive records in their stored form, and its ``next`` is the offset for the next read. A
-*cursor* is the read position that a connection remembers for a consumer that sends no group
-generation. Of a log, ``next`` is the log end offset and ``hwm`` is the high watermark. ``refuse``
-creates the exception that becomes an error response.
+A *page* is the result of one read of one partition: blocks of consecutive records in their stored
+form, and the offset for the next read. A *cursor* is the read position that a connection remembers
+for a consumer that sends no group generation.
 
 Source: docs/spec/wire-v2.md, section 8.3; docs/spec/broker.md, section 8.4; docs/spec/README.md,
 decisions 43, 44, 46, 71, 79, 80 and 85.
@@ -73,9 +71,7 @@ _Key = TypeVar("_Key")
 class FetchArguments:
     """The arguments of a CONSUME or STREAM.
 
-    ``offset`` is ``None`` if it was not sent. ``committed`` means read-committed isolation.
-    ``records`` and ``bytes`` limit one response. ``latest`` is true if a consumer without an offset
-    starts at the end.
+    ``offset`` is ``None`` if it was not sent. The limits apply to each response.
     """
 
     topic: str
@@ -83,10 +79,10 @@ class FetchArguments:
     offset: int | None
     group: str
     member: str
-    committed: bool
-    records: int
-    bytes: int
-    latest: bool
+    read_committed: bool
+    max_records: int
+    max_bytes: int
+    reset_to_latest: bool
 
     @property
     def is_pattern(self) -> bool:
@@ -94,46 +90,45 @@ class FetchArguments:
         return "*" in self.topic or "?" in self.topic
 
 
-def parse_fetch_arguments(call: Call, syntax: str, needed: Sequence[str]) -> FetchArguments:
-    """Read the arguments that CONSUME and STREAM share.
-
-    ``syntax`` is the error code if one of the ``needed`` arguments is missing. The field ``batch``
-    is the maximum number of records.
-    """
-    if not all(call.get(name) for name in needed):
-        raise refuse(syntax)
+def parse_fetch_arguments(
+    call: Call, missing_code: str, required_names: Sequence[str]
+) -> FetchArguments:
+    """Parse the arguments that CONSUME and STREAM share."""
+    if not all(call.get(name) for name in required_names):
+        raise refuse(missing_code)
     isolation = call.get("isolation").lower() or "read_committed"
     if isolation not in {"read_committed", "read_uncommitted"}:
         raise refuse("invalid_isolation", isolation=call.get("isolation"))
     partition = parse_signed(call.get("partition"))
-    offset = parse_unsigned(call.get("offset")) if call.get("offset") else None
-    for name, wrong in (
-        ("partition", partition is None),
-        (
-            "generation",
-            bool(call.get("generation")) and parse_signed(call.get("generation")) is None,
-        ),
-        ("offset", bool(call.get("offset")) and offset is None),
-    ):
-        if wrong:
-            raise refuse("command_failed", reason=f"invalid {name} value: {call.get(name)}")
-    assert partition is not None
+    if partition is None:
+        raise _invalid_number_error(call, "partition")
+    if call.get("generation") and parse_signed(call.get("generation")) is None:
+        raise _invalid_number_error(call, "generation")
+    offset = None
+    if call.get("offset"):
+        offset = parse_unsigned(call.get("offset"))
+        if offset is None:
+            raise _invalid_number_error(call, "offset")
     max_records = _parse_limit(call, "batch", "invalid_batch", "fetch_batch_too_large", MAX_RECORDS)
     group = call.get("group")
     if max(len(group), len(call.get("member"))) > MAX_MEMBER_ID:
         text = f"the name of the group or member has more than {MAX_MEMBER_ID} characters"
         raise refuse("command_failed", reason=text)
     return FetchArguments(
-        call.get("topic"),
-        partition,
-        offset,
-        DEFAULT_GROUP if group in {"", "-"} else group,
-        call.get("member"),
-        isolation == "read_committed",
-        max_records or MAX_RECORDS,
-        MAX_FETCH_BYTES if max_records else DEFAULT_FETCH_BYTES,
-        call.get("autoOffsetReset").lower() == "latest",
+        topic=call.get("topic"),
+        partition=partition,
+        offset=offset,
+        group=DEFAULT_GROUP if group in {"", "-"} else group,
+        member=call.get("member"),
+        read_committed=isolation == "read_committed",
+        max_records=max_records or MAX_RECORDS,
+        max_bytes=MAX_FETCH_BYTES if max_records else DEFAULT_FETCH_BYTES,
+        reset_to_latest=call.get("autoOffsetReset").lower() == "latest",
     )
+
+
+def _invalid_number_error(call: Call, name: str) -> Exception:
+    return refuse("command_failed", reason=f"invalid {name} value: {call.get(name)}")
 
 
 def _parse_limit(
@@ -152,14 +147,14 @@ def _parse_limit(
 
 
 def find_partitions(
-    services: Services, session: Session, arguments: FetchArguments, *, patterns: bool = True
+    services: Services, session: Session, arguments: FetchArguments, *, allow_pattern: bool = True
 ) -> list[Partition]:
     """Return the requested partition of the topic, or of each topic that matches the pattern.
 
     The topics are sorted by name.
     """
     definitions = services.storage.topics.definitions
-    if patterns and arguments.is_pattern:
+    if allow_pattern and arguments.is_pattern:
         if len(arguments.topic) > MAX_PATTERN:
             text = f"topic pattern exceeds maximum length of {MAX_PATTERN} characters"
             raise refuse("command_failed", reason=text)
@@ -190,7 +185,7 @@ def find_partitions(
     return partitions
 
 
-def start_offset(
+def choose_start_offset(
     services: Services, arguments: FetchArguments, partition: Partition, cursor: int
 ) -> int:
     """Return the offset at which a consumer continues.
@@ -203,9 +198,9 @@ def start_offset(
     topic, number = partition.key
     committed = group.offsets.get(topic, {}).get(number) if group is not None else None
     if committed is not None and committed > partition.log.next:
-        services.warnings.check_offset(arguments.group, topic, number, committed)
+        services.group_warnings.check_offset(arguments.group, topic, number, committed)
     if committed is None and arguments.offset is None and not cursor:
-        return partition.log.hwm if arguments.latest else 0
+        return partition.log.hwm if arguments.reset_to_latest else 0
     return max(committed or 0, arguments.offset or 0, cursor)
 
 
@@ -220,24 +215,24 @@ async def consume(call: Call) -> Payload:
     )
     wait_ms = _parse_limit(call, "wait_ms", "invalid_wait_ms", "fetch_wait_too_large", MAX_WAIT_MS)
     partitions = find_partitions(services, session, arguments)
-    generation = call.get("generation")
+    uses_cursors = not call.get("generation")
     cursor_keys = [
         CursorKey(arguments.group, arguments.member, ref(partition)) for partition in partitions
     ]
-    offsets = [
-        start_offset(services, arguments, p, 0 if generation else session.cursors.get(key, 0))
-        for p, key in zip(partitions, cursor_keys, strict=True)
-    ]
-    longest_ms = _WAITING_SHARE * services.config.client_request_timeout_ms
-    deadline = services.loop.time() + min(wait_ms or 0, longest_ms) / 1000
+    offsets = []
+    for partition, key in zip(partitions, cursor_keys, strict=True):
+        cursor = session.cursors.get(key, 0) if uses_cursors else 0
+        offsets.append(choose_start_offset(services, arguments, partition, cursor))
+    max_wait_ms = _WAITING_SHARE * services.config.client_request_timeout_ms
+    deadline = services.loop.time() + min(wait_ms or 0, max_wait_ms) / 1000
     min_bytes = 0
     with RecordWaiter(services.loop, session, partitions) as waiter:
         while True:
             waiter.clear()
-            reserved = await reserve_memory(services, arguments.bytes, min_bytes)
+            reserved = await reserve_memory(services, arguments.max_bytes, min_bytes)
             try:
                 pages = await _read_partitions(services, arguments, partitions, offsets, reserved)
-                records = sum(item.records for item in pages)
+                records = sum(page.records for page in pages)
                 if records or services.loop.time() >= deadline or session.input_closed:
                     for partition in partitions:
                         require_readable(services, session, partition)
@@ -249,16 +244,16 @@ async def consume(call: Call) -> Payload:
                 continue
             finally:
                 services.responses.release(reserved)
-            offsets = [item.next for item in pages]
+            offsets = [page.next for page in pages]
             await waiter.wait(deadline)
-    if not generation:
-        for key, item in zip(cursor_keys, pages, strict=True):
-            if item.next:
-                _remember(session.cursors, key, item.next)
+    if uses_cursors:
+        for key, page in zip(cursor_keys, pages, strict=True):
+            if page.next:
+                _store_bounded(session.cursors, key, page.next)
     return response
 
 
-def _remember(values: dict[_Key, int], key: _Key, value: int) -> None:
+def _store_bounded(values: dict[_Key, int], key: _Key, value: int) -> None:
     """Store a value under a key that a client chose. Forget the oldest value if there are many."""
     values.pop(key, None)
     values[key] = value
@@ -268,7 +263,8 @@ def _remember(values: dict[_Key, int], key: _Key, value: int) -> None:
 
 def require_readable(services: Services, session: Session, partition: Partition) -> None:
     """Check the policy again after a read, because it can change while a reader waits."""
-    definition = services.storage.topics.definitions.get(partition.key[0])
+    topic, _ = partition.key
+    definition = services.storage.topics.definitions.get(topic)
     if definition is not None:
         require_access(definition, session, "read")
 
@@ -317,17 +313,17 @@ class RecordWaiter:
             timer.cancel()
 
 
-async def reserve_memory(services: Services, wanted: int, min_bytes: int = 0) -> int:
-    """Reserve memory for a response, and return its size: ``wanted``, or less if memory is short.
+async def reserve_memory(services: Services, max_bytes: int, min_bytes: int = 0) -> int:
+    """Reserve memory for a response, and return its size: ``max_bytes``, or less in a shortage.
 
     ``min_bytes`` is the size of the first record, if that is known to be large.
     """
-    min_bytes, responses = max(min_bytes, DEFAULT_FETCH_BYTES), services.responses
-    for size in (wanted, wanted // 4, wanted // 16):
-        # A fetch that could be smaller leaves as much for other fetches as it takes.
-        if size > min_bytes and responses.has_room_for(2 * size) and responses.take(size):
+    min_bytes, budget = max(min_bytes, DEFAULT_FETCH_BYTES), services.responses
+    for size in (max_bytes, max_bytes // 4, max_bytes // 16):
+        # Take more than the minimum only if the same amount stays free for other fetches.
+        if size > min_bytes and budget.has_room_for(2 * size) and budget.try_reserve(size):
             return size
-    await responses.wait_for(min_bytes)
+    await budget.reserve(min_bytes)
     return min_bytes
 
 
@@ -340,18 +336,18 @@ async def _read_partitions(
 ) -> list[Fetched]:
     """Read records of all partitions, up to the limits for one response.
 
-    Each call begins with a different partition.
+    Each call begins with the next partition, round-robin, so that no topic of a pattern starves.
     """
-    # ``records_left < arguments.records`` below means that the response already has a record.
     count = len(partitions)
     pages = [Fetched([], offset) for offset in offsets]
     counter_key = arguments.topic, arguments.partition, arguments.group
-    first = services.pattern_counters.get(counter_key, 0)
+    first_index = services.pattern_counters.get(counter_key, 0)
     if count > 1:
-        _remember(services.pattern_counters, counter_key, first + 1)
-    records_left = arguments.records
+        _store_bounded(services.pattern_counters, counter_key, first_index + 1)
+    records_left = arguments.max_records
     for step in range(count):
-        index = (first + step) % count
+        index = (first_index + step) % count
+        response_has_records = records_left < arguments.max_records
         if records_left <= 0 or remaining_bytes <= 0:
             break
         try:
@@ -359,17 +355,17 @@ async def _read_partitions(
                 services,
                 partitions[index],
                 offsets[index],
-                arguments.committed,
+                arguments.read_committed,
                 records_left,
                 remaining_bytes,
             )
         except LargeRecordError:
-            if records_left < arguments.records:
+            if response_has_records:
                 break  # only the first record of a response may exceed the limit
             if count > 1:  # the second attempt must begin with the same partition
-                _remember(services.pattern_counters, counter_key, first + step)
+                _store_bounded(services.pattern_counters, counter_key, first_index + step)
             raise
-        if records_left < arguments.records and page.size > remaining_bytes:
+        if response_has_records and page.size > remaining_bytes:
             break
         pages[index] = page
         records_left -= page.records
@@ -381,8 +377,8 @@ async def fetch_page(
     services: Services,
     partition: Partition,
     offset: int,
-    committed: bool,
-    records: int,
+    read_committed: bool,
+    max_records: int,
     max_bytes: int,
 ) -> Fetched:
     """Read records of one partition, or none if ``offset`` is above the high watermark.
@@ -399,8 +395,8 @@ async def fetch_page(
             partition,
             offset,
             services.storage.decision,
-            committed=committed,
-            max_records=records,
+            committed=read_committed,
+            max_records=max_records,
             max_bytes=max_bytes,
             strict=True,
         )
@@ -422,30 +418,31 @@ def out_of_range_error(offset: int, partition: Partition) -> Exception:
 def _encode_pages(
     services: Services, arguments: FetchArguments, pages: Sequence[Fetched]
 ) -> Awaitable[Payload]:
-    runs = [run for item in pages for run in item.runs]
-    return encode_records(services, arguments.topic, arguments.partition, runs)
+    blocks = [block for page in pages for block in page.runs]
+    return encode_records(services, arguments.topic, arguments.partition, blocks)
 
 
 async def encode_records(
-    services: Services, topic: str, partition: int, runs: Sequence[RecordFrames]
+    services: Services, topic: str, partition: int, blocks: Sequence[RecordFrames]
 ) -> Payload:
     """Encode a batch for a consumer. A thread encodes large batches."""
     head = BatchHead(topic.encode("utf-8", "surrogateescape"), partition)
-    size = sum(len(run.data) for run in runs)
+    size = sum(len(block.data) for block in blocks)
     try:
         if size <= _INLINE_ENCODE_BYTES:
-            return _encode(head, runs)
-        return await services.run_in_thread(partial(_encode, head, runs))
+            return _encode_blocks(head, blocks)
+        return await services.run_in_thread(partial(_encode_blocks, head, blocks))
     except (FormatError, WireError) as error:
         raise refuse("command_failed", reason=error.message) from error
 
 
-def _encode(head: BatchHead, runs: Sequence[RecordFrames]) -> Payload:
-    if sum(map(len, runs)) >= MIN_COLUMNAR_RECORDS:
-        return batch_of_columns(head, [columns_of_frames(run) for run in runs if len(run)])
+def _encode_blocks(head: BatchHead, blocks: Sequence[RecordFrames]) -> Payload:
+    if sum(map(len, blocks)) >= MIN_COLUMNAR_RECORDS:
+        return batch_of_columns(head, [columns_of_frames(block) for block in blocks if len(block)])
     records = []
-    for run in runs:
-        data, starts = run.data.tobytes(), run.start.tolist()
+    for block in blocks:
+        data = block.data.tobytes()
+        starts = block.start.tolist()
         for start, end in pairwise(starts):
             records.append(from_stored(decode(data, start + 4, end)))
     return encode_batch(Batch(head, records))

@@ -16,7 +16,7 @@ from typing import Final
 
 from cursus.findings import FormatError
 from cursus.server.commands.publish import publish_batch
-from cursus.server.commands.registry import COMMANDS, permissions
+from cursus.server.commands.registry import COMMANDS, required_permissions
 from cursus.server.context.request import Call
 from cursus.server.context.responses import (
     NO_RESPONSE,
@@ -37,8 +37,9 @@ from cursus.wire.frame import Command
 
 log = logging.getLogger("cursus.server.dispatch")
 
-#: Commands of the discovery port. The broker closes the connection after the response.
-DISCOVERY: Final = frozenset(
+#: Commands by which the brokers of a cluster find each other. The broker closes the connection
+#: after the response.
+DISCOVERY_COMMANDS: Final = frozenset(
     {Command.JOIN_CLUSTER, Command.LEAVE_CLUSTER, Command.HEARTBEAT_CLUSTER}
 )
 
@@ -46,15 +47,17 @@ DISCOVERY: Final = frozenset(
 def handle(services: Services, session: Session, request: Request) -> Outcome | Streaming:
     """Return the outcome of a request. Never raises an exception."""
     try:
-        if isinstance(request.payload, bytes):
-            services.security.admit(session, Command.PUBLISH, {}, ("topic.write",))
+        if isinstance(request.payload, bytes):  # a binary batch of records
+            services.security.authorize(
+                session, Command.PUBLISH, arguments={}, permissions=("topic.write",)
+            )
             return publish_batch(services, session, request.payload)
         return _handle_command(services, session, request)
     except RefusalError as error:
-        pause = 0.0
+        delay_seconds = 0.0
         if error.reply.code == "authentication_failed":
-            pause = services.security.count_failed_login(session, services.loop.time())
-        return _delay_reply(pause, error.reply) if pause else error.reply
+            delay_seconds = services.security.count_failed_login(session, services.loop.time())
+        return _delay_reply(delay_seconds, error.reply) if delay_seconds else error.reply
     except Exception as error:
         return error_reply_for(error, request.command)
 
@@ -75,7 +78,8 @@ def response_to_refusal(
     if not has_acks_0(request):
         return reply
     if isinstance(request.payload, bytes):
-        topic = decode_head(request.payload)[0].topic.decode("utf-8", "surrogateescape")
+        head, _, _ = decode_head(request.payload)
+        topic = head.topic.decode("utf-8", "surrogateescape")
     else:
         topic = arguments(request.command, request.payload).get("topic", "")
     services.request_warnings.report_dropped(session.peer, topic, reply)
@@ -97,12 +101,12 @@ def _handle_command(services: Services, session: Session, request: Request) -> O
     entry = COMMANDS.get(command)
     has_arguments = payload.fields or payload.positionals
     if entry is None or (has_arguments and entry.arguments == "none"):
-        if command in DISCOVERY:
+        if command in DISCOVERY_COMMANDS:
             raise refuse("malformed_input", reason="command_payload_required")
         raise refuse("unknown_command", command=command_line(command, payload))
     fields = arguments(command, payload)
     if entry.permissions:
-        services.security.admit(session, command, fields, permissions(entry, fields))
+        services.security.authorize(session, command, fields, required_permissions(entry, fields))
     topic = fields.get("topic")
     if topic and command != Command.TRUNCATE:
         services.refuse_if_unavailable(topic)

@@ -4,8 +4,8 @@ An *aggregate* is the sequence of events with one key in an event-sourcing topic
 version from 1. A *snapshot* is its state at one version, which a client has saved.
 
 A client saves a snapshot so that it need not replay all earlier events. ``partition.events`` is the
-index of a partition's aggregates and snapshots, and ``partition.key`` is the pair of topic and
-partition number. A handler returns :class:`AfterDisk` for a response that must wait for an fsync.
+index of a partition's aggregates and snapshots. A handler returns :class:`AfterDisk` for a response
+that must wait for an fsync.
 
 Source: docs/spec/wire-v2.md, section 8.7; docs/spec/journal.md, section 7.4; docs/spec/README.md,
 decisions 62, 81 and 83.
@@ -50,12 +50,12 @@ _Handler = Callable[[Call], Outcome]
 # -- shared functions ----------------------------------------------------------------------
 
 
-def _aggregate_key(call: Call, access: Access) -> bytes:
+def _authorize_and_get_key(call: Call, access: Access) -> bytes:
     """Check the topic of a request, and return the key of the aggregate."""
     topic, key = _require_argument(call, "topic"), _require_argument(call, "key")
     if access == "write" and topic == layout.INTERNAL_TOPIC:
         raise refuse("internal_topic_write_forbidden", topic=topic)
-    definition = call.services.definition(topic)
+    definition = call.services.require_topic(topic)
     require_access(definition, call.session, access)
     if not definition.event_sourcing:
         raise refuse("event_sourcing_not_enabled", topic=topic)
@@ -80,12 +80,13 @@ def _parse_number(call: Call, name: str, default: int | None = None, bits: int =
     return value
 
 
-def _in_partition(
-    call: Call, key: bytes, handler: _Handler, action: Callable[[Partition], Outcome]
+def _run_with_partition(
+    call: Call, key: bytes, retry_handler: _Handler, action: Callable[[Partition], Outcome]
 ) -> Outcome:
     """Call ``action`` with the partition of an aggregate.
 
-    If the partition's index of aggregates is not loaded yet, load it, and call ``handler`` again.
+    If the partition's index of aggregates is not loaded yet, load it, and call ``retry_handler``
+    again.
     """
     try:
         partition = partition_of(call.services.storage.topics, call.get("topic"), key)
@@ -93,11 +94,11 @@ def _in_partition(
         raise refuse("stream_index_failed", reason=error.message) from error
     if partition.events.is_ready:
         return action(partition)
-    return _prepare_and_retry(call, handler, partition.events.try_to_load)
+    return _prepare_and_retry(call, retry_handler, partition.events.try_to_load)
 
 
 async def _prepare_and_retry(
-    call: Call, handler: _Handler, prepare: Callable[[], Coroutine[Any, Any, None]]
+    call: Call, retry_handler: _Handler, prepare: Callable[[], Coroutine[Any, Any, None]]
 ) -> Response | TwoFrames | AfterDisk:
     """Run ``prepare``, and then handle the request from the start, because the topic can change."""
     try:
@@ -106,7 +107,7 @@ async def _prepare_and_retry(
         call.services.refuse_if_unavailable(call.get("topic"))
         raise refuse("stream_index_failed", reason=_describe_error(error)) from error
     call.services.refuse_if_unavailable(call.get("topic"))
-    outcome = handler(call)
+    outcome = retry_handler(call)
     return await outcome if isinstance(outcome, Coroutine) else outcome
 
 
@@ -123,22 +124,24 @@ def _encode_text(text: str) -> bytes:
 
 def append(call: Call) -> Outcome:
     """Add an event, if its version is the next version of the aggregate."""
-    key = _aggregate_key(call, "write")
-    version, message = _parse_number(call, "version"), _require_argument(call, "message")
+    key = _authorize_and_get_key(call, "write")
+    version = _parse_number(call, "version")
+    message = _require_argument(call, "message")
     record = Record(
         payload=_encode_text(message),
         key=key,
         event_type=_encode_text(call.get("event_type")),
-        schema_version=_parse_number(call, "schema_version", 1, 32),
+        schema_version=_parse_number(call, "schema_version", default=1, bits=32),
         aggregate_version=version,
         metadata=_encode_text(call.get("metadata")),
     )
-    return _in_partition(call, key, append, partial(_append, call, record))
+    return _run_with_partition(call, key, append, partial(_append_to_partition, call, record))
 
 
-def _append(call: Call, record: Record, partition: Partition) -> Outcome:
+def _append_to_partition(call: Call, record: Record, partition: Partition) -> Outcome:
     """Append an event to its partition, or refuse it if its version is not the next one."""
-    events, version = partition.events, record.aggregate_version
+    events = partition.events
+    version = record.aggregate_version
     # A snapshot is stale if the log lacks its version. It must be superseded on disk before
     # the aggregate gets its next event.
     if version == events.next_version(record.key) and events.has_stale_snapshot(record.key):
@@ -147,24 +150,27 @@ def _append(call: Call, record: Record, partition: Partition) -> Outcome:
         accepted = partition.accept_event(record)
     except (StoreError, FormatError) as error:
         if error.code != "version_conflict":
-            return _append_failed(error)
+            return _append_error_reply(error)
         # The client will next read the conflicting event, so that event must be on disk first.
         # Nothing was added (an empty range), but the response waits for the key's last event.
-        earlier = Accepted(partition.log, range(0), events.end_of(record.key))
-        return AfterDisk(earlier, refusal(error.code, "", **error.detail), _append_failed)
-    call.services.counters.records += 1
-    response = ok(version=version, offset=accepted.last, partition=partition.key[1])
-    return AfterDisk(accepted, response, _append_failed)
+        last_event_write = Accepted(partition.log, offsets=range(0), end=events.end_of(record.key))
+        return AfterDisk(
+            last_event_write, refusal(error.code, "", **error.detail), _append_error_reply
+        )
+    call.services.counters.accepted_records += 1
+    _, partition_number = partition.key
+    response = ok(version=version, offset=accepted.last, partition=partition_number)
+    return AfterDisk(accepted, response, _append_error_reply)
 
 
-def _append_failed(error: BaseException) -> ErrorReply:
+def _append_error_reply(error: BaseException) -> ErrorReply:
     return refusal("append_stream_failed", reason=_describe_error(error))
 
 
 def stream_version(call: Call) -> Outcome:
     """Return the version of an aggregate, or 0 if it has no events."""
-    key = _aggregate_key(call, "read")
-    return _in_partition(
+    key = _authorize_and_get_key(call, "read")
+    return _run_with_partition(
         call, key, stream_version, lambda partition: ok(version=partition.events.version(key))
     )
 
@@ -175,14 +181,14 @@ def read(call: Call) -> Outcome:
     With ``max_events``, the response can end before the last event, and contains the version of the
     aggregate. Without this field, the response is complete or refused.
     """
-    key = _aggregate_key(call, "read")
-    from_version = _parse_number(call, "from_version", 1)
+    key = _authorize_and_get_key(call, "read")
+    from_version = _parse_number(call, "from_version", default=1)
     if not from_version:
         raise refuse("invalid_from_version")
     max_events = parse_unsigned(call.get("max_events")) if call.get("max_events") else None
     if call.get("max_events") and not max_events:
         raise refuse("invalid_batch", maximum=MAX_RECORDS)
-    return _in_partition(
+    return _run_with_partition(
         call, key, read, partial(_read_events, call, key, from_version, max_events)
     )
 
@@ -191,54 +197,57 @@ async def _read_events(
     call: Call, key: bytes, from_version: int, max_events: int | None, partition: Partition
 ) -> TwoFrames:
     """Return a JSON header with the snapshot, if there is one, and a batch with the events."""
-    services, events = call.services, partition.events
-    topic, number = partition.key
+    services = call.services
+    events = partition.events
+    topic, partition_number = partition.key
     extra_fields: dict[str, canonical_json.Writable] = {}
-    reserved = 0
+    reserved_bytes = 0
     try:
         snapshot = events.usable_snapshot(key) if call.get("snapshot") != "false" else None
         if snapshot is not None and snapshot.version < from_version:
             snapshot = None
-        offsets = events.offsets(
-            key, snapshot.version + 1 if snapshot is not None else from_version
-        )
+        first_version = snapshot.version + 1 if snapshot is not None else from_version
+        snapshot_bytes = snapshot.length if snapshot is not None else 0
+        offsets = events.offsets(key, first_version)
         if max_events is not None:
-            offsets, extra_fields["version"] = (
-                offsets[: min(max_events, MAX_RECORDS)],
-                events.version(key),
-            )
+            offsets = offsets[: min(max_events, MAX_RECORDS)]
+            extra_fields["version"] = events.version(key)
         elif len(offsets) > MAX_RECORDS:
             raise _too_many_events_error()
         # Most aggregates are small, so the first attempt reserves little memory.
-        for size in (DEFAULT_FETCH_BYTES, MAX_FETCH_BYTES):
-            services.responses.release(reserved)
-            reserved, wanted = 0, size + (snapshot.length if snapshot is not None else 0)
-            await services.responses.wait_for(wanted)
-            reserved = wanted
-            # The content of the snapshot, and the events as blocks of stored records.
-            payload, runs = await events.read(snapshot, offsets, size)
-            if _count_records(runs) == len(offsets):
+        for max_event_bytes in (DEFAULT_FETCH_BYTES, MAX_FETCH_BYTES):
+            services.responses.release(reserved_bytes)
+            reserved_bytes = 0  # in case the wait is cancelled
+            await services.responses.reserve(max_event_bytes + snapshot_bytes)
+            reserved_bytes = max_event_bytes + snapshot_bytes
+            snapshot_payload, blocks = await events.read(snapshot, offsets, max_event_bytes)
+            if _count_records(blocks) == len(offsets):
                 break
-        if max_events is None and _count_records(runs) < len(offsets):
+        if max_events is None and _count_records(blocks) < len(offsets):
             raise _too_many_events_error()
         require_readable(services, call.session, partition)
         if snapshot is not None:
-            extra_fields["snapshot"] = _snapshot_document(snapshot.version, payload)
-        head = {"status": "OK", "topic": topic, "key": call.get("key")}
+            extra_fields["snapshot"] = _snapshot_document(snapshot.version, snapshot_payload)
+        header: dict[str, canonical_json.Writable] = {
+            "status": "OK",
+            "topic": topic,
+            "key": call.get("key"),
+            "partition": partition_number,
+            "count": _count_records(blocks),
+            **extra_fields,
+        }
         return TwoFrames(
-            canonical_json.compact(
-                {**head, "partition": number, "count": _count_records(runs), **extra_fields}
-            ),
-            await encode_records(services, topic, number, runs),
+            canonical_json.compact(header),
+            await encode_records(services, topic, partition_number, blocks),
         )
     except (StoreError, OSError) as error:
         raise refuse("command_failed", reason=_describe_error(error)) from error
     finally:
-        services.responses.release(reserved)
+        services.responses.release(reserved_bytes)
 
 
-def _count_records(runs: list[RecordFrames]) -> int:
-    return sum(map(len, runs))
+def _count_records(blocks: list[RecordFrames]) -> int:
+    return sum(map(len, blocks))
 
 
 def _too_many_events_error() -> Exception:
@@ -251,29 +260,33 @@ def _too_many_events_error() -> Exception:
 
 def save_snapshot(call: Call) -> Outcome:
     """Store the state of an aggregate at a version."""
-    key = _aggregate_key(call, "write")
-    version, message = _parse_number(call, "version"), _require_argument(call, "message")
+    key = _authorize_and_get_key(call, "write")
+    version = _parse_number(call, "version")
+    message = _require_argument(call, "message")
     # Clients get a snapshot back as JSON text. Refuse one that they could not get back unchanged.
     try:
         payload = message.encode("utf-8")
     except UnicodeEncodeError:
         raise refuse("snapshot_save_failed", reason="the snapshot is not valid UTF-8") from None
-    large = len(payload) * _LONGEST_ESCAPE > MAX_FETCH_BYTES
-    if large and len(canonical_json.compact(message)) > MAX_FETCH_BYTES:
+    may_be_too_large = len(payload) * _LONGEST_ESCAPE > MAX_FETCH_BYTES
+    if may_be_too_large and len(canonical_json.compact(message)) > MAX_FETCH_BYTES:
         text = f"the snapshot has more than {MAX_FETCH_BYTES} bytes as JSON text"
         raise refuse("snapshot_save_failed", reason=text)
-    return _in_partition(call, key, save_snapshot, partial(_save, key, version, payload))
+    return _run_with_partition(
+        call, key, save_snapshot, partial(_save_to_partition, key, version, payload)
+    )
 
 
-def _save(key: bytes, version: int, payload: bytes, partition: Partition) -> Outcome:
+def _save_to_partition(key: bytes, version: int, payload: bytes, partition: Partition) -> Outcome:
     try:
         write = partition.events.accept_snapshot(key, version, payload)
     except StoreError as error:
         if error.code == "snapshot_version_exceeds_stream":
             raise refuse(error.code, **error.detail) from error
-        return _save_failed(error)
+        return _save_error_reply(error)
+    _, partition_number = partition.key
     return AfterDisk(
-        _PendingSnapshot(write), ok(version=version, partition=partition.key[1]), _save_failed
+        _PendingSnapshot(write), ok(version=version, partition=partition_number), _save_error_reply
     )
 
 
@@ -290,15 +303,15 @@ class _PendingSnapshot(NamedTuple):
         )
 
 
-def _save_failed(error: BaseException) -> ErrorReply:
+def _save_error_reply(error: BaseException) -> ErrorReply:
     message = error.message if isinstance(error, StoreError) else _describe_error(error)
     return refusal("snapshot_save_failed", reason=message)
 
 
 def read_snapshot(call: Call) -> Outcome:
     """Return the newest usable snapshot of an aggregate, or ``null``."""
-    key = _aggregate_key(call, "read")
-    return _in_partition(call, key, read_snapshot, partial(_read_snapshot, call, key))
+    key = _authorize_and_get_key(call, "read")
+    return _run_with_partition(call, key, read_snapshot, partial(_read_snapshot, call, key))
 
 
 async def _read_snapshot(call: Call, key: bytes, partition: Partition) -> bytes:

@@ -1,9 +1,7 @@
 """Commands about consumer groups: members, assignments and committed offsets.
 
 A member is *fenced* if its request is refused because it is not in the group, has an old
-generation, or does not own the partition. ``call.need`` returns a required argument, ``refuse``
-creates the exception for an error response, and :class:`AfterDisk` is a response that waits for an
-fsync.
+generation, or does not own the partition. :class:`AfterDisk` is a response that waits for an fsync.
 
 Source: docs/spec/wire-v2.md, sections 8.4 and 8.5; docs/spec/consumer-metadata.md, sections 7
 and 8; docs/spec/README.md, decisions 37, 53, 70, 73, 75 and 82.
@@ -31,7 +29,7 @@ from cursus.wire.error_reply import ErrorReply
 from cursus.wire.errors import WireError
 
 #: Error codes of the storage that are also error codes of the protocol.
-_SAME_CODE: Final = frozenset({"offset_regression"})
+_PASSED_THROUGH_CODES: Final = frozenset({"offset_regression"})
 
 
 # -- shared functions ----------------------------------------------------------------------
@@ -68,15 +66,16 @@ def resolve_group_topic(call: Call, group: GroupState | None, topic: str) -> str
 
 
 def _look_up_group(call: Call) -> tuple[str, GroupState | None]:
-    name = call.need("group")
-    return name, call.services.storage.groups.get(name)
+    """Return the group name of the request, and the group if it is registered."""
+    group_name = call.require("group")
+    return group_name, call.services.storage.groups.get(group_name)
 
 
 def _parse_partition(call: Call) -> int | None:
-    return parse_signed(call.need("partition"))
+    return parse_signed(call.require("partition"))
 
 
-def offset_list(call: Call) -> str | None:
+def get_offsets_text(call: Call) -> str | None:
     """Return the offsets of a request as text, from its field or its positional arguments."""
     return call.arguments.get("offsets", ",".join(call.payload.positionals) or None)
 
@@ -100,7 +99,7 @@ def _membership_response(
 
 async def register(call: Call) -> bytes:
     """Create a group on a topic, or on a pattern if the request has ``partition_count``."""
-    topic, group = call.need("topic"), call.need("group")
+    topic, group = call.require("topic"), call.require("group")
     if call.get("partition_count") and ("*" in topic or "?" in topic):
         await _register_pattern(call, topic, group)
     else:
@@ -111,10 +110,8 @@ async def register(call: Call) -> bytes:
 async def _register_pattern(call: Call, pattern: str, group: str) -> None:
     """Register a group on a pattern. Each later request checks the policy of its own topic."""
     storage = call.services.storage
-    count, maximum = (
-        parse_unsigned(call.get("partition_count")),
-        call.services.config.max_partitions_per_topic,
-    )
+    count = parse_unsigned(call.get("partition_count"))
+    maximum = call.services.config.max_partitions_per_topic
     if not count or count > maximum:
         text = f"partition_count must be a number from 1 to {maximum}"
         raise refuse("register_group_failed", reason=text)
@@ -130,14 +127,14 @@ async def _register_pattern(call: Call, pattern: str, group: str) -> None:
 async def _register_on_topic(call: Call, topic: str, group: str) -> GroupState:
     """Register a group on a topic, unless it exists, and return its state."""
     services = call.services
-    services.readable(topic, call.session)
+    services.require_readable_topic(topic, call.session)
     try:
         await services.storage.lifecycle.register_group(group, topic)
     except (StoreError, FormatError) as error:
         if error.code == "topic_not_found":
             raise refuse(error.code, topic=topic) from error
         raise refuse("register_group_failed", reason=error.message) from error
-    services.readable(topic, call.session)  # an earlier step may have changed the policy
+    services.require_readable_topic(topic, call.session)  # the policy may have changed meanwhile
     state = services.storage.groups.get(group)
     if state is None:
         raise refuse("register_group_failed", reason="the group was deleted at the same time")
@@ -154,14 +151,14 @@ def list_groups(call: Call) -> bytes:
 
 def status(call: Call) -> bytes:
     """Return a group with its members, as JSON."""
-    name, group = _look_up_group(call)
+    group_name, group = _look_up_group(call)
     if group is None:
-        raise refuse("group_status_failed", reason=f"group '{name}' not found")
+        raise refuse("group_status_failed", reason=f"group '{group_name}' not found")
     members = call.services.members.of(group)
     return canonical_json.compact(
         {
             "status": "OK",
-            "group_name": name,
+            "group_name": group_name,
             "topic_name": group.topic,
             "state": "Stable" if members.by_id else "Dead",
             "generation": members.generation,
@@ -189,31 +186,33 @@ def _members_document(members: Members) -> list[Any]:
 
 def join(call: Call) -> Outcome:
     """Add a member to a group. Register the group if it does not exist."""
-    topic = call.need("topic")
-    name, group = _look_up_group(call)
-    member = call.need("member")
+    topic = call.require("topic")
+    group_name, group = _look_up_group(call)
+    member = call.require("member")
     resolve_group_topic(call, group, topic)
     if call.get("generation"):
-        return _resume_membership(call, name, group, member)
+        return _resume_membership(call, group_name, group, member)
     if group is None:
-        return _join_new_group(call, topic, name, member)
+        return _join_new_group(call, topic, group_name, member)
     return _add_member(call, group, member)
 
 
-def _resume_membership(call: Call, name: str, group: GroupState | None, member: str) -> bytes:
+def _resume_membership(
+    call: Call, group_name: str, group: GroupState | None, member_id: str
+) -> bytes:
     """Handle a JOIN_GROUP with a generation: an existing member confirms its membership."""
-    generation = call.generation()
+    generation = call.require_generation()
     with _REFUSE_IF_FENCED:
-        current = call.services.members.heartbeat(name, member, generation)
+        member = call.services.members.heartbeat(group_name, member_id, generation)
     assert group is not None
-    return _membership_response(call, group, current, resumed=True)
+    return _membership_response(call, group, member, resumed=True)
 
 
 async def _join_new_group(call: Call, topic: str, group: str, member: str) -> bytes:
     return _add_member(call, await _register_on_topic(call, topic, group), member)
 
 
-def _add_member(call: Call, group: GroupState, name: str) -> bytes:
+def _add_member(call: Call, group: GroupState, member_name: str) -> bytes:
     services = call.services
     try:
         # The storage marks a group while an operation such as a deletion makes it unavailable.
@@ -221,7 +220,7 @@ def _add_member(call: Call, group: GroupState, name: str) -> bytes:
     except StoreError as error:
         raise refuse("join_group_failed", reason=error.message) from error
     with _REFUSE_IF_FENCED:
-        member = services.members.join(group, name)
+        member = services.members.join(group, member_name)
     return _membership_response(call, group, member)
 
 
@@ -238,27 +237,27 @@ def heartbeat(call: Call) -> bytes:
 
 
 def _record_heartbeat(call: Call) -> tuple[GroupState, Member]:
-    topic = call.need("topic")
-    name, group = _look_up_group(call)
-    member = call.need("member")
+    topic = call.require("topic")
+    group_name, group = _look_up_group(call)
+    member_id = call.require("member")
     resolve_group_topic(call, group, topic)
-    generation = call.generation()
+    generation = call.require_generation()
     with _REFUSE_IF_FENCED:
-        current = call.services.members.heartbeat(name, member, generation)
+        member = call.services.members.heartbeat(group_name, member_id, generation)
     assert group is not None
-    return group, current
+    return group, member
 
 
 def leave(call: Call) -> bytes:
     """Remove a member from its group. The generation is optional."""
-    topic = call.need("topic")
-    name, group = _look_up_group(call)
-    member = call.need("member")
-    generation = call.generation() if call.get("generation") else None
+    topic = call.require("topic")
+    group_name, group = _look_up_group(call)
+    member = call.require("member")
+    generation = call.require_generation() if call.get("generation") else None
     resolve_group_topic(call, group, topic)
     with _REFUSE_IF_FENCED:
-        call.services.members.leave(name, member, generation)
-    return ok(group=name, member=member, left=True)
+        call.services.members.leave(group_name, member, generation)
+    return ok(group=group_name, member=member, left=True)
 
 
 # -- offsets -------------------------------------------------------------------------------
@@ -266,29 +265,31 @@ def leave(call: Call) -> bytes:
 
 def fetch_offset(call: Call) -> Outcome:
     """Return the committed offset of a partition, or 0 if there is none."""
-    topic = call.need("topic")
+    topic = call.require("topic")
     partition = _parse_partition(call)
     if partition is None:
         raise refuse("invalid_partition")
-    name, group = _look_up_group(call)
+    group_name, group = _look_up_group(call)
     if group is None:
-        raise refuse("group_not_found", group=name)
+        raise refuse("group_not_found", group=group_name)
     topic = resolve_group_topic(call, group, topic)
-    committing = call.services.storage.transactions.committing_offsets(name, topic, partition)
-    if committing:
-        return _fetch_after_commits(call, committing, group, topic, partition)
+    committing_ids = call.services.storage.transactions.committing_offsets(
+        group_name, topic, partition
+    )
+    if committing_ids:
+        return _fetch_after_commits(call, committing_ids, group, topic, partition)
     return ok(offset=group.offsets.get(topic, {}).get(partition, 0))
 
 
 async def _fetch_after_commits(
-    call: Call, committing: list[str], group: GroupState, topic: str, partition: int
+    call: Call, committing_ids: list[str], group: GroupState, topic: str, partition: int
 ) -> bytes:
     """Return the offset after the transactions that are committing it have finished.
 
     With the old offset, a member would process their records again.
     """
     try:
-        await call.services.storage.transactions.finish_all(committing)
+        await call.services.storage.transactions.finish_all(committing_ids)
     except (StoreError, FormatError) as error:
         text = f"a transaction is committing this offset: {error.message}"
         raise refuse("coordinator_not_available", reason=text) from error
@@ -297,38 +298,40 @@ async def _fetch_after_commits(
 
 def commit(call: Call) -> Outcome:
     """Commit the next offset to read from one partition."""
-    topic = call.need("topic")
+    topic = call.require("topic")
     partition = _parse_partition(call)
     if partition is None or partition < 0:
         raise refuse("invalid_partition")
-    name, group = _look_up_group(call)
-    offset = parse_unsigned(call.need("offset"))
+    group_name, group = _look_up_group(call)
+    offset = parse_unsigned(call.require("offset"))
     if offset is None:
         raise refuse("invalid_offset")
     topic = resolve_group_topic(call, group, topic)
-    member, generation = call.need("member"), call.generation()
+    member = call.require("member")
+    generation = call.require_generation()
     with _REFUSE_IF_FENCED:
-        call.services.members.require_owner(name, member, generation, [partition])
+        call.services.members.require_owner(group_name, member, generation, [partition])
     assert group is not None
     # Only check the commit, and store nothing. With ``ownership_only``, the offset is not checked.
     if call.get("validate_only") == "true":
         if call.get("ownership_only") != "true":
             committed = group.offsets.get(topic, {}).get(partition, 0)
             if offset < committed:
-                text = f"offset regression group={name} topic={topic} partition={partition}"
+                text = f"offset regression group={group_name} topic={topic} partition={partition}"
                 reason = f"{text} current={committed} got={offset}"
                 raise refuse("offset_regression", reason=reason)
         return ok(validated=True)
-    return _commit_offsets(call, name, topic, {partition: offset}, b"OK")
+    return _commit_offsets(call, group_name, topic, {partition: offset}, b"OK")
 
 
 def batch_commit(call: Call) -> Outcome:
     """Commit offsets of several partitions of a topic, all or none."""
-    topic = call.need("topic")
-    name, group = _look_up_group(call)
-    member, generation = call.need("member"), call.generation()
+    topic = call.require("topic")
+    group_name, group = _look_up_group(call)
+    member = call.require("member")
+    generation = call.require_generation()
     topic = resolve_group_topic(call, group, topic)
-    text = offset_list(call)
+    text = get_offsets_text(call)
     if text is None:
         raise refuse("invalid_batch_commit_format")
     try:
@@ -336,8 +339,8 @@ def batch_commit(call: Call) -> Outcome:
     except WireError as error:
         raise refuse("invalid_batch_commit_entry", reason=error.message) from error
     with _REFUSE_IF_FENCED:
-        call.services.members.require_owner(name, member, generation, offsets)
-    return _commit_offsets(call, name, topic, offsets, ok(batched=len(offsets)))
+        call.services.members.require_owner(group_name, member, generation, offsets)
+    return _commit_offsets(call, group_name, topic, offsets, ok(batched=len(offsets)))
 
 
 def _commit_offsets(
@@ -348,11 +351,13 @@ def _commit_offsets(
     except (StoreError, FormatError) as error:
         return _commit_error(error)
     for partition, offset in offsets.items():
-        call.services.warnings.check_offset(group, topic, partition, offset)
+        call.services.group_warnings.check_offset(group, topic, partition, offset)
     return AfterDisk(accepted, response, _commit_error)
 
 
 def _commit_error(error: BaseException) -> ErrorReply:
     code = getattr(error, "code", "")
     reason = getattr(error, "message", "") or str(error)
-    return refuse(code if code in _SAME_CODE else "coordinator_error", reason=reason).reply
+    if code not in _PASSED_THROUGH_CODES:
+        code = "coordinator_error"
+    return refuse(code, reason=reason).reply

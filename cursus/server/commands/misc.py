@@ -35,24 +35,24 @@ def help_text(_call: Call) -> bytes:
 
 def find_coordinator(call: Call) -> bytes:
     """Return the broker that coordinates a group or a transaction, which is always this broker."""
-    transaction = any(call.get(name) for name in ("transactional_id", "txn", "transaction"))
-    if not transaction and not call.get("group"):
+    is_for_transaction = any(call.get(name) for name in ("transactional_id", "txn", "transaction"))
+    if not is_for_transaction and not call.get("group"):
         raise refuse("missing_coordinator_key", command="FIND_COORDINATOR")
     host, port = call.services.address
-    kind = "transaction" if transaction else "group"
+    kind = "transaction" if is_for_transaction else "group"
     return ok(coordinator_id="standalone", coordinator_type=kind, host=host, port=port)
 
 
-def no_distribution(_call: Call) -> bytes:
+def refuse_cluster_query(_call: Call) -> bytes:
     """Refuse a query about a cluster, because this broker is not part of one."""
     raise refuse("distribution_not_enabled")
 
 
-def needs_distribution(call: Call) -> bytes:
+def refuse_cluster_command(call: Call) -> bytes:
     """Refuse a command that needs a cluster."""
     raise refuse("distribution_required", command=call.command.name)
 
 
-def internal(call: Call) -> bytes:
+def refuse_internal_command(call: Call) -> bytes:
     """Refuse a command that the brokers of a cluster send each other."""
     raise refuse("internal_command_unauthorized", command=call.command.name)

@@ -7,7 +7,7 @@ A decoded batch is a list of :class:`Record` if it is small, and otherwise a
 :class:`PublishedBatch`, which has the records in their stored form. :class:`AfterDisk` is a
 response that waits for an fsync. An *aggregate* is the sequence of events with one key in an
 event-sourcing topic. To check a batch of such events, the broker may first have to read the digests
-of stored events, which the parameter ``fetched`` then carries.
+of stored events.
 
 Source: docs/spec/wire-v2.md, section 8.2; docs/spec/broker.md, sections 7.5 and 8.2;
 docs/spec/README.md, decisions 54, 55, 60, 78 and 86.
@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from cursus import layout
 from cursus.broker.coordinator.transaction_coordinator import PRODUCER_PREFIX
@@ -66,7 +66,7 @@ _TOPIC_POLL_SECONDS: Final = 0.1
 #: Prefix of the producer IDs that the broker uses for transaction markers.
 _MARKER_PRODUCER_PREFIX: Final = "txn-marker:"
 _TRANSACTION_PRODUCER_PREFIX: Final = PRODUCER_PREFIX.encode()
-_FLAGS: Final = {"": False, "false": False, "true": True}
+_BOOLEANS: Final = {"": False, "false": False, "true": True}
 _ACKS: Final = {"": "1", "0": "0", "1": "1", "all": "all", "-1": "all"}
 _TRANSACTION_FIELDS: Final = ("transactional_id", "transaction_state", "transaction_marker")
 #: Error codes of temporary storage problems. The same request may succeed later
@@ -74,7 +74,13 @@ _TRANSACTION_FIELDS: Final = ("transactional_id", "transaction_state", "transact
 _TRANSIENT_CODES: Final = frozenset(
     {"insufficient_disk_space", "partition_open_failed", "storage_closed"}
 )
-_NOTHING_FETCHED: Final = PrefetchedDigests()
+_NO_DIGESTS: Final = PrefetchedDigests()
+#: A request with a negative partition lets the broker choose.
+ANY_PARTITION: Final = -1
+
+_AppendToTopic = Callable[[TopicDefinition], Outcome]
+#: The head of a batch, its number of records, and the position of its first record.
+_DecodedHead = tuple[BatchHead, int, int]
 
 
 # -- one record ----------------------------------------------------------------------------
@@ -82,36 +88,42 @@ _NOTHING_FETCHED: Final = PrefetchedDigests()
 
 def publish(call: Call) -> Outcome:
     """Add one record to a topic."""
-    argument = call.arguments.get
-    topic = argument("topic") or call.need("topic")
-    message = argument("message") or call.need("message")
-    producer = argument("producerId") or call.need("producerId", "missing_producer_id")
-    _check_target(topic, producer)
-    idempotent = _parse_idempotent(text) if (text := argument("isIdempotent")) else False
+    get_argument = call.arguments.get
+    topic = get_argument("topic") or call.require("topic")
+    message = get_argument("message") or call.require("message")
+    producer = get_argument("producerId") or call.require("producerId", "missing_producer_id")
+    _refuse_reserved_names(topic, producer)
+    idempotent = _parse_idempotent(text) if (text := get_argument("isIdempotent")) else False
     acks = _parse_acks(text) if (text := requested_acks(call.payload)) else "1"
-    sequence = _parse_sequence(text) if (text := argument("seqNum")) else 0
-    epoch = _parse_epoch(text) if (text := argument("epoch")) else 0
-    partition = parse_partition(text) if (text := argument("partition")) else -1
-    key = _encode_text(argument("key", ""))
-    # The topic, partition and offset (the first three fields) are set when the record is appended.
-    record = Record(
-        b"", 0, 0, _encode_text(producer), sequence, epoch, _encode_text(message), key=key
+    sequence = _parse_sequence(text) if (text := get_argument("seqNum")) else 0
+    epoch = _parse_epoch(text) if (text := get_argument("epoch")) else 0
+    requested_partition = (
+        parse_partition(text) if (text := get_argument("partition")) else ANY_PARTITION
     )
-    transactional = any(map(argument, _TRANSACTION_FIELDS))
+    key = _encode_text(get_argument("key", ""))
+    # The topic, partition and offset are set when the record is appended.
+    record = Record(
+        producer_id=_encode_text(producer),
+        sequence=sequence,
+        epoch=epoch,
+        payload=_encode_text(message),
+        key=key,
+    )
+    transactional = any(map(get_argument, _TRANSACTION_FIELDS))
 
-    def add(definition: TopicDefinition) -> Outcome:
+    def append_to_topic(definition: TopicDefinition) -> Outcome:
         _check_acks(call.services, definition, acks, idempotent)
-        chosen = choose_partition(call.services, definition, partition, key)
+        partition = choose_partition(call.services, definition, requested_partition, key)
         if transactional:
             raise refuse("transaction_metadata_forbidden", command="PUBLISH")
         _check_replicas(call.services, definition, acks)
-        return _append_records(call.services, definition, chosen, [record], acks, idempotent)
+        return _append_records(call.services, definition, partition, [record], acks, idempotent)
 
-    return _with_topic(call.services, call.session, topic, add)
+    return _authorize_and_append(call.services, call.session, topic, append_to_topic)
 
 
 def _parse_idempotent(text: str) -> bool:
-    value = _FLAGS.get(text.strip().lower())
+    value = _BOOLEANS.get(text.strip().lower())
     if value is None:
         raise refuse("invalid_is_idempotent", value=text)
     return value
@@ -140,7 +152,7 @@ def _parse_epoch(text: str) -> int:
 
 def parse_partition(text: str) -> int:
     """Parse the field ``partition``."""
-    value = parse_signed(text, 32)
+    value = parse_signed(text, bits=32)
     if value is None:
         raise refuse("invalid_partition", reason=f"{text} is not a number")
     return value
@@ -156,19 +168,21 @@ def publish_batch(services: Services, session: Session, data: bytes) -> Outcome:
     it.
     """
     try:
-        decoded_head = head, count, position = decode_head(data)
+        decoded_head = decode_head(data)
     except WireError as error:
         raise refuse("batch_decode_failed", reason=error.message) from error
+    head, count, position = decoded_head
     if len(data) < _LARGE_BATCH_BYTES or _is_uniform(data, count, position):
         return add_batch(services, session, head, _decode_records(data, decoded_head))
     return _publish_large(services, session, data, decoded_head)
 
 
 async def _publish_large(
-    services: Services, session: Session, data: bytes, start: tuple[BatchHead, int, int]
+    services: Services, session: Session, data: bytes, decoded_head: _DecodedHead
 ) -> Response | TwoFrames | AfterDisk:
-    batch = await services.run_in_thread(partial(_decode_records, data, start))
-    outcome = add_batch(services, session, start[0], batch)
+    batch = await services.run_in_thread(partial(_decode_records, data, decoded_head))
+    head, _, _ = decoded_head
+    outcome = add_batch(services, session, head, batch)
     return await outcome if isinstance(outcome, Coroutine) else outcome
 
 
@@ -178,15 +192,13 @@ def _is_uniform(data: bytes, count: int, position: int) -> bool:
     return count * (4 + size) == len(data) - position
 
 
-def _decode_records(
-    data: bytes, start: tuple[BatchHead, int, int]
-) -> PublishedBatch | Sequence[Record]:
-    """Decode the records of a batch. ``start`` is the result of ``decode_head``."""
+def _decode_records(data: bytes, decoded_head: _DecodedHead) -> PublishedBatch | Sequence[Record]:
+    """Decode a few records one by one, and many records at once into their stored form."""
+    _, count, _ = decoded_head
     try:
-        # ``start`` has the head, the number of records, and the position of the first record.
-        if start[1] < MIN_COLUMNAR_RECORDS:
-            return decode_small_batch(data, start)
-        return frames_of_batch(data, start)
+        if count < MIN_COLUMNAR_RECORDS:
+            return decode_small_batch(data, decoded_head)
+        return frames_of_batch(data, decoded_head)
     except WireError as error:
         raise refuse("batch_decode_failed", reason=error.message) from error
     except FormatError as error:
@@ -198,17 +210,17 @@ def add_batch(
     session: Session,
     head: BatchHead,
     batch: PublishedBatch | Sequence[Record],
-    fetched: PrefetchedDigests = _NOTHING_FETCHED,
+    stored_digests: PrefetchedDigests = _NO_DIGESTS,
 ) -> Outcome:
     """Add the records of a decoded batch; see :func:`publish_batch`."""
     topic = head.topic.decode("utf-8", "surrogateescape")
-    _check_target(topic, "")
+    _refuse_reserved_names(topic, producer="")
     services.refuse_if_unavailable(topic)
     if head.acks == "none":
         raise refuse("invalid_acks", value="none")
     acks = _ACKS[head.acks]
 
-    def add(definition: TopicDefinition) -> Outcome:
+    def append_to_topic(definition: TopicDefinition) -> Outcome:
         if not 0 <= head.partition < definition.partitions:
             raise refuse("partition_not_found", partition=head.partition)
         _check_acks(services, definition, acks, head.idempotent)
@@ -216,25 +228,25 @@ def add_batch(
         _check_records(batch)
         try:
             return _append_records(
-                services, definition, head.partition, batch, acks, head.idempotent, fetched
+                services, definition, head.partition, batch, acks, head.idempotent, stored_digests
             )
-        except NotReadyError as unready:
+        except NotReadyError as not_ready:
             return _prepare_and_retry(
-                unready, acks, partial(add_batch, services, session, head, batch)
+                not_ready, acks, partial(add_batch, services, session, head, batch)
             )
 
-    return _with_topic(services, session, topic, add)
+    return _authorize_and_append(services, session, topic, append_to_topic)
 
 
 async def _prepare_and_retry(
-    unready: NotReadyError, acks: str, retry: Callable[[PrefetchedDigests], Outcome]
+    not_ready: NotReadyError, acks: str, retry: Callable[[PrefetchedDigests], Outcome]
 ) -> Response | TwoFrames | AfterDisk:
     """Load the aggregate state that a batch of events depends on, then retry the batch."""
     try:
-        fetched = await unready.prepare()
+        stored_digests = await not_ready.prepare()
     except (StoreError, OSError) as error:
         return _publish_error(acks, error)
-    outcome = retry(fetched)
+    outcome = retry(stored_digests)
     return await outcome if isinstance(outcome, Coroutine) else outcome
 
 
@@ -245,7 +257,8 @@ def _check_records(batch: PublishedBatch | Sequence[Record]) -> None:
         transactional, producers = batch.producer_info.transactional, batch.producer_info.producers
     else:
         transactional = any(
-            r.transactional_id or r.transaction_state or r.is_control for r in batch
+            record.transactional_id or record.transaction_state or record.is_control
+            for record in batch
         )
         producers = [record.producer_id for record in batch]
     if not producers:
@@ -256,10 +269,10 @@ def _check_records(batch: PublishedBatch | Sequence[Record]) -> None:
         raise refuse("invalid_producer_id", reason="reserved")
 
 
-# -- both ----------------------------------------------------------------------------------
+# -- shared functions ----------------------------------------------------------------------
 
 
-def _check_target(topic: str, producer: str) -> None:
+def _refuse_reserved_names(topic: str, producer: str) -> None:
     """Refuse a write to the internal topic, or with the producer ID of a transaction marker."""
     if topic == layout.INTERNAL_TOPIC:
         raise refuse("internal_topic_write_forbidden", topic=topic)
@@ -267,30 +280,31 @@ def _check_target(topic: str, producer: str) -> None:
         raise refuse("invalid_producer_id", reason="reserved")
 
 
-def _with_topic(services: Services, session: Session, topic: str, add: Any) -> Outcome:
-    """Call ``add`` with the definition of the topic.
+def _authorize_and_append(
+    services: Services, session: Session, topic: str, append_to_topic: _AppendToTopic
+) -> Outcome:
+    """Check that the sender may write to the topic, and call ``append_to_topic``.
 
     If the topic does not exist, wait a short time for its creation.
     """
     definition = services.storage.topics.definitions.get(topic)
     if definition is None:
-        return _with_late_topic(services, session, topic, add)
+        return _wait_for_topic_and_append(services, session, topic, append_to_topic)
     require_access(definition, session, "write")
-    outcome: Outcome = add(definition)
-    return outcome
+    return append_to_topic(definition)
 
 
-async def _with_late_topic(
-    services: Services, session: Session, topic: str, add: Any
+async def _wait_for_topic_and_append(
+    services: Services, session: Session, topic: str, append_to_topic: _AppendToTopic
 ) -> Response | TwoFrames | AfterDisk:
-    """Poll briefly for a topic that another client may be creating, then call ``add``."""
+    """Poll briefly for a topic that another client may be creating, then append to it."""
     for _ in range(_TOPIC_POLLS):
         await asyncio.sleep(_TOPIC_POLL_SECONDS)
         definition = services.storage.topics.definitions.get(topic)
         if definition is not None:
             services.refuse_if_unavailable(topic)
             require_access(definition, session, "write")
-            outcome: Outcome = add(definition)
+            outcome = append_to_topic(definition)
             return await outcome if isinstance(outcome, Coroutine) else outcome
     raise refuse("topic_not_found", topic=topic)
 
@@ -327,12 +341,14 @@ def choose_partition(
     return counter % count
 
 
-def _check_producers(services: Services, batch: PublishedBatch | Sequence[Record]) -> None:
+def _refuse_transaction_producers(
+    services: Services, batch: PublishedBatch | Sequence[Record]
+) -> None:
     """Refuse the producer ID of an unfinished transaction, whose commit needs its sequences."""
     names: Iterable[bytes] = (
         batch.producer_info.producers
         if isinstance(batch, PublishedBatch)
-        else {r.producer_id for r in batch}
+        else {record.producer_id for record in batch}
     )
     for name in names:
         if name.startswith(_TRANSACTION_PRODUCER_PREFIX):
@@ -348,37 +364,37 @@ def _append_records(
     batch: PublishedBatch | Sequence[Record],
     acks: str,
     idempotent: bool,
-    fetched: PrefetchedDigests = _NOTHING_FETCHED,
+    stored_digests: PrefetchedDigests = _NO_DIGESTS,
 ) -> Outcome:
     """Append checked records to a partition, count the result, and return the outcome."""
-    _check_producers(services, batch)
+    _refuse_transaction_producers(services, batch)
     is_idempotent = idempotent or services.config.enable_idempotence
     try:
         accepted = services.storage.publish(
-            definition.name, partition, batch, idempotent=is_idempotent, fetched=fetched
+            definition.name, partition, batch, idempotent=is_idempotent, fetched=stored_digests
         )
     except (StoreError, FormatError) as error:
         if isinstance(error, StoreError) and error.code == "version_conflict":
             raise refuse(error.code, **error.detail) from error
-        services.counters.acknowledged[acks, "failure"] += 1
+        services.counters.publish_results[acks, "failure"] += 1
         if isinstance(error, StoreError) and error.code == "sequence_gap":
             services.counters.count_sequence_gap(
                 definition.name, partition, str(error.detail["producer"])
             )
         return _publish_error(acks, error)
-    services.counters.records += len(batch)
+    services.counters.accepted_records += len(batch)
     if duplicates := len(batch) - len(accepted.offsets):
         services.counters.duplicates[definition.name, partition] += duplicates
     # If too many records are waiting for the disk, even a client with acks 0 has to wait.
     if acks == "0" and accepted.log.next - accepted.log.hwm <= _MAX_UNSYNCED_RECORDS:
-        services.counters.acknowledged[acks, "success"] += 1
+        services.counters.publish_results[acks, "success"] += 1
         return NO_RESPONSE
     try:
         response: Response = (
             NO_RESPONSE if acks == "0" else _format_acknowledgement(batch, accepted)
         )
     except RefusalError:
-        services.counters.acknowledged[acks, "failure"] += 1
+        services.counters.publish_results[acks, "failure"] += 1
         raise
     return AfterDisk(accepted, response, lambda error: _publish_error(acks, error), acks)
 
@@ -386,21 +402,25 @@ def _append_records(
 def _format_acknowledgement(batch: PublishedBatch | Sequence[Record], accepted: Accepted) -> bytes:
     """Format the JSON acknowledgement of a PUBLISH."""
     if isinstance(batch, PublishedBatch):
-        sent = batch.producer_info
-        first, last, producer, epoch = sent.first, sent.last, sent.producer, sent.epoch
+        producer_info = batch.producer_info
+        first_sequence = producer_info.first
+        last_sequence = producer_info.last
+        producer = producer_info.producer
+        epoch = producer_info.epoch
     else:
-        first, last = batch[0].sequence, batch[-1].sequence
+        first_sequence = batch[0].sequence
+        last_sequence = batch[-1].sequence
         producer, epoch = batch[-1].producer_id, batch[-1].epoch
-    name = producer.decode("utf-8", "replace")
+    producer_id = producer.decode("utf-8", "replace")
     if accepted.last is None:
         reason = (
             "duplicate producer sequence offset is unavailable: "
-            f"producer={name} epoch={epoch} seq={last}"
+            f"producer={producer_id} epoch={epoch} seq={last_sequence}"
         )
         raise refuse("broker_error", reason=reason)
     return (
         f'{{"status":"OK","last_offset":{accepted.last},"producer_epoch":{epoch},'
-        f'"producer_id":{quote(name)},"seq_start":{first},"seq_end":{last}}}'
+        f'"producer_id":{quote(producer_id)},"seq_start":{first_sequence},"seq_end":{last_sequence}}}'
     ).encode()
 
 
@@ -412,13 +432,20 @@ def _publish_error(acks: str, error: BaseException) -> ErrorReply:
     """
     message = getattr(error, "message", "") or str(error)
     reason = f"acks={acks} publish failed: {message}"
-    unwritten = getattr(error, "code", "") in _TRANSIENT_CODES or isinstance(error, UnwritableError)
-    if not unwritten and not isinstance(error, WriteFailedError | OSError):
+    nothing_written = getattr(error, "code", "") in _TRANSIENT_CODES or isinstance(
+        error, UnwritableError
+    )
+    if not nothing_written and not isinstance(error, WriteFailedError | OSError):
         return refuse("broker_error", reason=reason).reply
-    outcome = "not_accepted" if unwritten else "unknown"
+    outcome = "not_accepted" if nothing_written else "unknown"
     reply = refuse("broker_error", reason=reason, outcome=outcome).reply
-    # ``True`` marks the error as retryable.
-    return ErrorReply(reply.code, ErrorClass.AVAILABILITY, True, reply.message, reply.fields)
+    return ErrorReply(
+        reply.code,
+        ErrorClass.AVAILABILITY,
+        retryable=True,
+        message=reply.message,
+        fields=reply.fields,
+    )
 
 
 def _encode_text(text: str) -> bytes:

@@ -94,20 +94,23 @@ _ENTRIES: Final = (
     ),
     Entry(
         Command.LIST_CLUSTER,
-        misc.no_distribution,
+        misc.refuse_cluster_query,
         "Only clusters have this command.",
         _ADMIN,
         arguments="none",
     ),
     Entry(
         Command.CLUSTER_STATUS,
-        misc.needs_distribution,
+        misc.refuse_cluster_command,
         "Only clusters have this command.",
         _ADMIN,
         arguments="none",
     ),
     Entry(
-        Command.ELECT_LEADER, misc.needs_distribution, "Only clusters have this command.", _ADMIN
+        Command.ELECT_LEADER,
+        misc.refuse_cluster_command,
+        "Only clusters have this command.",
+        _ADMIN,
     ),
     Entry(
         Command.PUBLISH,
@@ -203,7 +206,7 @@ _ENTRIES: Final = (
         "Ask for the first and last offsets of partitions.",
         _READ,
         "topic [partition] [count_from] [count_to]",
-        "optional",
+        arguments="optional",
     ),
     Entry(
         Command.DESCRIBE, topics.describe, "Describe a topic with its partitions.", _READ, "topic"
@@ -286,7 +289,7 @@ _ENTRIES: Final = (
         "topic key",
     ),
     *(
-        Entry(command, misc.needs_distribution, "Only brokers of a cluster send this command.")
+        Entry(command, misc.refuse_cluster_command, "Only brokers of a cluster send this command.")
         for command in (
             Command.REPLICATE_MESSAGE,
             Command.REPLICATE_SNAPSHOT,
@@ -310,7 +313,11 @@ _ENTRIES: Final = (
         _READ,
         "topic",
     ),
-    Entry(Command.INTERNAL_BATCH, misc.internal, "Only brokers of a cluster send this command."),
+    Entry(
+        Command.INTERNAL_BATCH,
+        misc.refuse_internal_command,
+        "Only brokers of a cluster send this command.",
+    ),
 )
 
 #: Every command that has a handler. EXIT has no handler, because a client simply closes its socket.
@@ -319,7 +326,7 @@ COMMANDS: Final[Mapping[Command, Entry]] = MappingProxyType(
 )
 
 
-def permissions(entry: Entry, arguments: Mapping[str, str]) -> tuple[str, ...]:
+def required_permissions(entry: Entry, arguments: Mapping[str, str]) -> tuple[str, ...]:
     """Return the permissions that the sender needs.
 
     FIND_COORDINATOR needs the permission ``transaction`` if it names a transactional ID.

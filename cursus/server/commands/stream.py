@@ -4,10 +4,6 @@ A stream sends a batch, waits until the client has received it, and sends the ne
 are no records, it sends keep-alives. There is at most one stream for each combination of topic,
 partition and group, so a new stream ends the old one.
 
-A *page* is the result of one read of the partition. Its ``runs`` are blocks of consecutive stored
-records. *Hidden* records are those that a consumer does not receive, such as transaction markers.
-The ``outlet`` is the connection to which the stream writes.
-
 Source: docs/spec/wire-v2.md, section 9; docs/spec/broker.md, section 8.4; docs/spec/README.md,
 decisions 47 and 74.
 """
@@ -21,6 +17,7 @@ from cursus.findings import FormatError
 from cursus.server.commands.consume import (
     FetchArguments,
     RecordWaiter,
+    choose_start_offset,
     encode_records,
     fetch_page,
     find_partitions,
@@ -28,7 +25,6 @@ from cursus.server.commands.consume import (
     parse_fetch_arguments,
     require_readable,
     reserve_memory,
-    start_offset,
 )
 from cursus.server.context.request import Call
 from cursus.server.context.responses import RefusalError, Streaming, StreamOutput, refuse
@@ -51,8 +47,8 @@ def stream(call: Call) -> Streaming:
     arguments = parse_fetch_arguments(
         call, "invalid_stream_syntax", ("topic", "partition", "group")
     )
-    partition = find_partitions(services, call.session, arguments, patterns=False)[0]
-    offset = start_offset(services, arguments, partition, 0)
+    partition = find_partitions(services, call.session, arguments, allow_pattern=False)[0]
+    offset = choose_start_offset(services, arguments, partition, cursor=0)
     if offset < partition.log.log_start:
         raise out_of_range_error(offset, partition)
     key = (*partition.key, arguments.group)
@@ -79,8 +75,8 @@ class Stream:
         offset: int,
     ) -> None:
         self.offset = offset
-        #: The offset of the next read. It is after any hidden records.
-        self._position = offset
+        #: This also skips records that consumers do not receive, such as transaction markers.
+        self._next_read_offset = offset
         self._services = services
         self._arguments = arguments
         self._partition = partition
@@ -99,12 +95,12 @@ class Stream:
         if self._services.streams.get(key) is self:
             del self._services.streams[key]
 
-    async def run(self, outlet: StreamOutput) -> None:
+    async def run(self, connection: StreamOutput) -> None:
         """Send records until the stream is stopped. Raises ``ConnectionError``."""
         details = ""
         try:
             with self._waiter:
-                await self._send_all(outlet)
+                await self._send_until_stopped(connection)
         except RefusalError as error:
             fields = error.reply.fields
             if error.reply.code == "OFFSET_OUT_OF_RANGE":
@@ -116,53 +112,51 @@ class Stream:
             self._close_reason = self._close_reason or "removed"
         reason = self._close_reason or "error"
         text = f"STREAM_CONTROL type=CLOSE reason={reason} offset={self.offset}{details}"
-        await outlet.end(text.encode(), _CONTROL_SECONDS)
+        await connection.end(text.encode(), _CONTROL_SECONDS)
 
-    async def _send_all(self, outlet: StreamOutput) -> None:
+    async def _send_until_stopped(self, connection: StreamOutput) -> None:
         loop = self._services.loop
         next_keep_alive = loop.time() + KEEP_ALIVE_SECONDS
         while not self._close_reason and not self._partition.log.closed:
             self._waiter.clear()
-            if await self._send_page(outlet):
+            if await self._send_next_batch(connection):
                 continue
             if loop.time() >= next_keep_alive:
                 next_keep_alive = loop.time() + KEEP_ALIVE_SECONDS
-                await outlet.send(b"", _CONTROL_SECONDS)
+                await connection.send(b"", _CONTROL_SECONDS)
             await self._waiter.wait(next_keep_alive)
 
-    async def _send_page(self, outlet: StreamOutput) -> bool:
+    async def _send_next_batch(self, connection: StreamOutput) -> bool:
         """Send the next records. Return False if there are none."""
-        page = await self._next_page()
-        if page is None:
+        batch_and_offset = await self._read_next_batch()
+        if batch_and_offset is None:
             return False
-        # The page is the encoded batch and the offset after its last record.
-        sending, offset = outlet.send(page[0], _DATA_SECONDS), page[1]
-        del page  # a slow client must not keep a second copy of the batch in memory
+        batch, offset = batch_and_offset
+        sending = connection.send(batch, _DATA_SECONDS)
+        del batch, batch_and_offset  # a slow client must not keep a second copy in memory
         await sending
         self.offset = offset
         return True
 
-    async def _next_page(self) -> tuple[Payload, int] | None:
-        """Return a batch and the offset after its last record, or ``None``."""
-        services, arguments, partition, min_bytes = (
-            self._services,
-            self._arguments,
-            self._partition,
-            0,
-        )
+    async def _read_next_batch(self) -> tuple[Payload, int] | None:
+        """Return a batch and the offset after its last record, or ``None`` without new records."""
+        services = self._services
+        arguments = self._arguments
+        partition = self._partition
+        min_bytes = 0
         while True:
-            reserved = await reserve_memory(services, arguments.bytes, min_bytes)
+            reserved = await reserve_memory(services, arguments.max_bytes, min_bytes)
             try:
                 page = await fetch_page(
                     services,
                     partition,
-                    self._position,
-                    arguments.committed,
-                    arguments.records,
+                    self._next_read_offset,
+                    arguments.read_committed,
+                    arguments.max_records,
                     reserved,
                 )
                 require_readable(services, self._session, partition)
-                self._position = page.next
+                self._next_read_offset = page.next
                 if not page.records:
                     return None
                 batch = await encode_records(

@@ -1,8 +1,6 @@
 """Commands about topics: create, alter, delete, truncate, list, describe.
 
-``refuse`` creates the exception for an error response, and ``ok`` formats a successful one. In
-responses, ``leo`` is the log end offset (``log.next``) and ``hwm`` is the high watermark. ``tm`` is
-the module of the topic manifest, which stores the definitions of all topics.
+In responses, ``leo`` is the log end offset and ``hwm`` is the high watermark.
 
 Source: docs/spec/wire-v2.md, section 8.1; docs/spec/broker.md, section 7; docs/spec/README.md,
 decisions 45, 52 and 53.
@@ -12,14 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from cursus import layout
 from cursus.findings import FormatError
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.json import canonical as canonical_json
 from cursus.formats.json.schema import to_json_object
-from cursus.formats.metadata import manifest as tm
+from cursus.formats.metadata import manifest
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.server.context.auth import may_use
 from cursus.server.context.request import Call
@@ -47,9 +45,9 @@ def _require_topic(call: Call) -> str:
     return name
 
 
-def _checked_name(name: str) -> str:
+def _require_valid_name(name: str) -> str:
     try:
-        tm.check_topic_name(name)
+        manifest.check_topic_name(name)
     except FormatError as error:
         raise refuse("invalid_topic_name", topic=name, reason=error.message) from None
     return name
@@ -76,19 +74,19 @@ def _parse_number(text: str) -> int:
     return value
 
 
-def _one_of(what: str, *allowed: str) -> Callable[[str], str]:
-    def read(text: str) -> str:
+def _make_choice_parser(setting_name: str, *allowed: str) -> Callable[[str], str]:
+    def parse(text: str) -> str:
         value = text.strip().lower()
         if value not in allowed:
-            raise ValueError(f"invalid {what} {text}")
+            raise ValueError(f"invalid {setting_name} {text}")
         return value
 
-    return read
+    return parse
 
 
 def _parse_cleanup_policy(text: str) -> str:
     try:
-        return tm.normalize_cleanup_policy(text)
+        return manifest.normalize_cleanup_policy(text)
     except FormatError:
         raise ValueError(f"invalid cleanup policy {text}") from None
 
@@ -97,48 +95,48 @@ def _parse_names(text: str) -> tuple[str, ...]:
     return tuple(name for item in text.split(",") if (name := item.strip()))
 
 
-#: Fields of CREATE in the order in which they are checked. Each has a function that reads it, the
-#: error code for an invalid value, and the name of the error field that contains the explanation.
-_FIELDS: Final[tuple[tuple[str, Callable[[str], Any], str, str], ...]] = (
-    ("partitions", _parse_positive, "invalid_partitions", "reason"),
-    ("replication_factor", _parse_positive, "invalid_replication_factor", "reason"),
-    ("idempotent", _parse_boolean, "invalid_idempotent", "value"),
-    ("event_sourcing", _parse_boolean, "invalid_event_sourcing", "value"),
-    ("min_in_sync_replicas", _parse_positive, "invalid_min_in_sync_replicas", "value"),
-    ("cleanup_policy", _parse_cleanup_policy, "invalid_topic_policy", "reason"),
-    ("retention_hours", _parse_number, "invalid_retention_hours", "value"),
-    ("retention_bytes", _parse_number, "invalid_retention_bytes", "value"),
-    (
-        "partitioner",
-        _one_of("partitioner", "hash_key", "round_robin"),
-        "invalid_topic_policy",
-        "reason",
-    ),
-    (
-        "auth_policy",
-        _one_of("auth policy", "open", "deny_write", "deny_read", "acl"),
-        "invalid_topic_policy",
-        "reason",
-    ),
-    ("read_acl", _parse_names, "", ""),
-    ("write_acl", _parse_names, "", ""),
-)
+class _Field(NamedTuple):
+    """How to parse a field of CREATE, and how to refuse it if ``parse`` raises ``ValueError``."""
+
+    parse: Callable[[str], Any]
+    error_code: str = ""
+    #: Whether the refusal has the message of the error, instead of the invalid value.
+    gives_reason: bool = False
+
+
+_parse_partitioner = _make_choice_parser("partitioner", "hash_key", "round_robin")
+_parse_auth_policy = _make_choice_parser("auth policy", "open", "deny_write", "deny_read", "acl")
+#: The fields of CREATE, in the order in which they are checked.
+_FIELDS: Final = {
+    "partitions": _Field(_parse_positive, "invalid_partitions", gives_reason=True),
+    "replication_factor": _Field(_parse_positive, "invalid_replication_factor", gives_reason=True),
+    "idempotent": _Field(_parse_boolean, "invalid_idempotent"),
+    "event_sourcing": _Field(_parse_boolean, "invalid_event_sourcing"),
+    "min_in_sync_replicas": _Field(_parse_positive, "invalid_min_in_sync_replicas"),
+    "cleanup_policy": _Field(_parse_cleanup_policy, "invalid_topic_policy", gives_reason=True),
+    "retention_hours": _Field(_parse_number, "invalid_retention_hours"),
+    "retention_bytes": _Field(_parse_number, "invalid_retention_bytes"),
+    "partitioner": _Field(_parse_partitioner, "invalid_topic_policy", gives_reason=True),
+    "auth_policy": _Field(_parse_auth_policy, "invalid_topic_policy", gives_reason=True),
+    "read_acl": _Field(_parse_names),
+    "write_acl": _Field(_parse_names),
+}
 
 
 def _parse_settings(arguments: Mapping[str, str]) -> dict[str, Any]:
     """Return the topic settings from the request."""
     settings: dict[str, Any] = {}
-    for name, read, code, error_field in _FIELDS:
+    for name, field in _FIELDS.items():
         if name not in arguments:
             continue
         text = arguments[name]
         try:
-            settings[name] = read(text)
+            settings[name] = field.parse(text)
         except ValueError as error:
-            fields = {error_field: str(error) if error_field == "reason" else text}
-            if code == "invalid_topic_policy":
-                fields["field"] = name
-            raise refuse(code, **fields) from None
+            details = {"reason": str(error)} if field.gives_reason else {"value": text}
+            if field.error_code == "invalid_topic_policy":
+                details["field"] = name
+            raise refuse(field.error_code, **details) from None
     _check_min_replicas(settings.get("min_in_sync_replicas"))
     return settings
 
@@ -153,7 +151,7 @@ def _check_min_replicas(requested: int | None) -> None:
 
 async def create(call: Call) -> bytes:
     """Create a topic, or change the given settings of an existing topic."""
-    name = _checked_name(_require_topic(call))
+    name = _require_valid_name(_require_topic(call))
     settings = _parse_settings(call.arguments)
     lifecycle = call.services.storage.lifecycle
     try:
@@ -164,17 +162,17 @@ async def create(call: Call) -> bytes:
         # It is not an error if the default group is already registered for a different topic.
         with suppress(StoreError):
             await lifecycle.register_group(DEFAULT_GROUP, name)
-    elif change.opened:  # the numbers of the partitions that were added
-        call.services.warnings.report_added_partitions(name, change.definition.partitions)
+    elif change.opened:  # the added partitions
+        call.services.group_warnings.report_added_partitions(name, change.definition.partitions)
     definition = change.definition
-    minimum = definition.policy.min_in_sync_replicas
+    min_replicas = definition.policy.min_in_sync_replicas
     return ok(
         topic=name,
         partitions=definition.partitions,
         **_policy_fields(definition),
         **_definition_fields(definition),
-        min_in_sync_replicas=minimum or "default",
-        effective_min_in_sync_replicas=minimum or call.services.config.min_insync_replicas,
+        min_in_sync_replicas=min_replicas or "default",
+        effective_min_in_sync_replicas=min_replicas or call.services.config.min_insync_replicas,
     )
 
 
@@ -190,22 +188,21 @@ _POLICY_REFUSALS: Final = {
 def _create_error(name: str, error: FormatError | StoreError) -> RefusalError:
     if error.code in _POLICY_REFUSALS:
         field = _POLICY_REFUSALS[error.code]
-        about = {"field": field} if field else {}
-        return refuse("invalid_topic_policy", reason=error.message, **about)
+        extra_fields = {"field": field} if field else {}
+        return refuse("invalid_topic_policy", reason=error.message, **extra_fields)
     return refuse("create_topic_failed", topic=name, reason=error.message)
 
 
 async def alter(call: Call) -> bytes:
     """Set how many replicas ``acks=all`` needs, or restore the broker's default."""
-    name = _checked_name(call.need("topic"))
-    text = call.need("min_in_sync_replicas")
+    name = _require_valid_name(call.require("topic"))
+    text = call.require("min_in_sync_replicas")
     requested = None
     if text.strip().lower() != "default":
         requested = parse_signed(text)
         if requested is None or requested < 1:
             raise refuse("invalid_min_in_sync_replicas", value=text)
-    # This refuses the command if the topic does not exist.
-    call.services.definition(name)
+    call.services.require_topic(name)
     _check_min_replicas(requested)
     try:
         await call.services.storage.lifecycle.alter_topic(name, requested)
@@ -223,7 +220,7 @@ async def alter(call: Call) -> bytes:
 
 async def delete(call: Call) -> bytes:
     """Delete a topic with its records and its groups."""
-    name = _checked_name(_require_topic(call))
+    name = _require_valid_name(_require_topic(call))
     if name == layout.INTERNAL_TOPIC:
         raise refuse("internal_topic_delete_forbidden", topic=name)
     try:
@@ -231,40 +228,44 @@ async def delete(call: Call) -> bytes:
     except ValueError:
         raise refuse("invalid_if_exists", value=call.get("if_exists")) from None
     services = call.services
-    existed = services.exists(name)
+    existed = services.has_topic(name)
     if not existed and not services.storage.lifecycle.is_partly_deleted(name):
-        return _nothing_to_delete(name, if_exists)
+        return _respond_to_missing_topic(name, if_exists)
     try:
         with services.lifecycle_operation(name, "delete"):
             cleaned_up = await services.storage.lifecycle.delete_topic(name)
     except StoreError as error:
-        if error.code == "topic_not_found":  # an earlier step has deleted the topic
-            return _nothing_to_delete(name, if_exists)
-        if not existed or services.exists(name):
-            code = "topic_delete_blocked" if error.code in _BLOCKED else "delete_topic_failed"
+        if error.code == "topic_not_found":  # a concurrent request has deleted the topic
+            return _respond_to_missing_topic(name, if_exists)
+        if not existed or services.has_topic(name):
+            code = (
+                "topic_delete_blocked"
+                if error.code in _TOPIC_IN_USE_CODES
+                else "delete_topic_failed"
+            )
             raise refuse(code, topic=name, reason=error.message) from error
         cleaned_up = False  # the topic is deleted, but its directory or one of its groups remains
     return ok(topic=name, deleted=existed) + (b"" if cleaned_up else b" cleanup_pending=true")
 
 
-def _nothing_to_delete(name: str, if_exists: bool) -> bytes:
+def _respond_to_missing_topic(name: str, if_exists: bool) -> bytes:
     if not if_exists:
         raise refuse("topic_not_found", topic=name)
     return ok(topic=name, deleted=False)
 
 
 #: Error codes for a topic that a transaction, a group or another operation is using.
-_BLOCKED: Final = frozenset(
+_TOPIC_IN_USE_CODES: Final = frozenset(
     {"topic_referenced", "group_has_active_members", "topic_lifecycle_in_progress"}
 )
 
 
 async def truncate(call: Call) -> bytes:
     """Remove every record of a topic. Its partitions start again at offset 0."""
-    name = _checked_name(_require_topic(call))
+    name = _require_valid_name(_require_topic(call))
     if name == layout.INTERNAL_TOPIC:
         raise refuse("internal_topic_truncate_forbidden", topic=name)
-    text = call.need("expected_revision")
+    text = call.require("expected_revision")
     revision = parse_unsigned(text)
     if not revision:
         raise refuse("invalid_expected_revision", value=text)
@@ -278,7 +279,11 @@ async def truncate(call: Call) -> bytes:
         reason = error.message
         if error.code == "topic_revision_conflict":
             raise refuse(error.code, topic=name, expected=revision, reason=reason) from error
-        code = "topic_truncate_blocked" if error.code in _BLOCKED else "truncate_topic_failed"
+        code = (
+            "topic_truncate_blocked"
+            if error.code in _TOPIC_IN_USE_CODES
+            else "truncate_topic_failed"
+        )
         raise refuse(code, topic=name, reason=reason) from error
     return ok(
         topic=name,
@@ -297,7 +302,9 @@ def list_topics(call: Call) -> bytes:
     """Return the names of the topics that the sender may read."""
     definitions = call.services.storage.topics.definitions
     principal = call.session.principal
-    names = sorted(name for name, d in definitions.items() if may_use(d, principal, "read"))
+    names = sorted(
+        name for name, definition in definitions.items() if may_use(definition, principal, "read")
+    )
     return ok(count=len(names), topics=",".join(names))
 
 
@@ -307,25 +314,25 @@ def describe(call: Call) -> bytes:
     The policy of a topic guards its records, not its definition (docs/spec/README.md, decision 92).
     """
     name = _require_topic(call)
-    definition = call.services.definition(name)
+    definition = call.services.require_topic(name)
     partitions = [
-        {"id": n, "leader": "", "replicas": None, "isr": None, "leo": log.next, "hwm": log.hwm}
-        for n, log in enumerate(call.services.logs(definition))
+        {"id": number, "leader": "", "replicas": None, "isr": None, "leo": log.next, "hwm": log.hwm}
+        for number, log in enumerate(call.services.partition_logs(definition))
     ]
     document: dict[str, Any] = {
         "status": "OK",
         "topic": name,
-        "definition": to_json_object(definition, tm.DEFINITION),
+        "definition": to_json_object(definition, manifest.DEFINITION),
         "partitions": partitions,
-        "policy": to_json_object(definition.policy, tm.POLICY),
+        "policy": to_json_object(definition.policy, manifest.POLICY),
     }
     return canonical_json.pretty(document)
 
 
 def metadata(call: Call) -> bytes:
     """Return the partitions of a topic, each with the address of its broker."""
-    name = call.need("topic")
-    definition = call.services.definition(name)
+    name = call.require("topic")
+    definition = call.services.require_topic(name)
     host, port = call.services.address
     count = definition.partitions
     return ok(
@@ -344,9 +351,9 @@ def list_offsets(call: Call) -> bytes:
     With ``count_from``, also count the offsets from there on that are not transaction markers, up
     to ``count_to`` or the high watermark. Upstream Cursus ignores these two fields.
     """
-    name = call.need("topic")
-    definition = call.services.readable(name, call.session)
-    logs = dict(enumerate(call.services.logs(definition)))
+    name = call.require("topic")
+    definition = call.services.require_readable_topic(name, call.session)
+    logs = dict(enumerate(call.services.partition_logs(definition)))
     text = call.get("partition")
     if text:
         partition = parse_signed(text)
@@ -356,22 +363,21 @@ def list_offsets(call: Call) -> bytes:
             raise refuse("partition_not_found", partition=partition)
         logs = {partition: logs[partition]}
     entries = [
-        f"P{n}:earliest={log.log_start}:latest={log.hwm}:leo={log.next}:hwm={log.hwm}"
-        for n, log in logs.items()
+        f"P{number}:earliest={log.log_start}:latest={log.hwm}:leo={log.next}:hwm={log.hwm}"
+        for number, log in logs.items()
     ]
-    counted = {"records": _count_records(call, name, logs)} if call.get("count_from") else {}
-    return ok(topic=name, partitions=len(logs), offsets=",".join(entries), **counted)
+    extra_fields = {"records": _count_records(call, name, logs)} if call.get("count_from") else {}
+    return ok(topic=name, partitions=len(logs), offsets=",".join(entries), **extra_fields)
 
 
 def _count_records(call: Call, topic: str, partitions: Iterable[int]) -> int:
     """Count the records between ``count_from`` and ``count_to``, without transaction markers."""
-    first, end = (
-        parse_unsigned(call.get("count_from")),
-        parse_unsigned(call.get("count_to") or str(2**64 - 1)),
-    )
+    first = parse_unsigned(call.get("count_from"))
+    end = parse_unsigned(call.get("count_to") or str(2**64 - 1))
     if first is None or end is None:
         raise refuse("invalid_offset", command=call.command.name)
-    topics, total = call.services.storage.topics, 0
+    topics = call.services.storage.topics
+    total = 0
     for partition in partitions:
         log_start, high_watermark, _ = topics.offsets((topic, partition))
         span = range(max(first, log_start), min(end, high_watermark))

@@ -42,30 +42,33 @@ class Admission:
         self.max_bytes = max_bytes
         #: The number of admitted requests that their handlers have not checked yet.
         self.requests = 0
-        #: The bytes of admitted requests, and the bytes of arriving requests.
-        self.bytes = self.arriving = 0
-        #: Number of requests that were too large, and of those whose client left while they waited.
-        self.rejected = self.abandoned = 0
+        #: The bytes of admitted requests.
+        self.bytes = 0
+        self.arriving_bytes = 0
+        #: Number of requests that were too large.
+        self.rejected = 0
+        #: Number of requests whose client left while they waited.
+        self.abandoned = 0
         #: For each connection that must not read now, its callback and the missing bytes.
-        self.paused: dict[Callable[[], None], int] = {}
+        self.paused_readers: dict[Callable[[], None], int] = {}
         #: The size and the ``on_admitted`` callback of each complete request that is queued.
         self._waiting: deque[tuple[int, Callable[[], bool]]] = deque()
 
     @property
     def waiting(self) -> int:
         """Number of connections that are waiting because of these limits."""
-        return len(self._waiting) + len(self.paused)
+        return len(self._waiting) + len(self.paused_readers)
 
-    def has_room_for(self, missing: int) -> bool:
-        """Check whether ``missing`` more bytes of a payload fit within the limit."""
-        return self.bytes + self.arriving + missing <= self.max_bytes
+    def has_room_for(self, missing_bytes: int) -> bool:
+        """Check whether ``missing_bytes`` more bytes of a payload fit within the limit."""
+        return self.bytes + self.arriving_bytes + missing_bytes <= self.max_bytes
 
     def discard_arriving(self, size: int) -> None:
         """Subtract the bytes of an arriving request whose client has disconnected."""
-        self.arriving -= size
+        self.arriving_bytes -= size
         self._wake_waiters()
 
-    def enter(self, size: int, on_admitted: Callable[[], bool]) -> bool:
+    def admit_or_queue(self, size: int, on_admitted: Callable[[], bool]) -> bool:
         """Admit a complete request of ``size`` bytes, or queue it and return False.
 
         ``on_admitted`` is called when a queued request fits. It returns False if the request has
@@ -93,16 +96,19 @@ class Admission:
 
     def _wake_waiters(self) -> None:
         """Admit the queued requests that now fit, and resume the paused connections that do."""
-        while self._waiting and self._fits(self._waiting[0][0]):
-            size, on_admitted = self._waiting.popleft()
+        while self._waiting:
+            size, on_admitted = self._waiting[0]
+            if not self._fits(size):
+                break
+            self._waiting.popleft()
             self.requests += 1
             self.bytes += size
             if not on_admitted():
                 self.requests -= 1
                 self.bytes -= size
-        for resume, missing in list(self.paused.items()):
-            if self.has_room_for(missing):
-                del self.paused[resume]
+        for resume, missing_bytes in list(self.paused_readers.items()):
+            if self.has_room_for(missing_bytes):
+                del self.paused_readers[resume]
                 resume()
 
 
@@ -129,33 +135,33 @@ class ResponseBudget:
         limit = self.max_bytes if size <= SMALL_RESPONSE_BYTES else self.max_bytes // 2
         return not self.bytes or self.bytes + size <= limit
 
-    def take(self, size: int) -> bool:
+    def try_reserve(self, size: int) -> bool:
         """Reserve ``size`` bytes, or return False if they are not available now."""
         if not self.has_room_for(size):
             return False
         self.bytes += size
         return True
 
-    async def wait_for(self, size: int) -> None:
+    async def reserve(self, size: int) -> None:
         """Reserve ``size`` bytes as soon as they are available. A cancelled call reserves none."""
-        if self.take(size):
+        if self.try_reserve(size):
             return
-        reserved = asyncio.get_running_loop().create_future()
-        self._waiting[reserved] = size
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiting[waiter] = size
         try:
-            await reserved
+            await waiter
         except asyncio.CancelledError:
-            self._waiting.pop(reserved, None)
-            if not reserved.cancelled():
+            self._waiting.pop(waiter, None)
+            if not waiter.cancelled():
                 self.release(size)
             raise
 
-    def add(self, size: int) -> None:
+    def force_reserve(self, size: int) -> None:
         """Count ``size`` more bytes, even if they exceed the limit."""
         self.bytes += size
 
     def release(self, size: int) -> None:
-        """Release bytes that :meth:`take`, :meth:`wait_for` or :meth:`add` counted."""
+        """Release reserved bytes."""
         self.bytes -= size
         if self._waiting:
             # Wake the waiters only in the next iteration of the loop: a handler first releases its
@@ -163,35 +169,33 @@ class ResponseBudget:
             next(iter(self._waiting)).get_loop().call_soon(self._wake_waiters)
 
     def _wake_waiters(self) -> None:
-        for reserved, wanted in list(self._waiting.items()):
-            if not reserved.cancelled() and self.take(wanted):
-                del self._waiting[reserved]
-                reserved.set_result(None)
+        for waiter, size in list(self._waiting.items()):
+            if not waiter.cancelled() and self.try_reserve(size):
+                del self._waiting[waiter]
+                waiter.set_result(None)
 
 
 class SlowClientDetector:
     """Detects a client that transfers too slowly for the memory that it occupies."""
 
-    __slots__ = ("_since", "_transferred")
+    __slots__ = ("_period_start", "_transferred_at_start")
 
     def __init__(self) -> None:
-        self._since: float | None = None
-        self._transferred = 0
+        self._period_start: float | None = None
+        self._transferred_at_start = 0
 
-    def is_slow(self, now: float, occupied: int, transferred: int) -> bool:
+    def is_slow(self, now: float, contended_bytes: int, total_transferred: int) -> bool:
         """Take a sample, and return whether the client was too slow in the last period.
 
-        ``occupied`` is its memory in bytes, or 0 if no other client needs that memory.
-
-        ``transferred`` counts all bytes of the connection.
+        ``contended_bytes`` is the client's memory, or 0 if no other client needs that memory.
         """
-        if occupied <= _EXEMPT_BYTES:
-            self._since = None
+        if contended_bytes <= _EXEMPT_BYTES:
+            self._period_start = None
             return False
-        if self._since is not None:
-            if now - self._since < _PACE_SECONDS:
+        if self._period_start is not None:
+            if now - self._period_start < _PACE_SECONDS:
                 return False
-            if transferred - self._transferred < occupied * _PACE_SHARE:
+            if total_transferred - self._transferred_at_start < contended_bytes * _PACE_SHARE:
                 return True
-        self._since, self._transferred = now, transferred
+        self._period_start, self._transferred_at_start = now, total_transferred
         return False

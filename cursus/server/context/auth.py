@@ -24,12 +24,12 @@ from cursus.wire.frame import Command
 log = logging.getLogger("cursus.server.security")
 
 Access = Literal["read", "write"]
-EVERYTHING: Final = "*"
+WILDCARD: Final = "*"
 _AUTHENTICATION_FAILED: Final = "authentication_failed"
 #: Number of failed logins per host that are answered without delay.
-_FREE_FAILURES: Final = 10
+_UNDELAYED_FAILURES: Final = 10
 #: Seconds to wait after each failed login of a host. The last value applies to all later failures.
-_DELAYS: Final = (0.0,) * _FREE_FAILURES + (0.1, 0.2, 0.4, 0.8, 1.6, 3.0)
+_DELAYS: Final = (0.0,) * _UNDELAYED_FAILURES + (0.1, 0.2, 0.4, 0.8, 1.6, 3.0)
 #: If a host has no failed login for this number of seconds, the broker forgets all earlier failed
 #: logins from this host.
 _RESET_SECONDS: Final = 60.0
@@ -52,13 +52,12 @@ class Security:
 
     def replace_users(self, users: Iterable[User]) -> set[str]:
         """Use other users. Return the principals who have lost their token or a permission."""
-        old, self._users = self._users, {user.principal: user for user in users}
+        old_users = self._users
+        self._users = {user.principal: user for user in users}
         return {
             name
-            for name, before in old.items()
-            if (after := self._users.get(name)) is None
-            or after.token != before.token
-            or not all(allows(after, permission) for permission in before.permissions)
+            for name, user in old_users.items()
+            if _has_lost_access(user, self._users.get(name))
         }
 
     def log_in(self, session: Session, principal: str, token: str) -> None:
@@ -67,10 +66,11 @@ class Security:
         expected = user.token if user is not None else ""
         # Compare the token even if the name is unknown, so that the response time does not reveal
         # names.
-        same = hmac.compare_digest(_bytes(expected), _bytes(token))
-        if user is None or not same:
+        token_matches = hmac.compare_digest(_encode_text(expected), _encode_text(token))
+        if user is None or not token_matches:
             raise refuse(_AUTHENTICATION_FAILED, mechanism="PLAIN")
-        session.principal, session.authenticated = principal, True
+        session.principal = principal
+        session.authenticated = True
 
     def count_failed_login(self, session: Session, now: float) -> float:
         """Count a failed login, and return how many seconds to wait before answering.
@@ -86,11 +86,11 @@ class Security:
             count = 0
         self._failures[host] = count + 1, now
         # Log only the first failure, and the first one that is delayed.
-        if count in {0, _FREE_FAILURES}:
+        if count in {0, _UNDELAYED_FAILURES}:
             log.warning("failed login from %s", session.peer)
         return _DELAYS[min(count, len(_DELAYS) - 1)]
 
-    def admit(
+    def authorize(
         self,
         session: Session,
         command: Command,
@@ -107,7 +107,7 @@ class Security:
         if user is None:
             raise refuse(_AUTHENTICATION_FAILED, principal=session.principal)
         for permission in permissions:
-            if not allows(user, permission):
+            if not has_permission(user, permission):
                 raise refuse(
                     "NOT_AUTHORIZED_FOR_OPERATION", command=command.name, permission=permission
                 )
@@ -122,9 +122,16 @@ class Security:
         self.log_in(session, principal, token)
 
 
-def allows(user: User, permission: str) -> bool:
+def _has_lost_access(before: User, after: User | None) -> bool:
+    """Was the user removed, given another token, or deprived of a permission?"""
+    if after is None or after.token != before.token:
+        return True
+    return not all(has_permission(after, permission) for permission in before.permissions)
+
+
+def has_permission(user: User, permission: str) -> bool:
     """Does a user have a permission?"""
-    return permission in user.permissions or EVERYTHING in user.permissions
+    return permission in user.permissions or WILDCARD in user.permissions
 
 
 def may_use(definition: TopicDefinition, principal: str, access: Access) -> bool:
@@ -134,11 +141,11 @@ def may_use(definition: TopicDefinition, principal: str, access: Access) -> bool
     """
     policy, principal = definition.policy, principal.strip()
     if policy.auth_policy == "acl":
-        admitted = policy.read_acl if access == "read" else policy.write_acl
-        names = {name.strip() for name in admitted}
-        return bool(principal) and (principal in names or EVERYTHING in names)
+        acl = policy.read_acl if access == "read" else policy.write_acl
+        names = {name.strip() for name in acl}
+        return bool(principal) and (principal in names or WILDCARD in names)
     return policy.auth_policy != f"deny_{access}"
 
 
-def _bytes(text: str) -> bytes:
+def _encode_text(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")

@@ -23,7 +23,7 @@ BUCKETS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _MAX_PRODUCERS: Final = 100
 
 
-class Durations:
+class DurationHistogram:
     """A histogram of durations in seconds."""
 
     __slots__ = ("counts", "sum")
@@ -45,32 +45,35 @@ class Counters:
         self.connections = 0
         #: Number of responses by command and error code. The code is ``""`` for a success.
         self.commands: Counter[tuple[Command, str]] = Counter()
-        self.durations: defaultdict[Command, Durations] = defaultdict(Durations)
+        self.durations: defaultdict[Command, DurationHistogram] = defaultdict(DurationHistogram)
         #: The results of PUBLISH, by acks mode and "success" or "failure".
-        self.acknowledged: Counter[tuple[str, str]] = Counter()
+        self.publish_results: Counter[tuple[str, str]] = Counter()
         self.protocol_failures: Counter[str] = Counter(dict.fromkeys(get_args(FailureReason), 0))
         self.write_failures: Counter[str] = Counter(timeout=0, error=0)
         #: Clients that were disconnected for sending a request or reading a response too slowly.
-        self.too_slow: Counter[str] = Counter(request=0, answer=0)
-        #: The number of records that were accepted.
-        self.records = 0
+        self.slow_disconnects: Counter[str] = Counter(request=0, answer=0)
+        self.accepted_records = 0
         #: Repeated records by topic and partition, and sequence gaps by these and the producer.
         self.duplicates: Counter[tuple[str, int]] = Counter()
-        self.gaps: Counter[tuple[str, int, str]] = Counter()
-        self._producers: set[str] = set()
+        self.sequence_gaps: Counter[tuple[str, int, str]] = Counter()
+        self._labelled_producers: set[str] = set()
 
     def count_sequence_gap(self, topic: str, partition: int, producer: str) -> None:
         """Count a request that was refused, because it skipped a sequence number."""
         name = producer[:100].encode(errors="replace").decode()
-        if len(self._producers) < _MAX_PRODUCERS:
-            self._producers.add(name)
-        self.gaps[topic, partition, name if name in self._producers else "other"] += 1
+        if len(self._labelled_producers) < _MAX_PRODUCERS:
+            self._labelled_producers.add(name)
+        self.sequence_gaps[
+            topic, partition, name if name in self._labelled_producers else "other"
+        ] += 1
 
-    def keep_topics(self, topics: Container[str]) -> None:
-        """Drop the counters of all other topics."""
-        self.gaps = Counter({key: n for key, n in self.gaps.items() if key[0] in topics})
+    def drop_deleted_topics(self, existing_topics: Container[str]) -> None:
+        """Drop the counters whose topic, the first part of their key, no longer exists."""
+        self.sequence_gaps = Counter(
+            {key: count for key, count in self.sequence_gaps.items() if key[0] in existing_topics}
+        )
         self.duplicates = Counter(
-            {key: n for key, n in self.duplicates.items() if key[0] in topics}
+            {key: count for key, count in self.duplicates.items() if key[0] in existing_topics}
         )
 
     def count_command(self, command: Command, code: str, seconds: float) -> None:

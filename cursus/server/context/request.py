@@ -36,7 +36,7 @@ class Call:
         """Return an argument, or an empty string if it is missing."""
         return self.arguments.get(name, "")
 
-    def need(self, name: str, code: str = "") -> str:
+    def require(self, name: str, code: str = "") -> str:
         """Return an argument, or refuse the command if it is missing or empty.
 
         The default error code is ``missing_<name>``.
@@ -46,9 +46,9 @@ class Call:
             raise refuse(code or f"missing_{name}", command=self.command.name)
         return value
 
-    def generation(self) -> int:
+    def require_generation(self) -> int:
         """Return the generation, which must be 0 or more (docs/spec/README.md, decision 37)."""
-        value = parse_signed(self.need("generation"))
+        value = parse_signed(self.require("generation"))
         if value is None or value < 0:
             raise refuse("invalid_generation", command=self.command.name)
         return value

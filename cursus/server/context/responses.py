@@ -57,7 +57,7 @@ class TwoFrames(msgspec.Struct, frozen=True):
     batch: Payload
 
 
-class Pending(Protocol):
+class PendingWrite(Protocol):
     """Records or a transaction state that may not be on disk yet."""
 
     def when_durable(self, callback: DurableCallback) -> None:
@@ -67,26 +67,26 @@ class Pending(Protocol):
 class AfterDisk(msgspec.Struct, frozen=True):
     """A response that is sent when the added records are on disk.
 
-    ``failed`` creates the error reply if the records cannot be written. ``acks`` is the mode
-    under which the result of a PUBLISH is counted.
+    If ``write`` fails, the client gets the result of ``make_error_reply`` instead. Only PUBLISH
+    sets ``acks``, as the label for its metrics.
     """
 
-    accepted: Pending
+    write: PendingWrite
     response: Response
-    failed: Callable[[BaseException], ErrorReply]
+    make_error_reply: Callable[[BaseException], ErrorReply]
     acks: str = ""
 
 
 class StreamOutput(Protocol):
     """The interface through which a stream writes to its connection."""
 
-    async def send(self, payload: Payload, seconds: float) -> None:
+    async def send(self, payload: Payload, timeout: float) -> None:
         """Send a frame and wait until the client has received it.
 
         Raises ``ConnectionError`` if the client has disconnected or does not read in time.
         """
 
-    async def end(self, control: bytes, seconds: float) -> None:
+    async def end(self, control_message: bytes, timeout: float) -> None:
         """Send the last frame of the stream and close the connection."""
 
 

@@ -57,14 +57,14 @@ class Services:
         #: Host and port that clients use to connect to this broker.
         self.address = config.advertised_address
         self.counters = Counters()
-        self.warnings = GroupWarnings(storage, loop.time)
+        self.group_warnings = GroupWarnings(storage, loop.time)
         self.request_warnings = RequestWarnings(loop.time)
         machine = storage.machine
-        session_ns = config.consumer_session_timeout_ms * 1_000_000
+        session_timeout_ns = config.consumer_session_timeout_ms * 1_000_000
         # The members of all consumer groups. ``ticks_ns`` is the monotonic clock, and ``moment`` is
         # the wall clock for timestamps.
         self.members = Membership(
-            storage.groups, machine.ticks_ns, machine.moment, random, session_ns
+            storage.groups, machine.ticks_ns, machine.moment, random, session_timeout_ns
         )
         # Operations on topics ask this callback how many members a group has.
         storage.lifecycle.members = self.members.count
@@ -84,7 +84,7 @@ class Services:
 
     # -- topics ----------------------------------------------------------------------------
 
-    def exists(self, topic: str) -> bool:
+    def has_topic(self, topic: str) -> bool:
         """Does a topic have a definition, even if it cannot be used now?"""
         return topic in self.storage.topics.definitions
 
@@ -99,23 +99,23 @@ class Services:
             operation = self._lifecycle_operations.get(topic, "truncate")
             raise refuse("topic_lifecycle_pending", topic=topic, operation=operation) from error
 
-    def definition(self, topic: str) -> TopicDefinition:
+    def require_topic(self, topic: str) -> TopicDefinition:
         """Return the definition of a topic, or refuse the command with ``topic_not_found``."""
         definition = self.storage.topics.definitions.get(topic)
         if definition is None:
             raise refuse("topic_not_found", topic=topic)
         return definition
 
-    def readable(self, topic: str, session: Session) -> TopicDefinition:
+    def require_readable_topic(self, topic: str, session: Session) -> TopicDefinition:
         """Return the definition of a topic.
 
         Refuse the command if the sender may not read the topic.
         """
-        definition = self.definition(topic)
+        definition = self.require_topic(topic)
         require_access(definition, session, "read")
         return definition
 
-    def logs(self, definition: TopicDefinition) -> Iterator[PartitionLog]:
+    def partition_logs(self, definition: TopicDefinition) -> Iterator[PartitionLog]:
         """The logs of a topic, by partition."""
         for partition in range(definition.partitions):
             yield self.storage.topics.partition(definition.name, partition).log

@@ -22,7 +22,7 @@ _request_log = logging.getLogger("cursus.server.request_warnings")
 _group_log = logging.getLogger("cursus.server.group_warnings")
 
 #: Request fields of later upstream releases, each with the consequence of ignoring it.
-_IGNORED: Final = {
+_IGNORED_FIELDS: Final = {
     "event_id": "the ID is not stored, so it does not prevent duplicate events",
     "aggregate_replay": "the topic gives no guarantee that its aggregates can be replayed",
 }
@@ -39,7 +39,7 @@ class RequestWarnings:
     def report_dropped(self, peer: str, topic: str, reply: ErrorReply) -> None:
         """Warn about a refused PUBLISH with acks 0, whose sender reads no response."""
         self._dropped[reply.code] += 1
-        if self._throttle.is_due(reply.code):
+        if self._throttle.should_log(reply.code):
             reason = reply.fields.get("reason")
             _request_log.warning(
                 "dropped records for topic %s from %s, which uses acks=0 and gets no error: %s "
@@ -52,10 +52,10 @@ class RequestWarnings:
 
     def check_fields(self, peer: str, command: Command, fields: Mapping[str, str]) -> None:
         """Warn if a request asks for a feature of later releases."""
-        for name in _IGNORED:
+        for name in _IGNORED_FIELDS:
             if name not in fields or fields[name].lower() in {"", "false"}:
                 continue
-            if self._throttle.is_due(name):
+            if self._throttle.should_log(name):
                 _request_log.warning(
                     "ignored %s in %s for topic %s from %s, because only later releases of "
                     "upstream Cursus have this field; %s",
@@ -63,7 +63,7 @@ class RequestWarnings:
                     command.name,
                     safe_text(fields.get("topic", ""), 250),
                     peer,
-                    _IGNORED[name],
+                    _IGNORED_FIELDS[name],
                 )
 
 
@@ -76,12 +76,16 @@ class GroupWarnings:
 
     def __init__(self, storage: Storage, clock: Callable[[], float]) -> None:
         self._storage = storage
-        self._throttle = LogThrottle(clock, 600)
+        self._throttle = LogThrottle(clock, seconds=600)
 
     def check_offset(self, group: str, topic: str, partition: int, offset: int) -> None:
         """Warn if a committed offset is beyond the end of its log."""
         end = self._log_end_offset(topic, partition)
-        if end is not None and offset > end and self._throttle.is_due((group, topic, partition)):
+        if (
+            end is not None
+            and offset > end
+            and self._throttle.should_log((group, topic, partition))
+        ):
             _group_log.warning(
                 "group %s has committed offset %d for topic %s, partition %d, but the log ends at "
                 "%d; the group will skip the next %s",
@@ -95,12 +99,12 @@ class GroupWarnings:
 
     def check_all_offsets(self) -> None:
         """Warn about the offsets that were restored at startup."""
-        beyond = list(self._offsets_beyond_log_end())
-        for commit in beyond[:_MAX_AT_STARTUP]:
+        commits = list(self._offsets_beyond_log_end())
+        for commit in commits[:_MAX_AT_STARTUP]:
             self.check_offset(*commit)
-        if len(beyond) > _MAX_AT_STARTUP:
+        if len(commits) > _MAX_AT_STARTUP:
             _group_log.warning(
-                "%d committed offsets in total are beyond the end of their log", len(beyond)
+                "%d committed offsets in total are beyond the end of their log", len(commits)
             )
 
     def _offsets_beyond_log_end(self) -> Iterator[tuple[str, str, int, int]]:
@@ -117,8 +121,8 @@ class GroupWarnings:
         definition = topics.definitions.get(topic)
         if definition is None or partition >= definition.partitions:
             return None
-        # The tuple has the log start offset, the high watermark and the log end offset.
-        return topics.offsets((topic, partition))[2]
+        _log_start, _high_watermark, log_end = topics.offsets((topic, partition))
+        return log_end
 
     def report_added_partitions(self, topic: str, partitions: int) -> None:
         """Warn about the groups that do not get the new partitions of a topic."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from cursus.broker.partition.partition import Key
 from cursus.broker.storage import Storage
@@ -34,69 +34,79 @@ class Usage:
     stat_failures: int = 0
 
 
+class _CachedSize(NamedTuple):
+    """The size of a partition's closed logs and indexes. It is valid while the fingerprint is."""
+
+    fingerprint: object
+    size: int
+
+
+class _ChangedPartition(NamedTuple):
+    """A partition whose files must be measured again."""
+
+    key: Key
+    base_offsets: tuple[int, ...]
+    fingerprint: object
+
+
 class DiskUsage:
     """Remembers the size of the closed segments and indexes of each partition."""
 
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
-        #: For each partition, a value that changes with its segments, and their size at that time.
-        self._cache: dict[Key, tuple[object, int]] = {}
+        self._cache: dict[Key, _CachedSize] = {}
 
     async def measure(self) -> Usage:
         """Return the current totals."""
-        topics, usage, yielder = self._storage.topics, Usage(), LoopYielder()
-        cache: dict[Key, tuple[object, int]] = {}
-        # The partitions to measure again: topic and number, base offsets of the segments, and
-        # version.
-        changed: list[tuple[Key, tuple[int, ...], object]] = []
+        topics = self._storage.topics
+        usage = Usage()
+        yielder = LoopYielder()
+        new_cache: dict[Key, _CachedSize] = {}
+        changed: list[_ChangedPartition] = []
         for definition in list(topics.definitions.values()):
             topic = definition.name
-            for number in range(definition.partitions):
-                key = topic, number
+            for partition in range(definition.partitions):
+                key = topic, partition
                 base_offsets, active_bytes, log = topics.segments(key)
                 usage.segments += len(base_offsets)
                 usage.bytes += active_bytes
-                if log is not None:
-                    usage.pending_writes += log.next - log.hwm if log.writable else 0
+                if log is not None:  # the partition is in use
                     usage.active_readers += log.readers
-                    usage.unwritable_partitions += not log.writable or log.stalled is not None
-                # Skip a partition that has never had a record: its only segment is empty and begins
-                # at 0.
-                if active_bytes or base_offsets != (0,):
-                    # The version changes when a segment is added, deleted or compacted. ``log`` is
-                    # ``None`` while the partition is not in use.
-                    version, cached = (
-                        (base_offsets, log, log and log.compacted),
-                        self._cache.get(key),
-                    )
-                    if cached is not None and cached[0] == version:
-                        cache[key] = cached
-                        usage.bytes += cached[1]
-                    else:
-                        changed.append((key, base_offsets, version))
+                    if log.writable:
+                        usage.pending_writes += log.next - log.hwm
+                    if not log.writable or log.stalled is not None:
+                        usage.unwritable_partitions += 1
+                if not active_bytes and base_offsets == (0,):
+                    continue  # the partition has never had a record
+                # This changes when a segment is added, deleted or compacted.
+                fingerprint = (base_offsets, log, log and log.compacted)
+                cached = self._cache.get(key)
+                if cached is not None and cached.fingerprint == fingerprint:
+                    new_cache[key] = cached
+                    usage.bytes += cached.size
+                else:
+                    changed.append(_ChangedPartition(key, base_offsets, fingerprint))
             if yielder.should_pause:
                 await yielder.pause()
         for start in range(0, len(changed), _PARTITIONS_PER_JOB):
-            # ``beside`` runs the function in a disk thread.
-            await self._storage.beside(
-                partial(
-                    self._measure_files, changed[start : start + _PARTITIONS_PER_JOB], usage, cache
-                )
-            )
-        self._cache = cache
+            batch = changed[start : start + _PARTITIONS_PER_JOB]
+            await self._storage.beside(partial(self._measure_files, batch, usage, new_cache))
+        self._cache = new_cache
         return usage
 
     def _measure_files(
         self,
-        changed: Sequence[tuple[Key, tuple[int, ...], object]],
+        changed: Sequence[_ChangedPartition],
         usage: Usage,
-        cache: dict[Key, tuple[object, int]],
+        new_cache: dict[Key, _CachedSize],
     ) -> None:
-        """Read file sizes in a disk thread, and add them to ``usage`` and ``cache``."""
-        for key, bases, version in changed:
-            paths, size, failures = PartitionPaths(self._storage.log_dir, *key), 0, 0
+        """Read file sizes in a disk thread, and add them to ``usage`` and ``new_cache``."""
+        for key, base_offsets, fingerprint in changed:
+            paths = PartitionPaths(self._storage.log_dir, *key)
+            size = 0
+            failures = 0
             # The log of the last segment is left out, because its size is known.
-            for path in (*map(paths.log, bases[:-1]), *map(paths.index, bases)):
+            for path in (*map(paths.log, base_offsets[:-1]), *map(paths.index, base_offsets)):
                 try:
                     status = self._storage.machine.files.status(path)
                 except OSError:
@@ -106,4 +116,4 @@ class DiskUsage:
             usage.bytes += size
             usage.stat_failures += failures
             if not failures:
-                cache[key] = version, size
+                new_cache[key] = _CachedSize(fingerprint, size)

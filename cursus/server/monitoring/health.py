@@ -24,7 +24,7 @@ from cursus.formats.json import canonical as canonical_json
 Checks = Callable[[], Mapping[str, str]]
 
 OK: Final = "ok"
-_ALLOWED: Final = ("GET", "HEAD")
+_ALLOWED_METHODS: Final = ("GET", "HEAD")
 
 
 def live_body() -> bytes:
@@ -49,23 +49,23 @@ class _ReadOnlyEndpoint:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         response: Response
-        if Request(scope).method in _ALLOWED:
+        if Request(scope).method in _ALLOWED_METHODS:
             response = self._respond()
         else:
-            allow = {"Allow": ", ".join(_ALLOWED)}
+            allow = {"Allow": ", ".join(_ALLOWED_METHODS)}
             response = PlainTextResponse("method not allowed\n", 405, allow)
         await response(scope, receive, send)
 
 
-def application(checks: Checks) -> Starlette:
+def create_app(run_checks: Checks) -> Starlette:
     """Create the application with these two pages. Every other path returns 404."""
 
     def live() -> Response:
         return Response(live_body(), media_type="application/json")
 
     def ready() -> Response:
-        good, body = ready_body(checks())
-        return Response(body, 200 if good else 503, media_type="application/json")
+        is_ready, body = ready_body(run_checks())
+        return Response(body, 200 if is_ready else 503, media_type="application/json")
 
     app = Starlette(
         routes=[Route("/live", _ReadOnlyEndpoint(live)), Route("/ready", _ReadOnlyEndpoint(ready))]

@@ -25,7 +25,7 @@ from cursus.storage.disk.descriptors import HTTP_CONNECTIONS
 _SHUTDOWN_SECONDS = 5
 #: Time limits in seconds for a request to arrive: usually, and while all connections are in use.
 SILENT_SECONDS: Final = 5.0
-_CROWDED_SECONDS: Final = 0.05
+_IDLE_SECONDS_WHEN_FULL: Final = 0.05
 #: Time limit in seconds for a request and its response.
 _RESPONSE_SECONDS: Final = 30.0
 
@@ -38,34 +38,34 @@ class _Server(uvicorn.Server):
 
 
 class _Connection(H11Protocol):
-    """A uvicorn connection with a time limit for the first request, which uvicorn does not have.
+    """A uvicorn connection with a time limit for the first request, which uvicorn lacks."""
 
-    ``on_change`` is called with False when the connection opens, and with True when it closes.
-    """
-
-    def __init__(self, server: _Server, on_change: Callable[[bool], None]) -> None:
+    def __init__(
+        self, server: _Server, on_open: Callable[[], None], on_close: Callable[[], None]
+    ) -> None:
         super().__init__(server.config, server.server_state, {})
-        self._on_connection_change = on_change
-        self._since = self.loop.time()
+        self._on_open = on_open
+        self._on_close = on_close
+        self._waiting_since = self.loop.time()
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
-        self._on_connection_change(False)
+        self._on_open()
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self._on_connection_change(True)
+        self._on_close()
 
     def on_response_complete(self) -> None:
-        self._since = self.loop.time()
+        self._waiting_since = self.loop.time()
         super().on_response_complete()
 
-    def check_timeouts(self, now: float, silent_seconds: float) -> None:
+    def check_timeouts(self, now: float, idle_seconds: float) -> None:
         """Close the connection if it exceeds a time limit."""
         # ``cycle`` is uvicorn's object for the current request and its response.
         responding = self.cycle is not None and not self.cycle.response_complete
         busy = responding or self.transport.get_write_buffer_size()
-        if now - self._since >= (_RESPONSE_SECONDS if busy else silent_seconds):
+        if now - self._waiting_since >= (_RESPONSE_SECONDS if busy else idle_seconds):
             self.transport.abort()
 
 
@@ -100,30 +100,34 @@ class HttpServer:
             await self._task
         self._listener = Listener(
             self._socket,
-            lambda: _Connection(self._server, self._on_connection_change),
-            HTTP_CONNECTIONS,
-            # No TLS context.
-            lambda: None,
-            "HTTP clients",
+            lambda: _Connection(self._server, self._schedule_timeout_check, self._on_disconnect),
+            max_clients=HTTP_CONNECTIONS,
+            tls_context=lambda: None,
+            label="HTTP clients",
         )
 
-    def _on_connection_change(self, closed: bool) -> None:
-        if closed and self._listener is not None:
-            self._listener.on_disconnect()
-        elif self._timer is None:
+    def _on_disconnect(self) -> None:
+        assert self._listener is not None
+        self._listener.on_disconnect()
+
+    def _schedule_timeout_check(self) -> None:
+        if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(
-                _CROWDED_SECONDS, self._check_timeouts
+                _IDLE_SECONDS_WHEN_FULL, self._check_timeouts
             )
 
     def _check_timeouts(self) -> None:
-        loop, connections = asyncio.get_running_loop(), list(self._server.server_state.connections)
-        seconds = _CROWDED_SECONDS if len(connections) >= HTTP_CONNECTIONS else SILENT_SECONDS
+        loop = asyncio.get_running_loop()
+        connections = list(self._server.server_state.connections)
+        seconds = (
+            _IDLE_SECONDS_WHEN_FULL if len(connections) >= HTTP_CONNECTIONS else SILENT_SECONDS
+        )
         for connection in connections:
             assert isinstance(connection, _Connection)
             connection.check_timeouts(loop.time(), seconds)
-        self._timer = (
-            loop.call_later(_CROWDED_SECONDS, self._check_timeouts) if connections else None
-        )
+        self._timer = None
+        if connections:
+            self._schedule_timeout_check()
 
     async def stop(self) -> None:
         """Answer the requests in progress, then close the socket."""

@@ -33,7 +33,7 @@ from starlette.routing import Route
 from cursus.broker.runtime import Runtime
 from cursus.broker.storage import Storage
 from cursus.broker.upkeep import Upkeep, Work
-from cursus.server.context.counters import BUCKETS, Counters, Durations
+from cursus.server.context.counters import BUCKETS, Counters, DurationHistogram
 from cursus.server.monitoring.disk_usage import DiskUsage, Usage
 from cursus.server.monitoring.metric_rows import collect_rows
 from cursus.server.monitoring.readiness import Phase, Readiness
@@ -129,7 +129,10 @@ METRICS: Final[Mapping[str, str]] = {
     "process_max_fds": "Limit of open file descriptors.",
     "process_start_time_seconds": "Unix time at which the broker was started.",
 }
-_STATES: Final = ("open", "committing", "committed", "aborted")
+_TRANSACTION_STATES: Final = ("open", "committing", "committed", "aborted")
+#: The numbers of the startup steps that load the manifest and the topics, and the groups.
+_TOPIC_STEPS: Final = (1, 2)
+_CONSUMER_METADATA_STEP: Final = 3
 
 
 def _gauge(name: str, labels: Iterable[str] = ()) -> GaugeMetricFamily:
@@ -154,7 +157,7 @@ def _single_counter(name: str, value: float) -> CounterMetricFamily:
 
 def collect(readiness: Readiness, runtime: Runtime, clients: Clients | None) -> Iterator[Metric]:
     """Yield the metrics whose number does not depend on the number of partitions and groups."""
-    yield _single_gauge("cursus_broker_ready", readiness.ready)
+    yield _single_gauge("cursus_broker_ready", readiness.is_ready)
     yield from _recovery_metrics(readiness, runtime)
     yield _single_gauge("cursus_distribution_enabled", 0)
     if runtime.storage is not None:
@@ -163,28 +166,32 @@ def collect(readiness: Readiness, runtime: Runtime, clients: Clients | None) -> 
         yield from _upkeep_metrics(runtime.upkeep)
     if clients is not None:
         yield _single_gauge("cursus_streams_active", len(clients.services.streams))
-        yield from _traffic_metrics(clients.counters, clients)
+        yield from _connection_metrics(clients.counters, clients)
+        yield from _command_metrics(clients.counters)
+        yield from _network_failure_metrics(clients.counters)
+        yield from _publish_metrics(clients.counters)
+        yield from _admission_metrics(clients)
         yield from _sequence_metrics(clients.counters, clients.services.storage)
 
 
 def _recovery_metrics(readiness: Readiness, runtime: Runtime) -> Iterator[Metric]:
-    plan, diagnostics = runtime.plan, readiness.diagnostics
-    # The startup step that failed, or 0. Steps 1 and 2 load the topic manifest and the topics'
-    # files, and step 3 loads the consumer metadata.
-    failed_step = diagnostics.step if diagnostics is not None else 0
-    topics_failed = failed_step in {1, 2}
+    plan = runtime.plan
+    diagnostics = readiness.diagnostics
+    failed_step = diagnostics.step if diagnostics is not None else None
+    topics_failed = failed_step in _TOPIC_STEPS
+    consumers_failed = failed_step == _CONSUMER_METADATA_STEP
     restored = 0 if topics_failed else len(plan.manifest.definitions or ())
     yield _single_gauge("cursus_topic_metadata_restored_topics", restored)
     yield _single_gauge("cursus_topic_metadata_manifest_load_failure", topics_failed)
-    readable = plan.manifest.definitions is not None
-    orphans = len(plan.topics.undeclared) if readable else 0
+    has_manifest = plan.manifest.definitions is not None
+    orphans = len(plan.topics.undeclared) if has_manifest else 0
     yield _single_gauge("cursus_topic_metadata_orphan_topics", orphans)
     if topics_failed:
         return
     status = plan.consumers.status
-    phase = status.phase if failed_step == 3 or not failed_step else "ready"
+    phase = status.phase if consumers_failed or not failed_step else "ready"
     ready = _gauge("cursus_consumer_metadata_recovery_ready", ["phase"])
-    ready.add_metric([phase], failed_step != 3 and status.ready)
+    ready.add_metric([phase], not consumers_failed and status.ready)
     yield ready
     for name in (
         "restored_groups",
@@ -198,7 +205,8 @@ def _recovery_metrics(readiness: Readiness, runtime: Runtime) -> Iterator[Metric
 
 
 def _storage_metrics(storage: Storage) -> Iterator[Metric]:
-    definitions, manifest = storage.topics.definitions, storage.lifecycle.manifest
+    definitions = storage.topics.definitions
+    manifest = storage.lifecycle.manifest
     yield _single_gauge("cursus_broker_topics", len(definitions))
     yield _single_gauge("cursus_broker_partitions", sum(d.partitions for d in definitions.values()))
     warning = manifest.durability_warning is not None
@@ -207,7 +215,8 @@ def _storage_metrics(storage: Storage) -> Iterator[Metric]:
     # ``holding`` is the set of partitions that have open files.
     yield _single_gauge("cursus_storage_handlers", len(storage.open_logs.holding))
     with suppress(OSError):  # the next metric reports that the free space cannot be read
-        files, log_dir = storage.machine.files, storage.log_dir
+        files = storage.machine.files
+        log_dir = storage.log_dir
         yield _single_gauge("cursus_storage_filesystem_free_bytes", files.free_bytes(log_dir))
         yield _single_gauge("cursus_storage_filesystem_total_bytes", files.total_bytes(log_dir))
     yield _single_gauge(
@@ -240,10 +249,11 @@ def _upkeep_metrics(upkeep: Upkeep) -> Iterator[Metric]:
 
 
 def _transaction_metrics(storage: Storage) -> Iterator[Metric]:
-    journal, now = storage.transactions.journal, storage.machine.moment()
+    journal = storage.transactions.journal
+    now = storage.machine.moment()
     transactions = _gauge("cursus_transactions", ["state"])
     states = [s.state for s in journal.states.values() if not s.expired]
-    for state in _STATES:
+    for state in _TRANSACTION_STATES:
         transactions.add_metric([state], states.count(state))
     yield transactions
     yield _single_gauge("cursus_transactions_expired", len(journal.states) - len(states))
@@ -253,12 +263,17 @@ def _transaction_metrics(storage: Storage) -> Iterator[Metric]:
     yield _single_gauge("cursus_transaction_retained_bytes", journal.live_bytes)
 
 
-def _traffic_metrics(counters: Counters, clients: Clients) -> Iterator[Metric]:
+def _connection_metrics(counters: Counters, clients: Clients) -> Iterator[Metric]:
     yield _single_counter("cursus_broker_client_connections", counters.connections)
     yield _single_gauge("cursus_broker_client_connections_active", len(clients))
     limit = clients.services.config.max_client_connections
     yield _single_gauge("cursus_broker_client_connections_limit", limit)
-    yield _counter_by_label("cursus_broker_slow_client_disconnects", "during", counters.too_slow)
+    yield _counter_by_label(
+        "cursus_broker_slow_client_disconnects", "during", counters.slow_disconnects
+    )
+
+
+def _command_metrics(counters: Counters) -> Iterator[Metric]:
     commands = _counter("cursus_broker_commands", ["command", "result"])
     errors = _counter("cursus_broker_command_errors", ["command", "code"])
     for (command, code), count in sorted(counters.commands.items()):
@@ -273,8 +288,11 @@ def _traffic_metrics(counters: Counters, clients: Clients) -> Iterator[Metric]:
         ([command.name], durations) for command, durations in sorted(counters.durations.items())
     ]
     yield _histogram("cursus_broker_command_duration_seconds", ["command"], by_command)
-    published = counters.durations.get(Command.PUBLISH, Durations())
-    yield _histogram("broker_message_latency_seconds", [], [([], published)])
+    publish_durations = counters.durations.get(Command.PUBLISH, DurationHistogram())
+    yield _histogram("broker_message_latency_seconds", labels=[], series=[([], publish_durations)])
+
+
+def _network_failure_metrics(counters: Counters) -> Iterator[Metric]:
     yield _counter_by_label(
         "cursus_broker_client_response_write_failures", "reason", counters.write_failures
     )
@@ -283,15 +301,21 @@ def _traffic_metrics(counters: Counters, clients: Clients) -> Iterator[Metric]:
     yield _counter_by_label(
         "cursus_wire_decompression_rejections", "reason", {"invalid_payload": rejected}
     )
+
+
+def _publish_metrics(counters: Counters) -> Iterator[Metric]:
     acknowledged = _counter("cursus_broker_publish_acknowledgements", ["ack_mode", "result"])
-    for values, count in sorted(counters.acknowledged.items()):
-        acknowledged.add_metric(list(values), count)
+    for label_values, count in sorted(counters.publish_results.items()):
+        acknowledged.add_metric(list(label_values), count)
     yield acknowledged
-    yield _single_counter("broker_messages_processed", counters.records)
+    yield _single_counter("broker_messages_processed", counters.accepted_records)
+
+
+def _admission_metrics(clients: Clients) -> Iterator[Metric]:
     admission = clients.admission
     yield _single_gauge("cursus_broker_requests_inflight", admission.requests)
     yield _single_gauge(
-        "cursus_broker_request_bytes_inflight", admission.bytes + admission.arriving
+        "cursus_broker_request_bytes_inflight", admission.bytes + admission.arriving_bytes
     )
     yield _single_gauge("cursus_broker_request_admission_waiters", admission.waiting)
     rejections = {"bytes": admission.rejected, "context": admission.abandoned}
@@ -299,9 +323,9 @@ def _traffic_metrics(counters: Counters, clients: Clients) -> Iterator[Metric]:
 
 
 def _sequence_metrics(counters: Counters, storage: Storage) -> Iterator[Metric]:
-    counters.keep_topics(storage.topics.definitions)
+    counters.drop_deleted_topics(storage.topics.definitions)
     gaps = _counter("broker_seqnum_gap", ["topic", "partition", "producer_id"])
-    for (topic, partition, producer), count in counters.gaps.items():
+    for (topic, partition, producer), count in counters.sequence_gaps.items():
         gaps.add_metric([topic, str(partition), producer], count)
     duplicates = _counter("broker_seqnum_duplicate", ["topic", "partition"])
     for (topic, partition), count in counters.duplicates.items():
@@ -310,15 +334,16 @@ def _sequence_metrics(counters: Counters, storage: Storage) -> Iterator[Metric]:
 
 
 def _histogram(
-    name: str, labels: Sequence[str], series: Iterable[tuple[list[str], Durations]]
+    name: str, labels: Sequence[str], series: Iterable[tuple[list[str], DurationHistogram]]
 ) -> HistogramMetricFamily:
     histogram = HistogramMetricFamily(name, METRICS[name], labels=labels)
-    for values, durations in series:
-        cumulative, buckets = 0, []
-        for end, count in zip((*map(str, BUCKETS), "+Inf"), durations.counts, strict=True):
+    for label_values, durations in series:
+        cumulative = 0
+        buckets = []
+        for upper_bound, count in zip((*map(str, BUCKETS), "+Inf"), durations.counts, strict=True):
             cumulative += count
-            buckets.append((end, float(cumulative)))
-        histogram.add_metric(values, buckets, durations.sum)
+            buckets.append((upper_bound, float(cumulative)))
+        histogram.add_metric(label_values, buckets, durations.sum)
     return histogram
 
 
@@ -329,7 +354,7 @@ def _counter_by_label(name: str, label: str, counts: Mapping[str, int]) -> Count
     return family
 
 
-class _Collected:
+class _StaticCollector:
     """Passes the metrics to the encoder, which calls :meth:`collect`."""
 
     def __init__(self, metrics: Iterable[Metric]) -> None:
@@ -348,42 +373,47 @@ class _MetricsPage:
     ) -> None:
         self._readiness = readiness
         self._runtime = runtime
-        self._clients = clients
+        self._get_clients = clients
         self._usage = DiskUsage(runtime.storage) if runtime.storage is not None else None
         self._process = ProcessCollector(registry=None)
-        self._without_topic: dict[tuple[str, str], int] = {}
+        self._scrapes_without_topic: dict[tuple[str, str], int] = {}
 
     async def respond(self, request: Request) -> Response:
         """Answer a scrape."""
         encode, content_type = choose_encoder(request.headers.get("accept", ""))
-        storage, rows = self._runtime.storage, None
+        storage = self._runtime.storage
+        rows = None
         families = [metric for metric in self._process.collect() if metric.name in METRICS]
         if storage is not None and self._usage is not None:
             families += _usage_metrics(await self._usage.measure())
             rows = await collect_rows(storage, self._readiness.services)
-            families.append(self._observation_failures(rows.without_topic))
-        families += collect(self._readiness, self._runtime, self._clients())
+            families.append(self._count_observation_failures(rows.groups_without_topic))
+        families += collect(self._readiness, self._runtime, self._get_clients())
 
         async def pieces() -> AsyncIterator[bytes]:
             if rows is not None:
-                async for piece in rows.text(METRICS):
+                async for piece in rows.render(METRICS):
                     yield piece
-            yield encode(_Collected(families))  # last, because OpenMetrics has a line at the end
+            yield encode(
+                _StaticCollector(families)
+            )  # last, because OpenMetrics has a line at the end
 
         return StreamingResponse(pieces(), headers={"Content-Type": content_type})
 
-    def _observation_failures(self, groups: Iterable[tuple[str, str]]) -> Metric:
+    def _count_observation_failures(self, groups: Iterable[tuple[str, str]]) -> Metric:
         """Count this scrape for each pair of topic and group whose topic does not exist."""
-        self._without_topic = {key: self._without_topic.get(key, 0) + 1 for key in groups}
+        self._scrapes_without_topic = {
+            key: self._scrapes_without_topic.get(key, 0) + 1 for key in groups
+        }
         family = _counter(
             "cursus_consumer_group_observation_failures", ["topic", "group", "reason"]
         )
-        for key, count in self._without_topic.items():
+        for key, count in self._scrapes_without_topic.items():
             family.add_metric([*key, "topic_lookup"], count)
         return family
 
 
-def application(
+def create_app(
     readiness: Readiness, runtime: Runtime, clients: Callable[[], Clients | None]
 ) -> Starlette:
     """Create the application with the metrics page. Every other path returns 404."""

@@ -49,14 +49,14 @@ class Readiness:
         self.plan: Plan | None = None
         self.services: Services | None = None
         #: Returns the reason why clients cannot be accepted, or ``None``.
-        self.accepting: Callable[[], str | None] = lambda: None
+        self.get_accept_failure: Callable[[], str | None] = lambda: None
 
     @property
-    def ready(self) -> bool:
+    def is_ready(self) -> bool:
         """Would ``/ready`` answer 200?"""
-        return all(result == OK for result in self.checks().values())
+        return all(result == OK for result in self.run_checks().values())
 
-    def checks(self) -> dict[str, str]:
+    def run_checks(self) -> dict[str, str]:
         """Return the result of every check by name: ``ok``, or the problem."""
         if self.phase is Phase.STOPPING:
             # "starting" is intended, even in a shutdown. Upstream Cursus has only a ready flag, and
@@ -67,7 +67,7 @@ class Readiness:
             return diagnostic_checks(self.diagnostics)
         if self.phase is Phase.STARTING or self.services is None:
             return {"broker_startup": _STARTING}
-        accept_problem = self.accepting()
+        accept_problem = self.get_accept_failure()
         return {
             "broker_startup": OK if accept_problem is None else accept_problem,
             "storage": _join_problems(_storage_problems(self.services)),

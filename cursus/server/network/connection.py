@@ -15,9 +15,8 @@ connections that exceed a time limit.
 
 ``_wire`` is the protocol's state machine, without I/O. It turns received frames into *events*: a
 ``Request``, ``Announced`` (the header of a large request, before its payload), ``Negotiated`` (the
-end of the handshake) or ``Violation`` (a protocol error). A *slot* is a request's entry in the
-queue of responses. The connection is *blocked* while the transport has unsent data. After a STREAM
-command, it only sends records and handles no more requests.
+end of the handshake) or ``Violation`` (a protocol error). After a STREAM command, the connection
+only sends records and handles no more requests.
 
 Source: docs/spec/wire-v2.md, sections 1 and 2.2; docs/spec/README.md, decisions 69, 76, 87.
 """
@@ -33,7 +32,7 @@ from typing import Any, Final, NamedTuple, cast
 import numpy as np
 
 from cursus.server.commands.dispatch import (
-    DISCOVERY,
+    DISCOVERY_COMMANDS,
     error_reply_for,
     handle,
     has_acks_0,
@@ -61,9 +60,9 @@ from cursus.wire.frame_receiver import SMALL_BUFFER_BYTES
 #: Maximum number of requests on one connection whose records are not on disk yet.
 MAX_PIPELINED: Final = 64
 #: Seconds after which a connection is closed if a frame is still incomplete.
-FRAME_SECONDS: Final = 60.0
+FRAME_TIMEOUT_SECONDS: Final = 60.0
 #: Commands that change nothing if they are cancelled.
-_WITHOUT_EFFECT: Final = frozenset({Command.CONSUME, Command.PUBLISH})
+_SAFE_TO_CANCEL: Final = frozenset({Command.CONSUME, Command.PUBLISH})
 #: Commands that can be handled while earlier requests wait for the disk.
 _PIPELINED: Final = frozenset({Command.PUBLISH, Command.TXN_PUBLISH, Command.APPEND_STREAM})
 #: Responses of this size in bytes or more are compressed in a thread, and sent without joining
@@ -71,7 +70,7 @@ _PIPELINED: Final = frozenset({Command.PUBLISH, Command.TXN_PUBLISH, Command.APP
 _LARGE_RESPONSE_BYTES: Final = 1 << 16
 
 
-class Frame(NamedTuple):
+class EncodedResponse(NamedTuple):
     """A response that is ready to be sent. ``pieces`` are its header and its payload."""
 
     pieces: tuple[bytes, bytes | memoryview]
@@ -80,18 +79,25 @@ class Frame(NamedTuple):
 class _PendingRequest:
     """A request in the connection's queue, with its response once that is ready.
 
-    ``size`` is the number of bytes that were admitted for it. ``task`` runs an asynchronous
-    handler. ``awaits_disk`` is true once the handler has finished, and only the fsync is
-    outstanding.
+    ``task`` runs an asynchronous handler. ``awaits_disk`` is true once the handler has finished,
+    and only the fsync is outstanding.
     """
 
-    __slots__ = ("awaits_disk", "request", "response", "size", "started", "task", "timed_out")
+    __slots__ = (
+        "admitted_bytes",
+        "awaits_disk",
+        "request",
+        "response",
+        "started",
+        "task",
+        "timed_out",
+    )
 
-    def __init__(self, request: Request, started: float, size: int) -> None:
+    def __init__(self, request: Request, started: float, admitted_bytes: int) -> None:
         self.request = request
         self.started = started
-        self.size = size
-        self.response: Response | Frame | None = None
+        self.admitted_bytes = admitted_bytes
+        self.response: Response | EncodedResponse | None = None
         self.awaits_disk = False
         self.task: asyncio.Task[Any] | None = None
         self.timed_out = False
@@ -108,26 +114,34 @@ class Connection(asyncio.BufferedProtocol):
         self.session = Session("")
         self._transport: asyncio.Transport | None = None
         self._slots: deque[_PendingRequest] = deque()
-        #: A large request that has not reached its handler, and a small one that has to wait.
+        #: A large request that has not reached its handler.
         self._large_request: LargeRequest | None = None
-        self._deferred: Request | None = None
+        #: A small request that has to wait for earlier requests.
+        self._deferred_request: Request | None = None
         #: True if the buffer for the payload of ``_large_request`` is allocated.
         self._payload_allocated = False
         #: All bytes that were received, and all bytes that were passed to the transport.
         self._bytes_in = self._bytes_out = 0
-        self._pace_in, self._pace_out = SlowClientDetector(), SlowClientDetector()
-        #: When the last response was sent, and when no partial frame was last seen.
-        self._last_active = self._seen_idle = self._loop.time()
+        self._slow_sender_detector = SlowClientDetector()
+        self._slow_reader_detector = SlowClientDetector()
+        #: When the last response was sent.
+        self._last_active = self._loop.time()
+        #: When :meth:`check_timeouts` last found no partly received frame.
+        self._last_between_frames = self._last_active
         self._reading = True
-        #: In this order: the client has closed its side; no more requests will be handled;
-        #: :meth:`_advance` is running; a thread is decompressing a request.
-        self._ended_input = self._closing = self._advancing = self._decoding = False
-        #: Since when the transport has had unsent data, and the bytes counted for responses.
-        self._blocked_since: float | None = None
-        self._unsent = 0
+        self._eof_received = False
+        #: True if no more requests will be handled.
+        self._closing = False
+        #: Prevents :meth:`_advance` from being re-entered.
+        self._advancing = False
+        self._decompressing = False
+        #: ``None`` while the transport has no unsent data.
+        self._write_paused_since: float | None = None
+        #: This connection's share of the broker's memory budget for responses.
+        self._unsent_bytes = 0
         #: The future on which a stream waits until the transport has sent everything.
         self._drained: asyncio.Future[None] | None = None
-        self._stream: asyncio.Task[None] | None = None
+        self._stream_task: asyncio.Task[None] | None = None
 
     # -- callbacks of the transport --------------------------------------------------------
 
@@ -142,8 +156,9 @@ class Connection(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the buffer for the next bytes."""
-        buffer, large_request = self._receiver.get_buffer(), self._large_request
-        if large_request is not None and not large_request.fits:
+        buffer = self._receiver.get_buffer()
+        large_request = self._large_request
+        if large_request is not None and not large_request.remainder_fits:
             return buffer[:1]  # a transport needs a buffer; the connection then pauses
         return buffer
 
@@ -158,8 +173,8 @@ class Connection(asyncio.BufferedProtocol):
 
         The client may still be waiting for responses.
         """
-        self._ended_input = True
-        if self._stream is not None:
+        self._eof_received = True
+        if self._stream_task is not None:
             return False
         self.session.mark_input_closed()
         self._advance()
@@ -173,28 +188,30 @@ class Connection(asyncio.BufferedProtocol):
         self._transport = None
         self._closing = True
         self.session.mark_input_closed()
-        if exc is not None and self._unsent:
+        if exc is not None and self._unsent_bytes:
             self._clients.counters.write_failures["error"] += 1
         self._release_unsent()
-        if self._large_request is not None and not self._decoding:
+        if self._large_request is not None and not self._decompressing:
             self._large_request.abandon()
             self._large_request = None
-        for slot in self._slots:
-            if slot.task is not None and not slot.awaits_disk and not has_acks_0(slot.request):
-                slot.task.cancel()
-        if self._stream is not None:
-            self._stream.cancel()
+        for pending in self._slots:
+            if pending.task is None or pending.awaits_disk:
+                continue
+            if not has_acks_0(pending.request):  # with acks 0, the sender need not stay
+                pending.task.cancel()
+        if self._stream_task is not None:
+            self._stream_task.cancel()
         if self._drained is not None and not self._drained.done():
             self._drained.set_exception(ConnectionResetError("the client is gone"))
         self._clients.on_disconnect(self)
 
     def pause_writing(self) -> None:
         """Called when the transport cannot send everything immediately."""
-        self._blocked_since = self._loop.time()
+        self._write_paused_since = self._loop.time()
 
     def resume_writing(self) -> None:
         """Called when the transport has sent everything."""
-        self._blocked_since = None
+        self._write_paused_since = None
         self._release_unsent()
         if self._drained is not None and not self._drained.done():
             self._drained.set_result(None)
@@ -202,7 +219,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def _release_unsent(self) -> None:
         """Give the bytes of unsent responses back to the broker's memory budget for responses."""
-        unsent, self._unsent = self._unsent, 0
+        unsent, self._unsent_bytes = self._unsent_bytes, 0
         if unsent:
             self._clients.services.responses.release(unsent)
 
@@ -210,44 +227,46 @@ class Connection(asyncio.BufferedProtocol):
 
     def _advance(self) -> None:
         """Handle as many of the received requests as possible."""
-        if self._advancing or self._decoding or self._stream is not None:
+        if self._advancing or self._decompressing or self._stream_task is not None:
             return
         self._advancing = True
         try:
-            while not self._closing and self._blocked_since is None and self._handle_next_event():
+            while (
+                not self._closing and self._write_paused_since is None and self._handle_next_event()
+            ):
                 pass
             if (
                 self._large_request is not None
                 and not self._closing
-                and self._blocked_since is not None
+                and self._write_paused_since is not None
             ):
-                self._account_while_blocked(self._large_request)
+                self._update_admission_while_paused(self._large_request)
         finally:
             self._advancing = False
-        if self._closing or self._ended_input:
+        if self._closing or self._eof_received:
             self._close_if_done()
         if self._reading != self._receiver.has_room or self._large_request is not None:
             self._update_reading()
 
     def _handle_next_event(self) -> bool:
         """Handle the next event. Return False if the connection has to wait first."""
-        if self._deferred is not None:
-            held, self._deferred = self._deferred, None
-            return self._handle_event(held)
-        if not self._receiver.in_frame and not self._ended_input:
+        if self._deferred_request is not None:
+            request, self._deferred_request = self._deferred_request, None
+            return self._handle_event(request)
+        if not self._receiver.in_frame and not self._eof_received:
             return False
         if self._large_request is not None and not self._receive_large_request(self._large_request):
             return False
         if self._wire.takes_long:  # a large compressed request
-            self._decoding = True
-            self._loop.create_task(self._decode())
+            self._decompressing = True
+            self._loop.create_task(self._decompress_request())
             return False
         return self._handle_event(self._wire.next_event())
 
-    async def _decode(self) -> None:
+    async def _decompress_request(self) -> None:
         """Decompress a request in a thread. The connection reads nothing during this time."""
         event = await self._clients.services.run_in_thread(self._wire.next_event)
-        self._decoding = False
+        self._decompressing = False
         self._handle_event(event)
         if self._transport is None and self._large_request is not None:
             self._large_request.abandon()
@@ -260,7 +279,7 @@ class Connection(asyncio.BufferedProtocol):
             return False
         if isinstance(event, Request):
             if self._slots and not self._can_pipeline(event.command):
-                self._deferred = event
+                self._deferred_request = event
                 return False
             self._begin_request(event)
         elif isinstance(event, Announced):
@@ -281,7 +300,8 @@ class Connection(asyncio.BufferedProtocol):
             self._clients.admission.rejected += 1
             self._closing = True
         else:
-            self._large_request, self._payload_allocated = large_request, False
+            self._large_request = large_request
+            self._payload_allocated = False
 
     def _receive_large_request(self, large_request: LargeRequest) -> bool:
         """Count the received bytes of a large request. Return whether it has been admitted."""
@@ -292,29 +312,30 @@ class Connection(asyncio.BufferedProtocol):
         length = large_request.header.encoded_length
         if length > SMALL_BUFFER_BYTES and not self._payload_allocated:
             # Counting 0 bytes only asks whether the whole payload would fit.
-            self._payload_allocated = large_request.count(0)
+            self._payload_allocated = large_request.try_count_received(0)
             if not self._payload_allocated:
                 return False
             self._receiver.payload()  # allocates the buffer; its pages use no memory until filled
-        received = self._payload_bytes(length)
-        # Count what has arrived. Once the payload is complete, ask for admission.
-        return large_request.count(received) and received == length and large_request.enter()
+        received = self._count_received_payload(length)
+        if not large_request.try_count_received(received) or received != length:
+            return False
+        return large_request.request_admission()
 
-    def _payload_bytes(self, length: int) -> int:
+    def _count_received_payload(self, length: int) -> int:
         """Return how many bytes have arrived of a payload with this length."""
-        # A large payload has a buffer of its own length. A smaller one is in the shared small
-        # buffer.
-        free = len(self._receiver.get_buffer())
-        return (
-            length - free if length > SMALL_BUFFER_BYTES else min(SMALL_BUFFER_BYTES - free, length)
-        )
+        free_bytes = len(self._receiver.get_buffer())
+        if length > SMALL_BUFFER_BYTES:  # the payload has a buffer of exactly its length
+            return length - free_bytes
+        return min(SMALL_BUFFER_BYTES - free_bytes, length)
 
-    def _account_while_blocked(self, large_request: LargeRequest) -> None:
+    def _update_admission_while_paused(self, large_request: LargeRequest) -> None:
         """Update the admission counts of a large request while the client is not reading."""
         if large_request.admitted:
             self._handle_next_event()  # it must not go on counting among the admitted requests
         elif self._payload_allocated:
-            large_request.count(self._payload_bytes(large_request.header.encoded_length))
+            large_request.try_count_received(
+                self._count_received_payload(large_request.header.encoded_length)
+            )
 
     def _schedule_advance(self) -> None:
         self._loop.call_soon(self._advance)
@@ -331,33 +352,32 @@ class Connection(asyncio.BufferedProtocol):
     def _begin_request(self, request: Request) -> None:
         """Call the handler of a request, and send or queue its response."""
         large_request, self._large_request = self._large_request, None
-        slot = _PendingRequest(
-            request, self._loop.time(), large_request.size if large_request is not None else 0
-        )
+        admitted_bytes = large_request.size if large_request is not None else 0
+        pending = _PendingRequest(request, self._loop.time(), admitted_bytes)
         outcome = handle(self._clients.services, self.session, request)
         if large_request is not None:
             self._clients.admission.end_handling()
         if isinstance(outcome, AfterDisk):
-            self._slots.append(slot)
-            self._wait_for_disk(slot, outcome)
+            self._slots.append(pending)
+            self._wait_for_disk(pending, outcome)
         elif isinstance(outcome, Streaming):
-            self._begin_stream(slot, outcome)
+            self._begin_stream(pending, outcome)
         elif isinstance(outcome, Coroutine):
-            self._slots.append(slot)
-            slot.task = self._loop.create_task(self._await_and_encode(request, outcome))
+            self._slots.append(pending)
+            pending.task = self._loop.create_task(self._await_and_encode(request, outcome))
             # Close the coroutine, because the task may be cancelled before it starts.
-            slot.task.add_done_callback(lambda _: outcome.close())
-            slot.task.add_done_callback(partial(self._task_done, slot))
+            pending.task.add_done_callback(lambda _: outcome.close())
+            pending.task.add_done_callback(partial(self._on_handler_done, pending))
         else:
-            slot.response = outcome
+            pending.response = outcome
             if self._slots:
-                self._slots.append(slot)
+                self._slots.append(pending)
             else:
-                self._finish(slot)
+                self._finish(pending)
 
     async def _await_and_encode(
         self, request: Request, outcome: Coroutine[Any, Any, Response | TwoFrames | AfterDisk]
-    ) -> Response | AfterDisk | Frame:
+    ) -> Response | AfterDisk | EncodedResponse:
         """Wait for the response of a handler. A thread compresses large responses."""
         response = await outcome
         if isinstance(response, bytes | np.ndarray):
@@ -367,137 +387,146 @@ class Connection(asyncio.BufferedProtocol):
             self._count_until_sent(len(response.head) + len(response.batch))
             head = await self._encode_frame(request, response.head)
             header, batch = (await self._encode_frame(request, response.batch)).pieces
-            return Frame((b"".join((*head.pieces, header)), batch))
+            return EncodedResponse((b"".join((*head.pieces, header)), batch))
         return response
 
     def _count_until_sent(self, size: int) -> None:
         """Count a response against the memory limit, in place of its handler's reservation."""
         if self._transport is not None:
-            self._clients.services.responses.add(size)
-            self._unsent += size
+            self._clients.services.responses.force_reserve(size)
+            self._unsent_bytes += size
 
-    async def _encode_frame(self, request: Request, response: Payload) -> Frame:
+    async def _encode_frame(self, request: Request, response: Payload) -> EncodedResponse:
         encode = partial(self._wire.reply, request, response)
         if self._wire.compression == Compression.NONE or len(response) < _LARGE_RESPONSE_BYTES:
-            return Frame(encode())
-        return Frame(await self._clients.services.run_in_thread(encode))
+            return EncodedResponse(encode())
+        return EncodedResponse(await self._clients.services.run_in_thread(encode))
 
-    def _wait_for_disk(self, slot: _PendingRequest, outcome: AfterDisk) -> None:
-        slot.awaits_disk = True
+    def _wait_for_disk(self, pending: _PendingRequest, outcome: AfterDisk) -> None:
+        pending.awaits_disk = True
 
         def on_durable(error: BaseException | None) -> None:
-            slot.response = outcome.response if error is None else outcome.failed(error)
+            pending.response = (
+                outcome.response if error is None else outcome.make_error_reply(error)
+            )
             if outcome.acks:
                 result = "success" if error is None else "failure"
-                self._clients.counters.acknowledged[outcome.acks, result] += 1
+                self._clients.counters.publish_results[outcome.acks, result] += 1
             self._flush()
 
-        outcome.accepted.when_durable(on_durable)
+        outcome.write.when_durable(on_durable)
 
-    def _task_done(self, slot: _PendingRequest, task: asyncio.Task[Any]) -> None:
+    def _on_handler_done(self, pending: _PendingRequest, task: asyncio.Task[Any]) -> None:
         """Turn the result of an asynchronous handler into a response, or wait for the disk."""
         if task.cancelled():
-            code = "request_timeout" if slot.timed_out else "request_cancelled"
-            without_effect = slot.request.command in _WITHOUT_EFFECT
-            slot.response = refusal(code, outcome="not_accepted" if without_effect else "unknown")
+            code = "request_timeout" if pending.timed_out else "request_cancelled"
+            without_effect = pending.request.command in _SAFE_TO_CANCEL
+            pending.response = refusal(
+                code, outcome="not_accepted" if without_effect else "unknown"
+            )
         elif (error := task.exception()) is not None:
-            slot.response = error_reply_for(error, slot.request.command)
+            pending.response = error_reply_for(error, pending.request.command)
         else:
             outcome = task.result()
             if isinstance(outcome, AfterDisk):
-                self._wait_for_disk(slot, outcome)
+                self._wait_for_disk(pending, outcome)
                 self._advance()
                 return
-            slot.response = outcome
+            pending.response = outcome
         self._flush()
 
     # -- responses -------------------------------------------------------------------------
 
     def _flush(self) -> None:
         """Send the responses that are ready, in order."""
-        slots = self._slots
-        while slots and slots[0].response is not None:
-            self._finish(slots.popleft())
+        queue = self._slots
+        while queue and queue[0].response is not None:
+            self._finish(queue.popleft())
         has_pending_input = (
-            self._receiver.in_frame or self._deferred is not None or not self._reading
+            self._receiver.in_frame or self._deferred_request is not None or not self._reading
         )
-        if has_pending_input or self._closing or self._ended_input:
+        if has_pending_input or self._closing or self._eof_received:
             self._advance()
 
-    def _finish(self, slot: _PendingRequest) -> None:
+    def _finish(self, pending: _PendingRequest) -> None:
         """Count a finished request, release its memory, and send its response."""
-        response, request = slot.response, slot.request
+        response, request = pending.response, pending.request
         assert response is not None
         now = self._last_active = self._loop.time()
-        code = ""
+        error_code = ""
         if isinstance(response, ErrorReply):
-            code = response.code
+            error_code = response.code
             response = response_to_refusal(self._clients.services, self.session, request, response)
-        self._clients.counters.count_command(request.command, code, now - slot.started)
-        if slot.size:
-            self._clients.admission.release(slot.size)
-        if isinstance(response, Frame):
+        self._clients.counters.count_command(request.command, error_code, now - pending.started)
+        if pending.admitted_bytes:
+            self._clients.admission.release(pending.admitted_bytes)
+        if isinstance(response, EncodedResponse):
             self._write(response.pieces)
         elif response is not NO_RESPONSE and self._transport is not None:
             self._write(self._wire.reply(request, response))
-        if request.command in DISCOVERY:
+        if request.command in DISCOVERY_COMMANDS:
             self._closing = True
 
     def _write(self, pieces: tuple[bytes, bytes | memoryview]) -> None:
         transport = self._transport
         if transport is None or transport.is_closing():
             return
-        if len(pieces[1]) < _LARGE_RESPONSE_BYTES:
+        header, payload = pieces
+        if len(payload) < _LARGE_RESPONSE_BYTES:
             transport.write(b"".join(pieces))
         else:
-            transport.write(pieces[0])
-            transport.write(pieces[1])
-        self._bytes_out += len(pieces[0]) + len(pieces[1])
-        if self._unsent or self._blocked_since is not None:
+            transport.write(header)
+            transport.write(payload)
+        self._bytes_out += len(header) + len(payload)
+        if self._unsent_bytes or self._write_paused_since is not None:
             # From now on, only the bytes that the transport still holds count against the limit.
-            counted, self._unsent = self._unsent, transport.get_write_buffer_size()
-            self._clients.services.responses.release(counted - self._unsent)
+            previously_unsent = self._unsent_bytes
+            self._unsent_bytes = transport.get_write_buffer_size()
+            self._clients.services.responses.release(previously_unsent - self._unsent_bytes)
 
     # -- streams ---------------------------------------------------------------------------
 
-    def _begin_stream(self, slot: _PendingRequest, streaming: Streaming) -> None:
-        self._clients.counters.count_command(Command.STREAM, "", self._loop.time() - slot.started)
-        self._clients.admission.release(slot.size)
-        self._request = Request(slot.request.request_id, Command.STREAM, b"")  # frees the payload
+    def _begin_stream(self, pending: _PendingRequest, streaming: Streaming) -> None:
+        self._clients.counters.count_command(
+            Command.STREAM, code="", seconds=self._loop.time() - pending.started
+        )
+        self._clients.admission.release(pending.admitted_bytes)
+        # Keep a copy without the payload, which can be large.
+        self._stream_request = Request(pending.request.request_id, Command.STREAM, b"")
         self._wire.begin_stream()
-        self._stream = self._loop.create_task(streaming.run(self))
-        self._stream.add_done_callback(partial(self._stream_done, streaming))
+        self._stream_task = self._loop.create_task(streaming.run(self))
+        self._stream_task.add_done_callback(partial(self._on_stream_done, streaming))
         self._update_reading()
 
-    def _stream_done(self, streaming: Streaming, task: asyncio.Task[None]) -> None:
+    def _on_stream_done(self, streaming: Streaming, task: asyncio.Task[None]) -> None:
         streaming.release()
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, ConnectionError):
             error_reply_for(error, Command.STREAM)  # only to log an unexpected error
         self.close()
 
-    async def send(self, payload: Payload, seconds: float) -> None:
+    async def send(self, payload: Payload, timeout: float) -> None:
         """Send a frame of the stream and wait until the client has received it."""
         self._count_until_sent(len(payload))
-        self._write((await self._encode_frame(self._request, payload)).pieces)
+        self._write((await self._encode_frame(self._stream_request, payload)).pieces)
         del payload  # the transport has its own copy of the unsent part
-        await self._drain(seconds)
+        await self._drain(timeout)
 
-    async def end(self, control: bytes, seconds: float) -> None:
+    async def end(self, control_message: bytes, timeout: float) -> None:
         """Send the last frame of the stream and close the connection."""
-        self._write(self._wire.end_stream(self._request, control))
-        await self._drain(seconds)
+        self._write(self._wire.end_stream(self._stream_request, control_message))
+        await self._drain(timeout)
         self.close()
 
-    async def _drain(self, seconds: float) -> None:
-        """Wait until the transport has sent everything. Abort the connection after ``seconds``."""
+    async def _drain(self, timeout: float) -> None:
+        """Wait until the transport has sent everything. Abort the connection after ``timeout``."""
         if self._transport is None:
             raise ConnectionResetError("the client is gone")
-        if self._blocked_since is None:
+        if self._write_paused_since is None:
             return
         self._drained = self._loop.create_future()
         try:
-            await asyncio.wait_for(self._drained, seconds)
+            await asyncio.wait_for(self._drained, timeout)
         except TimeoutError:
             self._clients.counters.write_failures["timeout"] += 1
             self.abort()
@@ -509,12 +538,13 @@ class Connection(asyncio.BufferedProtocol):
 
     def _close_if_done(self) -> None:
         """Close the connection if no response is outstanding."""
-        if self._slots or self._decoding or self._stream is not None or self._transport is None:
+        has_work = self._slots or self._decompressing or self._stream_task is not None
+        if has_work or self._transport is None:
             return
-        waits_to_continue = self._blocked_since is not None or (
-            self._large_request and self._large_request.waits
+        waits_to_continue = self._write_paused_since is not None or (
+            self._large_request and self._large_request.is_waiting
         )
-        if self._closing or (self._ended_input and not waits_to_continue):
+        if self._closing or (self._eof_received and not waits_to_continue):
             self.close()
 
     def close(self) -> None:
@@ -531,9 +561,11 @@ class Connection(asyncio.BufferedProtocol):
 
     def _update_reading(self) -> None:
         """Pause or resume reading, depending on the free space in the buffer."""
-        if self._transport is None or self._ended_input:
+        if self._transport is None or self._eof_received:
             return
-        paused = self._decoding or (self._large_request is not None and self._large_request.paused)
+        paused = self._decompressing or (
+            self._large_request is not None and self._large_request.is_paused
+        )
         may_read = not paused and self._receiver.has_room
         if may_read and not self._reading and not self._closing:
             self._reading = True
@@ -545,12 +577,12 @@ class Connection(asyncio.BufferedProtocol):
     def begin_shutdown(self) -> None:
         """Answer the requests in progress, then disconnect, because the broker is shutting down."""
         self.session.mark_input_closed()  # a waiting CONSUME then returns immediately
-        if self._stream is None:
+        if self._stream_task is None:
             self._closing = True
             self._close_if_done()
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Is a request still unanswered?"""
         return bool(self._slots)
 
@@ -560,12 +592,12 @@ class Connection(asyncio.BufferedProtocol):
             self.abort()
             return
         limits = self._clients.timeouts
-        if self._blocked_since is not None:
-            if now - self._blocked_since > limits.request and self._stream is None:
+        if self._write_paused_since is not None:
+            if now - self._write_paused_since > limits.request and self._stream_task is None:
                 self._clients.counters.write_failures["timeout"] += 1
                 self.abort()
             return
-        if self._stream is not None:
+        if self._stream_task is not None:
             return
         if self._slots:
             self._check_request_timeouts(now)
@@ -573,9 +605,9 @@ class Connection(asyncio.BufferedProtocol):
         if self._wire.state is State.NEGOTIATING:
             deadline = self._last_active + min(limits.idle, limits.request)
         elif self._receiver.in_frame:
-            deadline = max(self._last_active, self._seen_idle) + FRAME_SECONDS
+            deadline = max(self._last_active, self._last_between_frames) + FRAME_TIMEOUT_SECONDS
         else:
-            self._seen_idle = now
+            self._last_between_frames = now
             deadline = self._last_active + limits.idle
         if now > deadline:
             self.close()
@@ -585,21 +617,26 @@ class Connection(asyncio.BufferedProtocol):
         clients, large_request, transport = self._clients, self._large_request, self._transport
         arriving = unsent = 0
         # Memory counts only while others wait for it, and while the delay is this client's fault.
-        if clients.admission.paused and large_request is not None and not large_request.waits:
-            arriving = large_request.occupied
+        if (
+            clients.admission.paused_readers
+            and large_request is not None
+            and not large_request.is_waiting
+        ):
+            arriving = large_request.arriving_bytes
         if clients.services.responses.waiting and transport is not None:
             unsent = transport.get_write_buffer_size()
-        if self._pace_in.is_slow(now, arriving, self._bytes_in):
-            clients.too_slow(self.session.peer, "request")
-        elif self._pace_out.is_slow(now, unsent, self._bytes_out - unsent):
-            clients.too_slow(self.session.peer, "answer")
+        if self._slow_sender_detector.is_slow(now, arriving, self._bytes_in):
+            clients.report_slow_client(self.session.peer, "request")
+        elif self._slow_reader_detector.is_slow(now, unsent, self._bytes_out - unsent):
+            clients.report_slow_client(self.session.peer, "answer")
         else:
             return False
         return True
 
     def _check_request_timeouts(self, now: float) -> None:
         """Enforce the time limits of the oldest unfinished request."""
-        limits, oldest = self._clients.timeouts, self._slots[0]
+        limits = self._clients.timeouts
+        oldest = self._slots[0]
         age = now - oldest.started
         if oldest.request.command == Command.PUBLISH and limits.publish and age > limits.publish:
             # The client would mistake a late response for the response to its next request.

@@ -47,7 +47,7 @@ class Timeouts:
     publish: float
 
     @classmethod
-    def of(cls, config: Config) -> Timeouts:
+    def from_config(cls, config: Config) -> Timeouts:
         """The configured time limits."""
         return cls(
             config.client_idle_timeout_ms / 1000,
@@ -62,13 +62,26 @@ class Client(Protocol):
     session: Session
 
     @property
-    def busy(self) -> bool: ...
+    def is_busy(self) -> bool: ...
 
     def check_timeouts(self, now: float) -> None: ...
 
     def begin_shutdown(self) -> None: ...
 
     def abort(self) -> None: ...
+
+
+def _host_of(peer: str) -> str:
+    host, _, _port = peer.rpartition(":")
+    return host
+
+
+def _guess_other_protocol(error: WireError) -> str:
+    """Return the hint for the log if the client seems to speak another protocol, or else ``""``."""
+    for fragment, hint in _OTHER_PROTOCOLS.items():
+        if fragment in error.message:
+            return hint
+    return ""
 
 
 class Clients:
@@ -79,7 +92,7 @@ class Clients:
         self.services = services
         self.loop = services.loop
         self.counters = services.counters
-        self.timeouts = Timeouts.of(config)
+        self.timeouts = Timeouts.from_config(config)
         #: The limits on the number and memory of large requests, across all connections.
         self.admission = Admission(config.max_inflight_requests, config.max_inflight_request_bytes)
         #: Called when a client has disconnected.
@@ -89,7 +102,7 @@ class Clients:
         # A second timer removes the group members that have stopped sending heartbeats.
         self._expiry_seconds = config.consumer_heartbeat_check_ms / 1000
         self._expiry_timer = self.loop.call_later(self._expiry_seconds, self._expire_members)
-        self._timer = self.loop.call_later(TIMEOUT_CHECK_SECONDS, self._check_timeouts)
+        self._timeout_timer = self.loop.call_later(TIMEOUT_CHECK_SECONDS, self._check_timeouts)
         self._all_closed: asyncio.Future[None] | None = None
 
     def __len__(self) -> int:
@@ -112,7 +125,7 @@ class Clients:
         now = self.loop.time()
         for client in list(self._connections):
             client.check_timeouts(now)
-        self._timer = self.loop.call_later(TIMEOUT_CHECK_SECONDS, self._check_timeouts)
+        self._timeout_timer = self.loop.call_later(TIMEOUT_CHECK_SECONDS, self._check_timeouts)
 
     def _expire_members(self) -> None:
         self.services.members.expire()
@@ -124,25 +137,18 @@ class Clients:
         Log the error unless another one from the same host was logged recently.
         """
         self.counters.protocol_failures[error.reason] += 1
-        if not self._throttle.is_due(("protocol", peer.rpartition(":")[0])):
+        if not self._throttle.should_log(("protocol", _host_of(peer))):
             return
-        hint = next(
-            (
-                explanation
-                for start, explanation in _OTHER_PROTOCOLS.items()
-                if start in error.message
-            ),
-            "",
-        )
+        hint = _guess_other_protocol(error)
         log.warning("closed the connection of %s: %.300s%s", peer, error, hint)
 
-    def too_slow(self, peer: str, direction: str) -> None:
+    def report_slow_client(self, peer: str, direction: str) -> None:
         """Count a client that is disconnected, because others need the memory that it occupies.
 
         ``direction`` is ``request`` or ``answer``.
         """
-        self.counters.too_slow[direction] += 1
-        if self._throttle.is_due((direction, peer.rpartition(":")[0])):
+        self.counters.slow_disconnects[direction] += 1
+        if self._throttle.should_log((direction, _host_of(peer))):
             text = "closed the connection of %s: its %s is too slow, and others need the memory"
             log.warning(text, peer, "response" if direction == "answer" else direction)
 
@@ -168,5 +174,5 @@ class Clients:
             for client in list(self._connections):
                 client.abort()
             await asyncio.sleep(0)
-        self._timer.cancel()
+        self._timeout_timer.cancel()
         self._expiry_timer.cancel()

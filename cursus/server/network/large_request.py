@@ -25,8 +25,8 @@ class LargeRequest:
         "_on_resume",
         "_queued",
         "admitted",
+        "arriving_bytes",
         "header",
-        "occupied",
         "size",
     )
 
@@ -35,65 +35,72 @@ class LargeRequest:
         #: The bytes that count while the request is admitted.
         self.size = header.encoded_length + header.decoded_length
         #: The bytes that count while the request is arriving.
-        self.occupied = 0
+        self.arriving_bytes = 0
         self.admitted = False
         self._admission = admission
         self._on_resume = on_resume
         self._queued = self._abandoned = False
 
     @property
-    def fits(self) -> bool:
+    def remainder_fits(self) -> bool:
         """Whether the rest of the payload fits within the limit."""
-        return self._admission.has_room_for(self.header.encoded_length - self.occupied)
+        return self._admission.has_room_for(self.header.encoded_length - self.arriving_bytes)
 
     @property
-    def paused(self) -> bool:
+    def is_paused(self) -> bool:
         """Whether reading is paused until memory is free."""
-        return self._on_resume in self._admission.paused
+        return self._on_resume in self._admission.paused_readers
 
     @property
-    def waits(self) -> bool:
+    def is_waiting(self) -> bool:
         """Is the request waiting for the broker, and not for its client?"""
-        return self._queued or self.paused
+        return self._queued or self.is_paused
 
-    def count(self, received: int) -> bool:
+    def try_count_received(self, received: int) -> bool:
         """Count the ``received`` bytes of the payload. Return False if the rest has to wait."""
-        if received == self.occupied == self.header.encoded_length:
+        if received == self.arriving_bytes == self.header.encoded_length:
             return True
-        if not self.fits:
-            self._admission.paused[self._on_resume] = self.header.encoded_length - self.occupied
+        if not self.remainder_fits:
+            self._admission.paused_readers[self._on_resume] = (
+                self.header.encoded_length - self.arriving_bytes
+            )
             return False
-        self._admission.paused.pop(self._on_resume, None)
-        self._admission.arriving += received - self.occupied
-        self.occupied = received
+        self._admission.paused_readers.pop(self._on_resume, None)
+        self._admission.arriving_bytes += received - self.arriving_bytes
+        self.arriving_bytes = received
         return True
 
-    def enter(self) -> bool:
+    def request_admission(self) -> bool:
         """Ask for the admission of the complete request. Return False if it has to wait."""
         if not self.admitted and not self._queued:
-            if self._admission.enter(self.size, self._on_admitted):
+            if self._admission.admit_or_queue(self.size, self._on_admitted):
                 self._admit()
             else:
                 self._queued = True
         return self.admitted
 
     def _on_admitted(self) -> bool:
+        """Take the admission of the queued request. Return False if its client has left."""
         if not self._abandoned:
             self._admit()
             self._on_resume()
         return self.admitted
 
     def _admit(self) -> None:
-        self._admission.arriving -= self.occupied
-        self.admitted, self._queued, self.occupied = True, False, 0
+        self._admission.arriving_bytes -= self.arriving_bytes
+        self.arriving_bytes = 0
+        self.admitted = True
+        self._queued = False
 
     def abandon(self) -> None:
         """Return the memory, because the client has disconnected."""
-        admission, self._abandoned = self._admission, True
-        admission.abandoned += self.waits
-        admission.paused.pop(self._on_resume, None)
+        self._abandoned = True
+        admission = self._admission
+        if self.is_waiting:
+            admission.abandoned += 1
+        admission.paused_readers.pop(self._on_resume, None)
         if self.admitted:
             admission.end_handling()
             admission.release(self.size)
         else:
-            admission.discard_arriving(self.occupied)
+            admission.discard_arriving(self.arriving_bytes)

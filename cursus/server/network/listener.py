@@ -23,8 +23,8 @@ from cursus.wire.tls import TlsLayer
 
 log = logging.getLogger("cursus.server.listener")
 
-_FIRST_PAUSE: Final = 0.005
-_LONGEST_PAUSE: Final = 1.0
+_FIRST_RETRY_SECONDS: Final = 0.005
+_MAX_RETRY_SECONDS: Final = 1.0
 _HANDSHAKE_SECONDS: Final = 30.0
 _BACKLOG: Final = 1024
 _LAST_PORT: Final = 65535
@@ -38,9 +38,10 @@ def bind(port: int, host: str = "") -> socket.socket:
     if not 0 <= port <= _LAST_PORT:
         raise OSError(errno.EINVAL, f"the last port is {_LAST_PORT}")
     if host:
-        # Of the addresses of a name such as localhost, more clients can reach that of IPv4.
+        # A name such as localhost has several addresses. Prefer IPv4, which more clients can reach.
         addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        family, *_, address = min(addresses, key=lambda item: item[0] != socket.AF_INET)
+        ipv4_addresses = [info for info in addresses if info[0] == socket.AF_INET]
+        family, *_, address = (ipv4_addresses or addresses)[0]
         listener = socket.create_server(address, family=family, backlog=_BACKLOG)
     elif socket.has_dualstack_ipv6():
         listener = socket.create_server(
@@ -63,52 +64,52 @@ class Listener:
     def __init__(
         self,
         listener: socket.socket,
-        protocol: Callable[[], asyncio.BaseProtocol],
+        protocol_factory: Callable[[], asyncio.BaseProtocol],
         max_clients: int,
         tls_context: Callable[[], ssl.SSLContext | None],
         label: str = "clients",
     ) -> None:
         self.failure: str | None = None
         self._socket = listener
-        self._protocol = protocol
-        self._slots = asyncio.Semaphore(max_clients)
+        self._protocol_factory = protocol_factory
+        self._free_connections = asyncio.Semaphore(max_clients)
         self._max_clients = max_clients
         self._tls_context = tls_context
         self._loop = asyncio.get_running_loop()
-        self._task = self._loop.create_task(self._accept_all())
+        self._accept_task = self._loop.create_task(self._accept_all())
         self._handshakes: set[asyncio.Task[None]] = set()
         self._label = label
         self._throttle = LogThrottle(self._loop.time)
 
     def on_disconnect(self) -> None:
         """Allow another client to connect, because one has disconnected."""
-        self._slots.release()
+        self._free_connections.release()
 
     async def _accept_all(self) -> None:
-        pause = _FIRST_PAUSE
+        retry_seconds = _FIRST_RETRY_SECONDS
         while True:
-            if self._slots.locked() and self._throttle.is_due("full"):
+            if self._free_connections.locked() and self._throttle.should_log("full"):
                 log.warning(
                     "all %d connections are in use; further %s wait", self._max_clients, self._label
                 )
-            await self._slots.acquire()
+            await self._free_connections.acquire()
             try:
                 client = await self._accept()
             except ConnectionAbortedError:
-                self._slots.release()
+                self._free_connections.release()
                 continue
             except OSError as error:
-                self._slots.release()
+                self._free_connections.release()
                 failure = f"cannot accept {self._label}: {error.strerror or error}"
                 if self.failure is None:
                     log.error("%s", failure)
                 self.failure = failure
-                await asyncio.sleep(pause)
-                pause = min(pause * 2, _LONGEST_PAUSE)
+                await asyncio.sleep(retry_seconds)
+                retry_seconds = min(retry_seconds * 2, _MAX_RETRY_SECONDS)
                 continue
             self._clear_failure()
-            pause = _FIRST_PAUSE
-            task = self._loop.create_task(self._serve(client))
+            retry_seconds = _FIRST_RETRY_SECONDS
+            task = self._loop.create_task(self._set_up_connection(client))
             self._handshakes.add(task)
             task.add_done_callback(self._handshakes.discard)
 
@@ -137,8 +138,8 @@ class Listener:
             log.info("%s are accepted again", self._label)
         self.failure = None
 
-    async def _serve(self, client: socket.socket) -> None:
-        protocol = self._protocol()
+    async def _set_up_connection(self, client: socket.socket) -> None:
+        protocol = self._protocol_factory()
         try:
             with suppress(OSError):
                 client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -153,17 +154,17 @@ class Listener:
         except (OSError, asyncio.CancelledError) as error:
             # The connection failed before the protocol object took it over, so this code must
             # release the client's slot.
-            self._slots.release()
+            self._free_connections.release()
             client.close()
             if isinstance(error, asyncio.CancelledError):
                 raise
-            if self._throttle.is_due(type(error).__name__):
+            if self._throttle.should_log(type(error).__name__):
                 log.info("the TLS handshake with a client failed: %s", error)
 
     async def close(self) -> None:
         """Stop accepting clients."""
-        self._task.cancel()
-        await asyncio.gather(self._task, return_exceptions=True)
+        self._accept_task.cancel()
+        await asyncio.gather(self._accept_task, return_exceptions=True)
         self._socket.close()
         for task in list(self._handshakes):
             task.cancel()

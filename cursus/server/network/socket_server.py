@@ -63,8 +63,8 @@ class Serving:
         codec_threads = ThreadExecutor(loop, _CODEC_THREADS)
         try:
             services = Services(config, storage, loop, codec_threads, SystemRandom())
-            _warn_of_deleting_topics(config, storage)
-            services.warnings.check_all_offsets()
+            _warn_if_retention_still_applies(config, storage)
+            services.group_warnings.check_all_offsets()
             await register_static_groups(services)
             return cls(services, listener.bind(config.broker_port, config.host), codec_threads)
         except BaseException:
@@ -82,7 +82,7 @@ class Serving:
         self.clients.notify_listener = self._listener.on_disconnect
 
     @property
-    def failure(self) -> str | None:
+    def accept_failure(self) -> str | None:
         """The reason why no client can be accepted now, or ``None``."""
         return self._listener.failure if self._listener is not None else None
 
@@ -113,24 +113,25 @@ def storage_settings(config: Config) -> Settings:
 
 def fit_to_descriptor_limit(config: Config) -> Config:
     """Lower the number of connections, with a warning, if the process has too few descriptors."""
-    limit, wanted = descriptors.limit(), config.max_client_connections
-    clients = descriptors.shares(limit, wanted).clients
-    if clients == wanted:
+    limit = descriptors.limit()
+    configured = config.max_client_connections
+    clients = descriptors.shares(limit, configured).clients
+    if clients == configured:
         return config
     log.warning(
         "the limit of %d open files permits only %d client connections; for "
         "max_client_connections=%d, raise it to at least %d (LimitNOFILE or ulimit -n)",
         limit,
         clients,
-        wanted,
-        descriptors.needed_for(wanted),
+        configured,
+        descriptors.needed_for(configured),
     )
     # Streams must leave connections for heartbeats and commits.
     streams = min(config.max_stream_connections, max(clients - 16, 1))
     return replace(config, max_client_connections=clients, max_stream_connections=streams)
 
 
-def _warn_of_deleting_topics(config: Config, storage: Storage) -> None:
+def _warn_if_retention_still_applies(config: Config, storage: Storage) -> None:
     """Warn if the configuration says not to delete, but existing topics have their own policy."""
     names = sorted(
         name
@@ -154,19 +155,21 @@ async def register_static_groups(services: Services) -> None:
     for group in services.config.static_consumer_groups:
         for topic in group.topics:
             try:
-                await _register(services.storage, group, topic)
+                await _register_static_group(services.storage, group, topic)
             except StaticGroupError as error:
                 text = f"the static group {group.name} is skipped for topic {topic}: {error}"
                 log.warning("%s", safe_text(text))
 
 
-async def _register(storage: Storage, group: StaticGroup, topic: str) -> None:
+async def _register_static_group(storage: Storage, group: StaticGroup, topic: str) -> None:
     definition = storage.topics.definitions.get(topic)
     if definition is None:
         raise StaticGroupError(f"there is no topic {topic}")
     count = definition.partitions
-    if (wanted := group.partitions.get(topic, count)) != count:
-        raise StaticGroupError(f"its partition count is {count}, the configuration says {wanted}")
+    if (configured := group.partitions.get(topic, count)) != count:
+        raise StaticGroupError(
+            f"its partition count is {count}, the configuration says {configured}"
+        )
     try:
         await storage.lifecycle.register_group(group.name, topic)
     except (StoreError, FormatError) as error:

@@ -18,13 +18,14 @@ import select
 from contextlib import suppress
 from typing import Final
 
-from cursus.settings.certificate import context as context
+from cursus.settings.certificate import context
 from cursus.settings.table import Config, ConfigError
 
 log = logging.getLogger("cursus.server.tls")
 
 #: Seconds to wait for a pass phrase from a pipe, which may never send one.
 _PIPE_SECONDS: Final = 2.0
+_STDIN: Final = 0
 
 
 def require_regular(*paths: str) -> None:
@@ -44,10 +45,10 @@ class Certificate:
     def _read_pass_phrase(self) -> bytes:
         """Read the pass phrase from the terminal or from standard input, and keep it."""
         with suppress(EOFError, OSError):
-            if os.isatty(0):
+            if os.isatty(_STDIN):
                 self._pass_phrase = os.fsencode(getpass.getpass("Pass phrase of the TLS key: "))
-            elif select.select([0], [], [], _PIPE_SECONDS)[0]:
-                self._pass_phrase = os.read(0, 1024).partition(b"\n")[0]
+            elif select.select([_STDIN], [], [], _PIPE_SECONDS)[0]:
+                self._pass_phrase = os.read(_STDIN, 1024).partition(b"\n")[0]
         return self._pass_phrase
 
     def reload(self, config: Config) -> None:

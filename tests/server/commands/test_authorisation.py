@@ -21,7 +21,7 @@ from cursus.wire.frame import Command
 from cursus.wire.record import WireRecord
 from server.running import Client, RefusedError, RunningBroker, wait_for
 
-NEEDED = {
+PERMISSIONS_BY_COMMANDS = {
     "AUTH HELP": "",
     "CREATE DELETE ALTER_TOPIC_CONFIG TRUNCATE LIST_CLUSTER CLUSTER_STATUS ELECT_LEADER": "admin",
     "LIST DESCRIBE LIST_OFFSETS METADATA READ_STREAM STREAM_VERSION READ_SNAPSHOT": "topic.read",
@@ -33,7 +33,11 @@ NEEDED = {
     "TXN_PUBLISH": "transaction topic.write",
     "SEND_OFFSETS_TO_TXN": "transaction group",
 }
-COMMANDS = {name: set(need.split()) for names, need in NEEDED.items() for name in names.split()}
+COMMANDS = {
+    name: set(need.split())
+    for names, need in PERMISSIONS_BY_COMMANDS.items()
+    for name in names.split()
+}
 #: Commands that are unknown when they have a field, so nobody can log in within them.
 WITHOUT_FIELDS = {"LIST", "LIST_GROUPS", "LIST_CLUSTER", "CLUSTER_STATUS", "HELP"}
 USERS = (
@@ -50,7 +54,7 @@ USERS = (
 DENIED = {"authentication_required", "authentication_failed", "NOT_AUTHORIZED_FOR_OPERATION"}
 
 
-def forgive(broker: RunningBroker) -> None:
+def forget_failed_logins(broker: RunningBroker) -> None:
     """Forget all failed logins, so that the next one is answered without delay."""
     broker.serving.services.security._failures.clear()
 
@@ -59,12 +63,12 @@ def forgive(broker: RunningBroker) -> None:
 def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningBroker]:
     users = ",".join(f"{user}:token:{user}" for user in USERS)
     log_dir = tmp_path_factory.mktemp("secured") / "logs"
-    with RunningBroker(log_dir, enable_sasl="true", sasl_users=users) as found:
-        yield found
+    with RunningBroker(log_dir, enable_sasl="true", sasl_users=users) as broker:
+        yield broker
 
 
-def denied(client: Client, command: str, **login: str) -> str:
-    """The code that keeps somebody out; empty where he gets through to the handler."""
+def get_denial_code(client: Client, command: str, **login: str) -> str:
+    """Send a command. Return the code that denies it, or "" if it reaches its handler."""
     fields: dict[str, Any] = {} if command in WITHOUT_FIELDS else {"key": "k", **login}
     try:
         client.ask(command, **fields)
@@ -78,25 +82,25 @@ def test_only_the_right_permissions_open_a_command(command: str, broker: Running
     needed = COMMANDS[command]
     with broker.client() as client:
         if command != "AUTH":
-            assert denied(client, command) == ("authentication_required" if needed else "")
+            assert get_denial_code(client, command) == ("authentication_required" if needed else "")
     if needed and command not in WITHOUT_FIELDS:
         with broker.client() as client:
             wrong = {"principal": "admin", "auth_token": "guessed"}
-            assert denied(client, command, **wrong) == "authentication_failed"
-            assert denied(client, command) == "authentication_required"
-        forgive(broker)
+            assert get_denial_code(client, command, **wrong) == "authentication_failed"
+            assert get_denial_code(client, command) == "authentication_required"
+        forget_failed_logins(broker)
     for user in USERS:
         allowed = user == "*" or needed <= set(user.split("|"))
         expected = "" if allowed or not needed else "NOT_AUTHORIZED_FOR_OPERATION"
         with broker.client() as client:
             client.ask("AUTH", principal=user, token="token")
             if command != "AUTH":
-                assert denied(client, command) == expected, user
+                assert get_denial_code(client, command) == expected, user
         if needed and command not in WITHOUT_FIELDS:
             with broker.client() as client:
                 inline = {"principal": user, "auth_token": "token"}
-                assert denied(client, command, **inline) == expected, user
-                assert denied(client, command) == expected, "the login stays"
+                assert get_denial_code(client, command, **inline) == expected, user
+                assert get_denial_code(client, command) == expected, "the login stays"
 
 
 def test_the_table_has_every_command_of_the_registry(broker: RunningBroker) -> None:
@@ -115,7 +119,7 @@ def test_the_coordinator_of_a_transaction_needs_its_permission(
     for user, expected in (("group", "NOT_AUTHORIZED_FOR_OPERATION"), ("transaction", "")):
         with broker.client() as client:
             client.ask("AUTH", principal=user, token="token")
-            assert denied(client, "FIND_COORDINATOR", **{field: "t"}) == expected
+            assert get_denial_code(client, "FIND_COORDINATOR", **{field: "t"}) == expected
 
 
 @pytest.mark.slow
@@ -129,7 +133,7 @@ def test_a_batch_needs_what_a_record_needs(way: str, broker: RunningBroker) -> N
             if way == "AUTH":
                 client.ask("AUTH", principal=user, token="token")
             elif way == "inline":  # a batch has no fields, so an earlier command logs in
-                denied(client, "METADATA", principal=user, auth_token="token")
+                get_denial_code(client, "METADATA", principal=user, auth_token="token")
             else:
                 expected = "authentication_required"
                 if way == "wrong":
@@ -137,7 +141,7 @@ def test_a_batch_needs_what_a_record_needs(way: str, broker: RunningBroker) -> N
             client.send(Command.PUBLISH, batch)
             with pytest.raises(RefusedError, match=expected):
                 client.reply()
-    forgive(broker)
+    forget_failed_logins(broker)
 
 
 def test_a_failed_login_keeps_the_earlier_one(broker: RunningBroker) -> None:
@@ -149,7 +153,7 @@ def test_a_failed_login_keeps_the_earlier_one(broker: RunningBroker) -> None:
         client.ask("AUTH", principal="admin", token="token")
         with pytest.raises(RefusedError, match="NOT_AUTHORIZED_FOR_OPERATION"):
             client.ask("LIST")
-    forgive(broker)
+    forget_failed_logins(broker)
 
 
 def test_the_policy_of_a_topic_counts_in_every_command(broker: RunningBroker) -> None:
@@ -160,21 +164,21 @@ def test_the_policy_of_a_topic_counts_in_every_command(broker: RunningBroker) ->
     with broker.client() as client:
         client.ask("AUTH", principal="topic.read|group", token="token")
         assert client.values("LIST")["topics"] == "__consumer_offsets,shared"
-        place = {"topic": "closed", "partition": 0, "group": "g", "member": "m", "offset": 0}
+        fields = {"topic": "closed", "partition": 0, "group": "g", "member": "m", "offset": 0}
         assert client.values("METADATA", topic="closed")["partitions"] == "4"
         assert len(json.loads(client.ask("DESCRIBE", topic="closed"))["partitions"]) == 4
-        place["key"] = "k"
+        fields["key"] = "k"
         for command in (
             *("LIST_OFFSETS", "CONSUME", "STREAM", "JOIN_GROUP"),
             *("READ_STREAM", "STREAM_VERSION", "READ_SNAPSHOT"),
         ):
             with pytest.raises(RefusedError, match="NOT_AUTHORIZED_FOR_TOPIC"):
-                client.ask(command, **place)
-        place["topic"] = "shared"
-        client.ask("CONSUME", **place)
-        place["topic"] = "__consumer_offsets"
+                client.ask(command, **fields)
+        fields["topic"] = "shared"
+        client.ask("CONSUME", **fields)
+        fields["topic"] = "__consumer_offsets"
         with pytest.raises(RefusedError, match="NOT_AUTHORIZED_FOR_TOPIC"):
-            client.ask("CONSUME", **place)
+            client.ask("CONSUME", **fields)
 
 
 @pytest.mark.parametrize("topic", ["secret", "*", "secre?"])
@@ -193,7 +197,7 @@ def test_a_pattern_does_not_bypass_the_policy_of_a_topic(topic: str, tmp_path: P
 
 
 def test_a_waiting_reader_gets_no_records_after_losing_access(tmp_path: Path) -> None:
-    place = {"topic": "orders", "partition": 0, "group": "g", "member": "m", "offset": 0}
+    fields = {"topic": "orders", "partition": 0, "group": "g", "member": "m", "offset": 0}
     with (
         RunningBroker(tmp_path / "logs") as broker,
         broker.client() as admin,
@@ -201,9 +205,9 @@ def test_a_waiting_reader_gets_no_records_after_losing_access(tmp_path: Path) ->
         broker.client() as stream,
     ):
         admin.ask("CREATE", topic="orders", partitions=1)
-        admin.ask("CONSUME", **place)
-        poll.begin("CONSUME", **place, wait_ms=30_000)
-        stream.begin("STREAM", **place)
+        admin.ask("CONSUME", **fields)
+        poll.begin("CONSUME", **fields, wait_ms=30_000)
+        stream.begin("STREAM", **fields)
         wait_for(lambda: len(broker.partition("orders", 0).watchers) == 2)
         admin.ask("CREATE", topic="orders", auth_policy="deny_read")
         admin.ask("PUBLISH", topic="orders", producerId="p", message="secret")
@@ -224,8 +228,8 @@ def test_policies_admit_whom_the_reference_admits(case: dict[str, Any]) -> None:
 
 
 def test_who_guesses_tokens_waits_longer_each_time(tmp_path: Path) -> None:
-    with RunningBroker(tmp_path / "logs", enable_sasl="true", sasl_users="a:t:admin") as found:
-        security = found.serving.services.security
+    with RunningBroker(tmp_path / "logs", enable_sasl="true", sasl_users="a:t:admin") as broker:
+        security = broker.serving.services.security
         session = type("S", (), {"peer": "1.2.3.4:5"})()
         pauses = [security.count_failed_login(session, 0.0) for _ in range(2000)]
     assert pauses[:10] == [0.0] * 10

@@ -1,7 +1,6 @@
 """The rules of consumer groups over a real socket, with two and with fifty members.
 
-The expected values come from docs/spec/consumer-metadata.md, sections 7 and 8. The rules for
-transactions are missing, because the broker does not offer transactions on the network yet.
+The expected values come from docs/spec/consumer-metadata.md, sections 7 and 8.
 """
 
 from __future__ import annotations
@@ -20,9 +19,16 @@ from server.running import Controls, RefusedError, RunningBroker, wait_for
 
 BILLING = {"topic": "orders", "group": "billing"}
 #: Commands that only a current member may send.
-FENCED = ("JOIN_GROUP", "SYNC_GROUP", "HEARTBEAT", "LEAVE_GROUP", "COMMIT_OFFSET", "BATCH_COMMIT")
+MEMBER_COMMANDS = (
+    "JOIN_GROUP",
+    "SYNC_GROUP",
+    "HEARTBEAT",
+    "LEAVE_GROUP",
+    "COMMIT_OFFSET",
+    "BATCH_COMMIT",
+)
 #: Fields that complete each of these commands.
-REST = {"partition": 0, "offset": 1, "offsets": "P0:1"}
+COMMIT_FIELDS = {"partition": 0, "offset": 1, "offsets": "P0:1"}
 
 
 class Scene:
@@ -59,7 +65,7 @@ class Scene:
         fields = BILLING | other
         return int(self.client.values("FETCH_OFFSET", **fields, partition=partition)["offset"])
 
-    def stored(self, kind: str) -> list[dict[str, Any]]:
+    def read_stored_records(self, kind: str) -> list[dict[str, Any]]:
         """Find the records of the group in the files, without the decoders of the project."""
         found = []
         for path in (self.log_dir / "__consumer_offsets").glob("*.log"):
@@ -91,7 +97,7 @@ def test_a_group_is_registered_once(scene: Scene, size: int) -> None:
     scene.join(size)
     scene.ask("REGISTER_GROUP", **BILLING)
     assert (scene.status()["generation"], scene.status()["state"]) == (size, "Stable")
-    (record,) = scene.stored("group_registration")
+    (record,) = scene.read_stored_records("group_registration")
     assert (record["epoch"], record["topic"], record["partition_count"]) == (1, "orders", size + 1)
 
 
@@ -111,8 +117,8 @@ def test_a_group_keeps_its_topic_and_its_partitions(scene: Scene, size: int) -> 
 
 
 def test_only_a_registration_or_a_first_join_creates_a_group(scene: Scene) -> None:
-    for command in (*FENCED, "FETCH_OFFSET"):
-        refusal = scene.refusal(command, **BILLING, member="m", generation=1, **REST)
+    for command in (*MEMBER_COMMANDS, "FETCH_OFFSET"):
+        refusal = scene.refusal(command, **BILLING, member="m", generation=1, **COMMIT_FIELDS)
         assert (refusal.code, refusal.fields) == ("group_not_found", {"group": "billing"})
     assert scene.refusal("GROUP_STATUS", group="billing").code == "group_status_failed"
     for command in ("REGISTER_GROUP", "JOIN_GROUP"):
@@ -142,8 +148,8 @@ def test_a_group_ends_with_its_topic(command: str, scene: Scene, size: int) -> N
     assert scene.ask("LIST_GROUPS") == b"OK count=0 groups="
     scene.ask("CREATE", topic="orders")
     assert scene.join(1)[0]["generation"] == 1
-    assert [record["epoch"] for record in scene.stored("group_registration")] == [1, 3]
-    assert [record["epoch"] for record in scene.stored("group_tombstone")] == [2]
+    assert [record["epoch"] for record in scene.read_stored_records("group_registration")] == [1, 3]
+    assert [record["epoch"] for record in scene.read_stored_records("group_tombstone")] == [2]
     assert scene.offset(0) == 0
     scene.restart()
     assert scene.offset(0) == 0
@@ -165,7 +171,7 @@ def test_a_repeated_deletion_removes_the_groups_that_were_left(scene: Scene) -> 
     scene.ask("CREATE", topic="orders")
 
 
-def answers_behind_a_slow_step(scene: Scene, *requests: tuple[str, dict[str, Any]]) -> list[str]:
+def send_while_disk_is_paused(scene: Scene, *requests: tuple[str, dict[str, Any]]) -> list[str]:
     """Send requests while an earlier change waits for the disk. Return their error codes."""
     clients = []
     with scene.controls.paused():
@@ -189,18 +195,18 @@ def test_no_group_is_registered_behind_the_deletion_of_its_topic(
     command: str, scene: Scene
 ) -> None:
     requests = ("DELETE", {"topic": "orders"}), (command, BILLING | {"member": "m"})
-    assert answers_behind_a_slow_step(scene, *requests) == ["", "topic_not_found"]
+    assert send_while_disk_is_paused(scene, *requests) == ["", "topic_not_found"]
     assert scene.ask("LIST_GROUPS") == b"OK count=0 groups="
 
 
 def test_only_one_of_two_waiting_deletions_finds_the_topic(scene: Scene) -> None:
     request = "DELETE", {"topic": "orders"}
-    assert answers_behind_a_slow_step(scene, request, request) == ["", "topic_not_found"]
+    assert send_while_disk_is_paused(scene, request, request) == ["", "topic_not_found"]
 
 
 def test_a_group_gets_the_partitions_that_exist_when_it_is_registered(scene: Scene) -> None:
     requests = ("CREATE", {"topic": "orders", "partitions": 52}), ("REGISTER_GROUP", BILLING)
-    assert answers_behind_a_slow_step(scene, *requests) == ["", ""]
+    assert send_while_disk_is_paused(scene, *requests) == ["", ""]
     assert scene.status()["partition_count"] == 52
 
 
@@ -226,7 +232,10 @@ def test_each_change_writes_one_complete_snapshot(scene: Scene, size: int) -> No
         for partition, member in enumerate(members, 1):
             scene.ask("COMMIT_OFFSET", **member, partition=partition, offset=2**64 - partition)
     expected = [{"partition": n, "offset": n and 2**64 - n} for n in range(size + 1)]
-    found = [(record["revision"], record["offsets"]) for record in scene.stored("offset_snapshot")]
+    found = [
+        (record["revision"], record["offsets"])
+        for record in scene.read_stored_records("offset_snapshot")
+    ]
     assert found == [(n, expected[:n]) for n in range(1, size + 2)]
     assert [scene.offset(n) for n in (-1, 1, size + 1)] == [0, 2**64 - 1, 0]
 
@@ -244,7 +253,7 @@ def test_a_batch_is_accepted_or_refused_as_a_whole(scene: Scene, size: int) -> N
         assert scene.refusal("BATCH_COMMIT", **me, offsets=offsets).code == code
     scene.ask("BATCH_COMMIT", **me, offsets="P0:5,P1:5")
     scene.ask("COMMIT_OFFSET", **me, partition=0, offset=9, validate_only="true")
-    assert len(scene.stored("offset_snapshot")) == 1
+    assert len(scene.read_stored_records("offset_snapshot")) == 1
     scene.ask("BATCH_COMMIT", **me, offsets="P0:5,P1:6")
     assert [scene.offset(partition) for partition in range(3)] == [5, 6, 0]
 
@@ -271,7 +280,7 @@ def test_others_see_a_commit_only_after_its_fsync(scene: Scene, size: int) -> No
     with scene.broker.client() as client:
         with scene.controls.paused():
             client.begin("COMMIT_OFFSET", **me, partition=0, offset=5)
-            wait_for(lambda: len(scene.stored("offset_snapshot")) == 2)
+            wait_for(lambda: len(scene.read_stored_records("offset_snapshot")) == 2)
             assert scene.offset(0) == 1
             refusal = scene.refusal("COMMIT_OFFSET", **me, partition=0, offset=4)
             assert refusal.code == "offset_regression"
@@ -322,7 +331,7 @@ def test_partitions_are_assigned_in_ranges(scene: Scene, size: int) -> None:
 def test_every_command_of_a_member_is_fenced(scene: Scene, size: int) -> None:
     members = scene.join(size)
     for member in members:
-        for command in FENCED:
+        for command in MEMBER_COMMANDS:
             for wrong, code in (
                 ({"member": "", "generation": 0}, "missing_member"),
                 ({"member": "stranger", "generation": 0}, "member_not_found"),
@@ -331,11 +340,13 @@ def test_every_command_of_a_member_is_fenced(scene: Scene, size: int) -> None:
                 ({"generation": -1}, "invalid_generation"),
                 ({"topic": "prices"}, "topic_not_assigned_to_group"),
             ):
-                assert scene.refusal(command, **member | wrong, **REST).code == code, command
+                assert scene.refusal(command, **member | wrong, **COMMIT_FIELDS).code == code, (
+                    command
+                )
     for member in members[1:]:
-        assert scene.refusal("COMMIT_OFFSET", **member, **REST).code == "NOT_OWNER"
+        assert scene.refusal("COMMIT_OFFSET", **member, **COMMIT_FIELDS).code == "NOT_OWNER"
     assert scene.status()["generation"] == size
-    assert not scene.stored("offset_snapshot")
+    assert not scene.read_stored_records("offset_snapshot")
 
 
 def test_each_departure_begins_a_generation(scene: Scene, size: int) -> None:
@@ -353,13 +364,13 @@ def test_silent_members_expire_together(command: str, scene: Scene, size: int) -
     members = scene.join(size)
     scene.controls.seconds = 1
     scene.ask(command, **members[-1])
-    scene.ask("COMMIT_OFFSET", **members[0], **REST)  # a commit does not renew a session
+    scene.ask("COMMIT_OFFSET", **members[0], **COMMIT_FIELDS)  # a commit does not renew a session
     scene.controls.seconds = 11  # the last member has been silent for exactly one session
     wait_for(lambda: scene.status()["generation"] > size)
     assert scene.status()["generation"] == size + 1
     (alive,) = scene.status()["members"]
     assert (alive["member_id"], alive["assignments"]) == (members[-1]["member"], [*range(size + 1)])
-    assert scene.refusal("COMMIT_OFFSET", **members[0], **REST).code == "member_not_found"
+    assert scene.refusal("COMMIT_OFFSET", **members[0], **COMMIT_FIELDS).code == "member_not_found"
     scene.controls.seconds = 12
     wait_for(lambda: scene.status()["state"] == "Dead")
     assert scene.status()["generation"] == size + 2
@@ -380,7 +391,7 @@ def test_a_pattern_group_has_offsets_for_each_topic(scene: Scene, size: int) -> 
     me = scene.join(size)[0]
     scene.ask("COMMIT_OFFSET", **me, partition=0, offset=7)
     scene.ask("COMMIT_OFFSET", **me | {"topic": "orders-eu"}, partition=0, offset=3)
-    assert [record["revision"] for record in scene.stored("offset_snapshot")] == [1, 1]
+    assert [record["revision"] for record in scene.read_stored_records("offset_snapshot")] == [1, 1]
     assert scene.refusal("DELETE", topic="orders-eu").code == "topic_delete_blocked"
     scene.restart()
     assert (scene.offset(0), scene.offset(0, topic="orders-eu")) == (7, 3)

@@ -32,20 +32,20 @@ NASTY = (
 COUNT = 6000
 
 
-def requests() -> list[tuple[Command, CommandPayload | bytes]]:
+def load_recorded_requests() -> list[tuple[Command, CommandPayload | bytes]]:
     """Every request of the recorded sessions that has a payload."""
-    found = []
+    requests = []
     for name in session_files():
         for step in session_steps(name):
             try:
                 header, payload = decode_frame(bytes.fromhex(step.get("send_hex", "")), None)
-                found.append((header.command, RequestDecoder().decode(header.command, payload)))
+                requests.append((header.command, RequestDecoder().decode(header.command, payload)))
             except WireError:
                 continue
-    return found
+    return requests
 
 
-def changed(rng: random.Random, payload: CommandPayload | bytes) -> CommandPayload | bytes:
+def mutate(rng: random.Random, payload: CommandPayload | bytes) -> CommandPayload | bytes:
     """A request with one to three other values."""
     if isinstance(payload, bytes):
         data = bytearray(payload)
@@ -58,48 +58,48 @@ def changed(rng: random.Random, payload: CommandPayload | bytes) -> CommandPaylo
     return CommandPayload(fields, payload.positionals)
 
 
-async def outcome(services: Services, request: Request) -> object:
+async def handle_to_completion(services: Services, request: Request) -> object:
     """What becomes of a request in the end."""
-    found = handle(services, Session("somebody:1"), request)
-    if isinstance(found, Coroutine):
+    outcome = handle(services, Session("somebody:1"), request)
+    if isinstance(outcome, Coroutine):
         try:
-            found = await asyncio.wait_for(found, 2)
+            outcome = await asyncio.wait_for(outcome, 2)
         except TimeoutError:
             return None
         except Exception as error:
             return error_reply_for(error, request.command)
-    if isinstance(found, AfterDisk):
+    if isinstance(outcome, AfterDisk):
         written = services.loop.create_future()
-        found.accepted.when_durable(written.set_result)
+        outcome.write.when_durable(written.set_result)
         assert await written is None
-        return found.response
-    return found
+        return outcome.response
+    return outcome
 
 
 def test_no_value_leads_to_an_internal_error(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cursus.server.commands.publish._TOPIC_POLL_SECONDS", 0)
-    rng, known = random.Random(5), requests()
+    rng, recorded = random.Random(5), load_recorded_requests()
     with RunningBroker(tmp_path / "logs", max_partitions_per_topic=8) as broker:
         services = broker.serving.services
 
-        async def all_of_them() -> None:
+        async def send_all() -> None:
             for number in range(COUNT):
-                command, payload = rng.choice(known)
-                request = Request(number + 1, command, changed(rng, payload))
-                found = await outcome(services, request)
-                if isinstance(found, ErrorReply):
-                    encode_error(found)
-                    if "internal error" in found.fields.get("reason", ""):
+                command, payload = rng.choice(recorded)
+                request = Request(number + 1, command, mutate(rng, payload))
+                outcome = await handle_to_completion(services, request)
+                if isinstance(outcome, ErrorReply):
+                    encode_error(outcome)
+                    if "internal error" in outcome.fields.get("reason", ""):
                         faults.append(f"{request}"[:300])
-                elif isinstance(found, Streaming):
+                elif isinstance(outcome, Streaming):
                     for stream in services.streams.values():
                         stream.stop("stopped")
                     services.streams.clear()
 
         faults: list[str] = []
-        asyncio.run_coroutine_threadsafe(all_of_them(), broker.loop).result()
+        asyncio.run_coroutine_threadsafe(send_all(), broker.loop).result()
         assert not faults, [*faults[:3], caplog.text[-2000:]]
         with broker.client() as client:
             client.ask("LIST")

@@ -13,17 +13,30 @@ from cursus.wire.simple_records import decode_simple_records
 from server.running import RefusedError, RunningBroker
 
 
-def sized(value):
+def prefix_with_length(value):
     return len(value).to_bytes(4) + value
 
 
 def record(value, version=3, bits=0, tail=b"", topic=b"rows"):
-    return version.to_bytes(2) + bits.to_bytes(8) + sized(topic) + bytes(12) + sized(value) + tail
+    return (
+        version.to_bytes(2)
+        + bits.to_bytes(8)
+        + prefix_with_length(topic)
+        + bytes(12)
+        + prefix_with_length(value)
+        + tail
+    )
 
 
 def batch(records, acks=b"1", topic=b"rows"):
-    head = b"CBV2\0\2\0\0" + sized(topic) + bytes(4) + sized(acks) + bytes(16)
-    return head + len(records).to_bytes(4) + b"".join(map(sized, records))
+    head = (
+        b"CBV2\0\2\0\0"
+        + prefix_with_length(topic)
+        + bytes(4)
+        + prefix_with_length(acks)
+        + bytes(16)
+    )
+    return head + len(records).to_bytes(4) + b"".join(map(prefix_with_length, records))
 
 
 @pytest.fixture
@@ -34,20 +47,26 @@ def broker(tmp_path):
 
 
 def test_records_of_version_3_are_stored(broker):
-    even, uneven = [b"%03d" % n for n in range(300)], [b"%d" % n for n in range(300)]
+    same_length, mixed_length = [b"%03d" % n for n in range(300)], [b"%d" % n for n in range(300)]
     batches = [
         [record(b"one")],
-        [record(b"typed", bits=8, tail=sized(b"Opened"))],
-        [record(value) for value in even],
-        [record(value) for value in uneven],
-        [record(value, 2 + int(value) % 2) for value in even],
+        [record(b"typed", bits=8, tail=prefix_with_length(b"Opened"))],
+        [record(value) for value in same_length],
+        [record(value) for value in mixed_length],
+        [record(value, 2 + int(value) % 2) for value in same_length],
     ]
     with broker.client() as client:
         for records in batches:
             client.send(Command.PUBLISH, batch(records))
             client.reply()
     with Client(f"127.0.0.1:{broker.port}") as c, Consumer(c, "rows", until="end") as rows:
-        assert [row.value for row in rows] == [b"one", b"typed", *even, *uneven, *even]
+        assert [row.value for row in rows] == [
+            b"one",
+            b"typed",
+            *same_length,
+            *mixed_length,
+            *same_length,
+        ]
 
 
 @pytest.mark.parametrize(("version", "is_read"), [(3, True), (1, False), (4, False)])
@@ -65,7 +84,9 @@ def test_the_fast_decoders_read_version_3_themselves(version, is_read):
 @pytest.mark.parametrize("bit", [15, 16])
 def test_the_added_fields_are_refused(broker, bit, count):
     with broker.client() as client:
-        client.send(Command.PUBLISH, batch([record(b"v", 3, 1 << bit, sized(b"id"))] * count))
+        client.send(
+            Command.PUBLISH, batch([record(b"v", 3, 1 << bit, prefix_with_length(b"id"))] * count)
+        )
         with pytest.raises(RefusedError, match=r"batch_decode_failed.*record version 3"):
             client.reply()
         assert client.values("LIST_OFFSETS", topic="rows")["offsets"].count("leo=0") == 1

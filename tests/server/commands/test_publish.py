@@ -89,7 +89,7 @@ def test_a_failed_write_says_whether_the_records_may_be_there(tmp_path: Path) ->
                 client.ask("PUBLISH", **fields)
             assert raised.value.fields["outcome"] == outcome
             assert raised.value.reply.retryable
-        assert broker.serving.services.counters.acknowledged == {
+        assert broker.serving.services.counters.publish_results == {
             ("1", "success"): 1,
             ("1", "failure"): 2,
         }

@@ -18,7 +18,7 @@ VECTORS = json.loads((GOLDEN.parent / "journal" / "vectors.json").read_text("utf
 EVENTS = VECTORS["event_sourcing"]
 
 
-def stored(item):
+def build_record(item):
     record = Record(payload=b"x")
     if item["marker"]:
         key, value = control_record.encode_control_fields(item["marker"], item["coordinator_epoch"])
@@ -46,7 +46,9 @@ def test_each_isolation_level_gets_its_records(vector, tmp_path, monkeypatch):
             storage.publish("t", 0, [Record(payload=b"old")] * first)
             log.roll()
         # A startup raises the high watermark to the end of the log, so the log ends there.
-        log.append_batch([stored(r) for r in vector["records"] if r["offset"] < vector["hwm"]])
+        log.append_batch(
+            [build_record(r) for r in vector["records"] if r["offset"] < vector["hwm"]]
+        )
         storage.retain("t", 0)
     # Some decisions exist only in the journals of later releases, so they are set directly.
     decisions = {
@@ -65,8 +67,8 @@ def test_each_isolation_level_gets_its_records(vector, tmp_path, monkeypatch):
             ("read_committed", vector["read_committed_offsets"]),
             ("read_uncommitted", vector["below_hwm_offsets"]),
         ):
-            place = {"topic": "t", "partition": 0, "offset": first, "member": "m", "generation": 0}
-            records = decode_batch(client.ask("CONSUME", **place, isolation=isolation)).records
+            fields = {"topic": "t", "partition": 0, "offset": first, "member": "m", "generation": 0}
+            records = decode_batch(client.ask("CONSUME", **fields, isolation=isolation)).records
             assert [record.offset for record in records] == wanted
 
 

@@ -16,7 +16,7 @@ from cursus import layout
 from cursus.broker.coordinator import transaction_coordinator
 from cursus.broker.machine import this_machine
 from cursus.broker.upkeep import Upkeep
-from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata import journal as transaction_journal
 from cursus.storage.disk.durable import Durable
 from cursus.wire.batch import decode_batch
 from server.running import Client, Controls, RefusedError, RunningBroker, wait_for
@@ -33,17 +33,17 @@ def serving(tmp_path, machine=None, **settings):
 
 
 def begin(client: Client, name="t"):
-    given = client.values("INIT_PRODUCER_ID", transactional_id=name)
-    client.ask("BEGIN_TXN", **given)
-    return dict(given)
+    owner = client.values("INIT_PRODUCER_ID", transactional_id=name)
+    client.ask("BEGIN_TXN", **owner)
+    return dict(owner)
 
 
-def put(owner, number, message=None, **fields):
+def record_fields(owner, number, message=None, **fields):
     place = {"topic": "orders", "partition": 0, **fields}
     return {**owner, **place, "seqNum": number, "message": message or f"m{number}"}
 
 
-def fetch(partition=0, **fields):
+def fetch_fields(partition=0, **fields):
     place = {"topic": "orders", "partition": partition, "offset": 0}
     return {**place, "member": "m", "generation": 0, **fields}
 
@@ -52,11 +52,11 @@ def payloads(answer):
     return [record.payload.decode() for record in decode_batch(answer).records]
 
 
-def seen(client, partition=0, **fields):
-    return payloads(client.ask("CONSUME", **fetch(partition, **fields)))
+def read_payloads(client, partition=0, **fields):
+    return payloads(client.ask("CONSUME", **fetch_fields(partition, **fields)))
 
 
-def state(client, name="t"):
+def get_state(client, name="t"):
     return client.values("TXN_STATUS", transactional_id=name)["state"]
 
 
@@ -65,11 +65,11 @@ def join(client, name="worker"):
     return {"topic": "orders", "group": "g"} | {k: found[k] for k in ("member", "generation")}
 
 
-def offset(client):
+def fetch_offset(client):
     return client.values("FETCH_OFFSET", topic="orders", group="g", partition=0)["offset"]
 
 
-def frames(tmp_path):
+def read_journal(tmp_path):
     data, found = (tmp_path / "logs" / layout.JOURNAL).read_bytes(), []
     while data:
         (length,) = struct.unpack_from(">I", data)
@@ -78,7 +78,7 @@ def frames(tmp_path):
     return found
 
 
-def monitor(broker):
+def run_monitor(broker):
     upkeep = Upkeep(broker.storage, broker.storage.settings.upkeep, broker.loop)
     asyncio.run_coroutine_threadsafe(upkeep.monitor_transactions(), broker.loop).result()
     return upkeep.failures
@@ -124,15 +124,15 @@ class Disk(Controls):
 def test_a_commit_wakes_waiting_readers_and_leaves_nothing_in_memory(tmp_path):
     with serving(tmp_path) as (broker, client), broker.client() as reader:
         owner = begin(client)
-        client.ask("TXN_PUBLISH", **put(owner, 1))
-        assert seen(client) == seen(client, isolation="read_uncommitted") == []
-        reader.begin("CONSUME", **fetch(wait_ms=30_000))
+        client.ask("TXN_PUBLISH", **record_fields(owner, 1))
+        assert read_payloads(client) == read_payloads(client, isolation="read_uncommitted") == []
+        reader.begin("CONSUME", **fetch_fields(wait_ms=30_000))
         partition = broker.partition("orders", 0)
         wait_for(lambda: partition.watchers)
         client.ask("END_TXN", **owner)
         assert payloads(reader.reply()) == ["m1"]
         everything = ["m1", "__cursus_txn_control_marker__"]
-        assert seen(client, isolation="read_uncommitted") == everything
+        assert read_payloads(client, isolation="read_uncommitted") == everything
         assert not partition.visibility._waiting.open | partition.visibility._index.open
 
 
@@ -141,24 +141,24 @@ def test_an_unfinished_commit_holds_back_readers_until_it_is_retried(tmp_path):
     with serving(tmp_path, disk.machine) as (broker, client):
         client.ask("PUBLISH", topic="orders", partition=0, producerId="p", message="before")
         owner, member = begin(client), join(client)
-        client.ask("TXN_PUBLISH", **put(owner, 1))
+        client.ask("TXN_PUBLISH", **record_fields(owner, 1))
         client.ask("SEND_OFFSETS_TO_TXN", **owner, **member, offsets="P0:1")
         disk.fail_journal_after_records()
         failed = client.refusal("END_TXN", **owner)
         assert (failed.code, failed.fields["state"]) == ("transaction_commit_failed", "committing")
         client.ask("PUBLISH", topic="orders", partition=0, producerId="p", message="after")
-        assert seen(client) == ["before"]
-        assert len(seen(client, isolation="read_uncommitted")) == 4
+        assert read_payloads(client) == ["before"]
+        assert len(read_payloads(client, isolation="read_uncommitted")) == 4
         place = {"topic": "orders", "group": "g", "partition": 0}
         assert [
             client.refusal("END_TXN", **owner, result="abort").code,
             client.refusal("INIT_PRODUCER_ID", transactional_id="t").code,
             client.refusal("FETCH_OFFSET", **place).code,
         ] == ["transaction_not_abortable", "init_producer_failed", "coordinator_not_available"]
-        assert monitor(broker)
+        assert run_monitor(broker)
         disk.repair()
-        assert not monitor(broker)
-        assert (seen(client), offset(client)) == (["before", "m1", "after"], "1")
+        assert not run_monitor(broker)
+        assert (read_payloads(client), fetch_offset(client)) == (["before", "m1", "after"], "1")
         assert client.values("END_TXN", **owner)["state"] == "committed"
 
 
@@ -192,65 +192,71 @@ def test_publishes_that_wait_together_share_one_frame(tmp_path):
     with serving(tmp_path, disk.machine) as (broker, client):
         owner, journal = begin(client), broker.storage.transactions.journal
         with disk.paused():
-            client.begin("TXN_PUBLISH", **put(owner, 1))
+            client.begin("TXN_PUBLISH", **record_fields(owner, 1))
             assert disk.fsync_waits.wait(60)
             for number in range(2, 41):
-                client.begin("TXN_PUBLISH", **put(owner, number))
+                client.begin("TXN_PUBLISH", **record_fields(owner, number))
             wait_for(lambda: len(journal.latest("t").messages) == 40)
             assert not is_answered(client)
         assert all(client.reply().startswith(b"OK") for _ in range(40))
-        assert [len(frame.get("messages", ())) for frame in frames(tmp_path)] == [0, 0, 1, 40]
-        assert list(frames(tmp_path)[-1]["messages"][0]) == ["Topic", "Partition", "Message"]
+        assert [len(frame.get("messages", ())) for frame in read_journal(tmp_path)] == [0, 0, 1, 40]
+        assert list(read_journal(tmp_path)[-1]["messages"][0]) == ["Topic", "Partition", "Message"]
 
 
 def test_a_failed_write_of_the_journal_changes_nothing(tmp_path):
     disk = Controls()
     with serving(tmp_path, disk.machine) as (_, client):
         owner = begin(client)
-        client.ask("TXN_PUBLISH", **put(owner, 1))
+        client.ask("TXN_PUBLISH", **record_fields(owner, 1))
         disk.broken = layout.JOURNAL
         for command, fields in (
-            ("TXN_PUBLISH", put(owner, 2, "lost")),
+            ("TXN_PUBLISH", record_fields(owner, 2, "lost")),
             ("END_TXN", owner),
             ("END_TXN", {**owner, "result": "abort"}),
             ("INIT_PRODUCER_ID", {"transactional_id": "t"}),
         ):
             assert client.refusal(command, **fields).code == "transaction_sync_failed"
-            assert (state(client), seen(client, isolation="read_uncommitted")) == ("open", [])
+            assert (get_state(client), read_payloads(client, isolation="read_uncommitted")) == (
+                "open",
+                [],
+            )
         disk.broken = None
-        client.ask("TXN_PUBLISH", **put(owner, 3))
+        client.ask("TXN_PUBLISH", **record_fields(owner, 3))
         client.ask("END_TXN", **owner)
-        assert seen(client) == ["m1", "m3"]
+        assert read_payloads(client) == ["m1", "m3"]
 
 
 def test_a_commit_is_not_carried_out_if_its_decision_failed_before_its_task_began(tmp_path):
     with serving(tmp_path) as (broker, client):
         owner = begin(client)
-        client.ask("TXN_PUBLISH", **put(owner, 1))
+        client.ask("TXN_PUBLISH", **record_fields(owner, 1))
         late = asyncio.run_coroutine_threadsafe(
             broker.storage.transactions._finish("t"), broker.loop
         )
         assert late.exception().code == "journal_write_unavailable"
-        assert (state(client), seen(client, isolation="read_uncommitted")) == ("open", [])
+        assert (get_state(client), read_payloads(client, isolation="read_uncommitted")) == (
+            "open",
+            [],
+        )
 
 
 def test_a_repeated_publish_is_appended_once_even_after_a_restart(tmp_path):
     with serving(tmp_path) as (_, client):
         owner = begin(client)
         requests = [
-            put(owner, 1, "same", partition=1),
-            put(owner, 2, "same"),
-            put(owner, 3, "same"),
-            put(owner, 3, "same", partition=-1),
-            put(owner, 3, "same", partition=-1, key="k"),
+            record_fields(owner, 1, "same", partition=1),
+            record_fields(owner, 2, "same"),
+            record_fields(owner, 3, "same"),
+            record_fields(owner, 3, "same", partition=-1),
+            record_fields(owner, 3, "same", partition=-1, key="k"),
         ]
         answers = [client.ask("TXN_PUBLISH", **request) for request in requests]
     with serving(tmp_path) as (_, client):
         for request, answer in reversed(list(zip(requests, answers, strict=True))):
             assert client.ask("TXN_PUBLISH", **request) == answer
-        client.ask("TXN_PUBLISH", **put(owner, 1, "same"))
+        client.ask("TXN_PUBLISH", **record_fields(owner, 1, "same"))
         assert client.values("END_TXN", **owner)["messages"] == "11"
-        assert seen(client) + seen(client, 1) == ["same"] * 6
+        assert read_payloads(client) + read_payloads(client, 1) == ["same"] * 6
 
 
 # -- limits --------------------------------------------------------------------------------
@@ -258,19 +264,21 @@ def test_a_repeated_publish_is_appended_once_even_after_a_restart(tmp_path):
 
 @pytest.mark.parametrize("result", ["abort", "commit"])
 def test_a_full_transaction_refuses_the_publish_and_can_still_end(result, tmp_path, monkeypatch):
-    monkeypatch.setattr(tj, "MAX_PAYLOAD_BYTES", 100_000)
+    monkeypatch.setattr(transaction_journal, "MAX_PAYLOAD_BYTES", 100_000)
     with serving(tmp_path) as (_, client):
         owner, sizes, codes = begin(client, "<" * 1024), [], set()
         for size in (2**power for power in range(16, -1, -1)):
             try:
-                client.ask("TXN_PUBLISH", **put(owner, size, "<" * size))
+                client.ask("TXN_PUBLISH", **record_fields(owner, size, "<" * size))
                 sizes.append(size)
             except RefusedError as error:
                 codes.add(error.code)
         assert (sizes[0], codes) == (8192, {"transaction_limit_exceeded"})
-        client.ask("TXN_PUBLISH", **put(owner, 8192, "<" * 8192))  # a repetition needs no room
+        client.ask(
+            "TXN_PUBLISH", **record_fields(owner, 8192, "<" * 8192)
+        )  # a repetition needs no room
         client.ask("END_TXN", **owner, result=result)
-        assert list(map(len, seen(client))) == (sizes if result == "commit" else [])
+        assert list(map(len, read_payloads(client))) == (sizes if result == "commit" else [])
 
 
 @pytest.mark.slow
@@ -283,19 +291,25 @@ def test_requests_past_a_limit_change_nothing(tmp_path, monkeypatch):
             assert refused.code == "init_producer_failed"
         owner = begin(client)
         for request, code in (
-            (put(owner, 1, "\udcff"), "transaction_publish_failed"),
-            (put(owner, 1, key="k" * 65_536), "transaction_publish_failed"),
-            (put(owner, 1, "x" * (32 << 20)), "transaction_limit_exceeded"),
-            (put(owner, 1, topic=layout.INTERNAL_TOPIC), "internal_topic_write_forbidden"),
-            (put(owner, 1, topic="missing"), "topic_not_found"),
-            (put(owner, 1, partition=2), "partition_not_found"),
+            (record_fields(owner, 1, "\udcff"), "transaction_publish_failed"),
+            (record_fields(owner, 1, key="k" * 65_536), "transaction_publish_failed"),
+            (record_fields(owner, 1, "x" * (32 << 20)), "transaction_limit_exceeded"),
+            (
+                record_fields(owner, 1, topic=layout.INTERNAL_TOPIC),
+                "internal_topic_write_forbidden",
+            ),
+            (record_fields(owner, 1, topic="missing"), "topic_not_found"),
+            (record_fields(owner, 1, partition=2), "partition_not_found"),
         ):
             assert client.refusal("TXN_PUBLISH", **request).code == code
-        client.ask("TXN_PUBLISH", **put(owner, 1))
-        assert client.refusal("TXN_PUBLISH", **put(owner, 2)).code == "transaction_limit_exceeded"
+        client.ask("TXN_PUBLISH", **record_fields(owner, 1))
+        assert (
+            client.refusal("TXN_PUBLISH", **record_fields(owner, 2)).code
+            == "transaction_limit_exceeded"
+        )
         assert client.refusal("INIT_PRODUCER_ID", txn="u").code == "transaction_limit_exceeded"
         client.ask("END_TXN", **owner)
-        assert seen(client) == ["m1"]
+        assert read_payloads(client) == ["m1"]
 
 
 def test_a_decided_commit_may_use_the_disk_reserve_but_a_new_one_may_not(tmp_path, monkeypatch):
@@ -310,13 +324,16 @@ def test_a_decided_commit_may_use_the_disk_reserve_but_a_new_one_may_not(tmp_pat
         first, second = begin(client), begin(client, "u")
         client.ask("SEND_OFFSETS_TO_TXN", **first, **join(client), offsets="P0:1")
         for owner in (first, second):
-            client.ask("TXN_PUBLISH", **put(owner, 1))
+            client.ask("TXN_PUBLISH", **record_fields(owner, 1))
         disk.before_write = fill
         client.ask("END_TXN", **first)
-        assert client.refusal("TXN_PUBLISH", **put(second, 2)).code == "transaction_publish_failed"
+        assert (
+            client.refusal("TXN_PUBLISH", **record_fields(second, 2)).code
+            == "transaction_publish_failed"
+        )
         assert client.refusal("END_TXN", **second).fields["state"] == "open"
         client.ask("END_TXN", **second, result="abort")
-        assert (seen(client), offset(client)) == (["m1"], "1")
+        assert (read_payloads(client), fetch_offset(client)) == (["m1"], "1")
 
 
 # -- changes while a transaction is open ---------------------------------------------------
@@ -341,14 +358,17 @@ def test_a_commit_that_is_no_longer_allowed_is_not_decided(change, tmp_path):
     disk = Controls()
     with serving(tmp_path, disk.machine) as (_, client):
         owner, member = begin(client), join(client)
-        client.ask("TXN_PUBLISH", **put(owner, 1))
+        client.ask("TXN_PUBLISH", **record_fields(owner, 1))
         client.ask("SEND_OFFSETS_TO_TXN", **owner, **member, offsets="P0:5,P1:5")
         CHANGES[change](client, member, disk)
         failed = client.refusal("END_TXN", **owner)
         assert (failed.code, failed.fields["state"]) == ("transaction_commit_failed", "open")
         client.ask("END_TXN", **owner, result="abort")
-        assert (seen(client, isolation="read_uncommitted"), offset(client)) == ([], "0")
-        assert "committing" not in {frame["state"] for frame in frames(tmp_path)}
+        assert (read_payloads(client, isolation="read_uncommitted"), fetch_offset(client)) == (
+            [],
+            "0",
+        )
+        assert "committing" not in {frame["state"] for frame in read_journal(tmp_path)}
 
 
 def test_offsets_have_one_scope_and_never_go_down(tmp_path):
@@ -361,22 +381,22 @@ def test_offsets_have_one_scope_and_never_go_down(tmp_path):
             refused = client.refusal("SEND_OFFSETS_TO_TXN", **owner, **(member | fields))
             assert refused.code == "transaction_offsets_failed"
         assert client.values("END_TXN", **owner)["offsets"] == "2"
-        assert offset(client) == "3"
+        assert fetch_offset(client) == "3"
 
 
 @pytest.mark.parametrize("command", ["DELETE", "TRUNCATE"])
 def test_an_open_transaction_keeps_its_topic(command, tmp_path):
     with serving(tmp_path) as (_, client):
         owner, fields = begin(client), {"topic": "orders", "expected_revision": 1}
-        client.ask("TXN_PUBLISH", **put(owner, 1))
+        client.ask("TXN_PUBLISH", **record_fields(owner, 1))
         assert client.refusal(command, **fields).code == f"topic_{command.lower()}_blocked"
         client.ask("END_TXN", **owner)
         client.ask(command, **fields)
     with serving(tmp_path) as (_, client):
         owner = begin(client)
-        client.ask("TXN_PUBLISH", **put(owner, 2))
+        client.ask("TXN_PUBLISH", **record_fields(owner, 2))
         client.ask("END_TXN", **owner)
-        assert seen(client) == ["m2"]
+        assert read_payloads(client) == ["m2"]
 
 
 def test_ordinary_records_with_its_producer_id_cannot_swallow_a_commit(tmp_path):
@@ -385,14 +405,14 @@ def test_ordinary_records_with_its_producer_id_cannot_swallow_a_commit(tmp_path)
         copied = {"topic": "orders", "partition": 0, "producerId": producer, "seqNum": 1}
         client.ask("PUBLISH", **copied, epoch=1, message="copy")
         owner = begin(client)
-        client.ask("TXN_PUBLISH", **put(owner, 1))
+        client.ask("TXN_PUBLISH", **record_fields(owner, 1))
         refused = client.refusal("PUBLISH", **copied, epoch=5, message="x")
         assert refused.code == "invalid_producer_id"
         assert client.refusal("END_TXN", **owner).fields["state"] == "open"
         owner = begin(client)
-        client.ask("TXN_PUBLISH", **put(owner, 1))
+        client.ask("TXN_PUBLISH", **record_fields(owner, 1))
         client.ask("END_TXN", **owner)
-        assert seen(client) == ["copy", "m1"]
+        assert read_payloads(client) == ["copy", "m1"]
 
 
 # -- time ----------------------------------------------------------------------------------
@@ -407,10 +427,13 @@ def test_the_running_broker_aborts_a_transaction_after_its_time_out(tmp_path):
         clock.seconds = DAY
         begin(client, "young")
         clock.seconds = 0
-        wait_for(lambda: state(client) == "aborted")
-        assert client.refusal("TXN_PUBLISH", **put(late, 1)).code == "transaction_publish_failed"
+        wait_for(lambda: get_state(client) == "aborted")
+        assert (
+            client.refusal("TXN_PUBLISH", **record_fields(late, 1)).code
+            == "transaction_publish_failed"
+        )
         assert client.refusal("END_TXN", **late).code == "transaction_aborted"
-        assert (state(client, "young"), broker.storage.coordinator.timed_out) == ("open", 1)
+        assert (get_state(client, "young"), broker.storage.coordinator.timed_out) == ("open", 1)
 
 
 def test_an_expired_id_never_gets_an_epoch_again(tmp_path):
@@ -419,11 +442,11 @@ def test_an_expired_id_never_gets_an_epoch_again(tmp_path):
         for epoch, periods in enumerate((1, 2, 0)):
             owner = begin(client)
             assert owner["epoch"] == str(epoch)
-            client.ask("TXN_PUBLISH", **put(owner, 1, f"e{epoch}"))
+            client.ask("TXN_PUBLISH", **record_fields(owner, 1, f"e{epoch}"))
             client.ask("END_TXN", **owner)
             for _ in range(periods):
                 clock.seconds += 8 * DAY
-                monitor(broker)
+                run_monitor(broker)
                 assert client.refusal("TXN_STATUS", txn="t").code == "transaction_not_found"
-            assert bool(frames(tmp_path)) == (periods < 2)
-        assert seen(client) == ["e0", "e1", "e2"]
+            assert bool(read_journal(tmp_path)) == (periods < 2)
+        assert read_payloads(client) == ["e0", "e1", "e2"]

@@ -20,7 +20,7 @@ def ask(
     path: str, method: str = "GET", checks: Callable[[], Mapping[str, str]] = dict
 ) -> httpx.Response:
     async def answer() -> httpx.Response:
-        transport = httpx.ASGITransport(health.application(checks))
+        transport = httpx.ASGITransport(health.create_app(checks))
         async with httpx.AsyncClient(transport=transport, base_url="http://broker") as client:
             return await client.request(method, path)
 

@@ -22,77 +22,81 @@ TIMES = ("last_activity_timestamp_seconds", "last_rebalance_timestamp_seconds")
 Samples = dict[tuple[str, frozenset[tuple[str, str]]], float]
 
 
-async def samples(process: Process) -> tuple[set[str], Samples]:
+async def scrape(process: Process) -> tuple[set[str], Samples]:
     """Names of the metrics, and the value of each sample."""
     text = (await get(process.config.exporter_port, "/metrics")).body.decode()
     families = list(text_string_to_metric_families(text))
-    found = {
+    samples = {
         (sample.name, frozenset(sample.labels.items())): sample.value
         for family in families
         for sample in family.samples
     }
-    return {family.name for family in families}, found
+    return {family.name for family in families}, samples
 
 
-def of_group(found: Samples, name: str, group: str = "billing", **more: str) -> float:
+def get_group_metric(samples: Samples, name: str, group: str = "billing", **more: str) -> float:
     """The value of a metric for a group of the topic ``orders``."""
     labels = {"topic": "orders", "group": group, **more}
-    return found[f"cursus_consumer_group_{name}", frozenset(labels.items())]
+    return samples[f"cursus_consumer_group_{name}", frozenset(labels.items())]
 
 
 def test_metrics_tell_what_was_restored_and_what_happened(tmp_path: Path) -> None:
-    def work(port: int) -> None:
+    def send_requests(port: int) -> None:
         with Client(port) as client:
             client.ask("CREATE", topic="orders", partitions=2)
             for _ in range(3):
                 client.ask("PUBLISH", topic="orders", partition=1, producerId="p", message="x")
             me = {"topic": "orders", "group": "billing"}
-            words = client.values("JOIN_GROUP", **me, member="m")
-            me |= {"member": words["member"], "generation": words["generation"]}
+            joined = client.values("JOIN_GROUP", **me, member="m")
+            me |= {"member": joined["member"], "generation": joined["generation"]}
             client.ask("COMMIT_OFFSET", **me, partition=1, offset=1)
             with pytest.raises(RefusedError):
                 client.ask("DESCRIBE", topic="missing")
 
     async def first(process: Process) -> None:
         begun = time.time()
-        await asyncio.to_thread(work, process.config.broker_port)
-        names, found = await samples(process)
+        await asyncio.to_thread(send_requests, process.config.broker_port)
+        names, samples = await scrape(process)
         assert names == set(METRICS), "every metric is there, and documented"
         assert (
-            found[
+            samples[
                 "cursus_broker_commands_total",
                 frozenset({("command", "PUBLISH"), ("result", "ok")}),
             ]
             == 3
         )
         error = frozenset({("command", "DESCRIBE"), ("code", "topic_not_found")})
-        assert found["cursus_broker_command_errors_total", error] == 1
-        assert [of_group(found, name) for name in COUNTS] == [1, 1, 2]
-        assert [of_group(found, "state", state=state) for state in ("stable", "empty")] == [1, 0]
-        assert all(begun <= of_group(found, name) <= time.time() for name in TIMES)
+        assert samples["cursus_broker_command_errors_total", error] == 1
+        assert [get_group_metric(samples, name) for name in COUNTS] == [1, 1, 2]
+        assert [
+            get_group_metric(samples, "state", state=state) for state in ("stable", "empty")
+        ] == [1, 0]
+        assert all(begun <= get_group_metric(samples, name) <= time.time() for name in TIMES)
 
     async def second(process: Process) -> None:
-        _, found = await samples(process)
+        _, samples = await scrape(process)
         none: frozenset[tuple[str, str]] = frozenset()
-        assert found["cursus_topic_metadata_restored_topics", none] == 2
-        assert found["cursus_consumer_metadata_restored_groups", none] == 2
-        assert found["cursus_consumer_metadata_restored_offsets", none] == 1
+        assert samples["cursus_topic_metadata_restored_topics", none] == 2
+        assert samples["cursus_consumer_metadata_restored_groups", none] == 2
+        assert samples["cursus_consumer_metadata_restored_offsets", none] == 1
         assert (
-            found["cursus_consumer_metadata_recovery_ready", frozenset({("phase", "ready")})] == 1
+            samples["cursus_consumer_metadata_recovery_ready", frozenset({("phase", "ready")})] == 1
         )
         place = {("topic", "orders"), ("partition", "1")}
-        assert found["cursus_partition_high_watermark", frozenset(place)] == 3
-        assert found["cursus_consumer_group_lag", frozenset(place | {("group", "billing")})] == 2
-        assert [of_group(found, name) for name in (*COUNTS, *TIMES)] == [0] * 5
-        assert of_group(found, "state", state="empty") == 1
-        assert of_group(found, "lag", "default-group", partition="1") == 3, "it never committed"
+        assert samples["cursus_partition_high_watermark", frozenset(place)] == 3
+        assert samples["cursus_consumer_group_lag", frozenset(place | {("group", "billing")})] == 2
+        assert [get_group_metric(samples, name) for name in (*COUNTS, *TIMES)] == [0] * 5
+        assert get_group_metric(samples, "state", state="empty") == 1
+        assert get_group_metric(samples, "lag", "default-group", partition="1") == 3, (
+            "it never committed"
+        )
 
     run_process(tmp_path / "logs", first)
     run_process(tmp_path / "logs", second)
 
 
 def test_metrics_count_transactions_and_their_records(tmp_path: Path) -> None:
-    def work(port: int) -> None:
+    def send_requests(port: int) -> None:
         with Client(port) as client:
             client.ask("CREATE", topic="orders")
             for name in ("done", "open"):
@@ -102,18 +106,18 @@ def test_metrics_count_transactions_and_their_records(tmp_path: Path) -> None:
                 if name == "done":
                     client.ask("END_TXN", **owner)
 
-    async def look(process: Process) -> None:
+    async def check_metrics(process: Process) -> None:
         begun = time.time()
-        await asyncio.to_thread(work, process.config.broker_port)
-        _, found = await samples(process)
+        await asyncio.to_thread(send_requests, process.config.broker_port)
+        _, samples = await scrape(process)
         for state, count in {"open": 1, "committing": 0, "committed": 1, "aborted": 0}.items():
-            assert found["cursus_transactions", frozenset({("state", state)})] == count
-        plain = {name: value for (name, labels), value in found.items() if not labels}
-        assert 0 < plain["cursus_transaction_oldest_active_seconds"] <= time.time() - begun
-        assert 10_000 < plain["cursus_transaction_retained_bytes"] < 12_000
-        assert plain["broker_messages_processed_total"] == 1
+            assert samples["cursus_transactions", frozenset({("state", state)})] == count
+        unlabelled = {name: value for (name, labels), value in samples.items() if not labels}
+        assert 0 < unlabelled["cursus_transaction_oldest_active_seconds"] <= time.time() - begun
+        assert 10_000 < unlabelled["cursus_transaction_retained_bytes"] < 12_000
+        assert unlabelled["broker_messages_processed_total"] == 1
 
-    run_process(tmp_path / "logs", look)
+    run_process(tmp_path / "logs", check_metrics)
 
 
 def test_every_metric_of_the_specification_exists() -> None:
@@ -126,52 +130,52 @@ def test_every_metric_of_the_specification_exists() -> None:
 
 
 def test_metrics_tell_sizes_sequences_and_lag_outside_the_log(tmp_path: Path) -> None:
-    odd = 'a"b\\c'
+    name_with_escapes = 'a"b\\c'
 
-    def work(port: int) -> None:
+    def send_requests(port: int) -> None:
         with Client(port) as client:
             client.ask("CREATE", topic="orders", partitions=1, retention_bytes=1)
             sent = {"topic": "orders", "producerId": "p", "isIdempotent": "true", "acks": "all"}
             for sequence in (1, 2, 3, 4, 4):
                 client.ask("PUBLISH", **sent, seqNum=sequence, message="x" * 700)
             client.refusal("PUBLISH", **sent, seqNum=9, message="x")
-            for group, offset in (("behind", 1), (odd, 10)):
+            for group, offset in (("behind", 1), (name_with_escapes, 10)):
                 me = {"topic": "orders", "group": group}
-                words = client.values("JOIN_GROUP", **me, member="m")
-                me |= {"member": words["member"], "generation": words["generation"]}
+                joined = client.values("JOIN_GROUP", **me, member="m")
+                me |= {"member": joined["member"], "generation": joined["generation"]}
                 client.ask("COMMIT_OFFSET", **me, partition=0, offset=offset)
             client.ask("CREATE", topic="orders", partitions=3)
 
-    async def look(process: Process) -> None:
-        await asyncio.to_thread(work, process.config.broker_port)
-        await samples(process)  # the next scrape must notice what retention removes
+    async def check_metrics(process: Process) -> None:
+        await asyncio.to_thread(send_requests, process.config.broker_port)
+        await scrape(process)  # the next scrape must notice what retention removes
         await process.readiness.services.storage.retain("orders", 0)
-        _, found = await samples(process)
+        _, samples = await scrape(process)
         place = {("topic", "orders"), ("partition", "0")}
-        assert found["cursus_partition_log_start_offset", frozenset(place)] == 3
-        for group, lag in (("behind", 1), (odd, 0)):
-            assert of_group(found, "lag", group, partition="0") == lag
-            assert of_group(found, "offset_out_of_range", group, partition="0") == 1
-            assert of_group(found, "unread_partitions", group) == 2
-        assert found["broker_seqnum_duplicate_total", frozenset(place)] == 1
-        assert found["broker_seqnum_gap_total", frozenset(place | {("producer_id", "p")})] == 1
-        plain = {name: value for (name, labels), value in found.items() if not labels}
+        assert samples["cursus_partition_log_start_offset", frozenset(place)] == 3
+        for group, lag in (("behind", 1), (name_with_escapes, 0)):
+            assert get_group_metric(samples, "lag", group, partition="0") == lag
+            assert get_group_metric(samples, "offset_out_of_range", group, partition="0") == 1
+            assert get_group_metric(samples, "unread_partitions", group) == 2
+        assert samples["broker_seqnum_duplicate_total", frozenset(place)] == 1
+        assert samples["broker_seqnum_gap_total", frozenset(place | {("producer_id", "p")})] == 1
+        unlabelled = {name: value for (name, labels), value in samples.items() if not labels}
         logs = list((tmp_path / "logs").glob("*/*.log"))
         used = [log for log in logs if log.stat().st_size]
         files = used + [log.with_suffix(".index") for log in used]
-        assert plain["cursus_storage_segments"] == len(logs)
-        assert plain["cursus_storage_bytes"] == sum(file.stat().st_size for file in files)
-        assert plain["broker_message_latency_seconds_count"] == 6
+        assert unlabelled["cursus_storage_segments"] == len(logs)
+        assert unlabelled["cursus_storage_bytes"] == sum(file.stat().st_size for file in files)
+        assert unlabelled["broker_message_latency_seconds_count"] == 6
 
         port, accept = process.config.exporter_port, "application/openmetrics-text; version=1.0.0"
         page = await asyncio.to_thread(fetch, port, "/metrics", accept=accept)
         assert {family.name for family in open_metrics(page.body.decode())} == set(METRICS)
 
-    run_process(tmp_path / "logs", look, log_segment_bytes=1024)
+    run_process(tmp_path / "logs", check_metrics, log_segment_bytes=1024)
 
 
 def test_the_record_lag_leaves_out_markers(tmp_path: Path) -> None:
-    def work(port: int) -> None:
+    def send_requests(port: int) -> None:
         with sync.Client(f"127.0.0.1:{port}") as client:
             client.create_topic("orders", 1)
             for _ in range(3):  # markers at the offsets 2, 5 and 8
@@ -181,21 +185,24 @@ def test_the_record_lag_leaves_out_markers(tmp_path: Path) -> None:
         with Client(port) as client:
             for group, offset in (("first", 1), ("marker", 5), ("all", 8)):
                 me = {"topic": "orders", "group": group}
-                words = client.values("JOIN_GROUP", **me, member="m")
-                me |= {"member": words["member"], "generation": words["generation"]}
+                joined = client.values("JOIN_GROUP", **me, member="m")
+                me |= {"member": joined["member"], "generation": joined["generation"]}
                 client.ask("COMMIT_OFFSET", **me, partition=0, offset=offset)
 
-    async def look(process: Process) -> None:
-        _, found = await samples(process)
+    async def check_metrics(process: Process) -> None:
+        _, samples = await scrape(process)
         lags = [
-            [of_group(found, name, group, partition="0") for name in ("lag", "record_lag")]
+            [
+                get_group_metric(samples, name, group, partition="0")
+                for name in ("lag", "record_lag")
+            ]
             for group in ("first", "marker", "all")
         ]
         assert lags == [[8, 5], [4, 2], [1, 0]]
 
     async def first(process: Process) -> None:
-        await asyncio.to_thread(work, process.config.broker_port)
-        await look(process)
+        await asyncio.to_thread(send_requests, process.config.broker_port)
+        await check_metrics(process)
 
     run_process(tmp_path / "logs", first)
-    run_process(tmp_path / "logs", look)
+    run_process(tmp_path / "logs", check_metrics)

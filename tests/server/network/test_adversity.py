@@ -30,11 +30,11 @@ def broker(
     tmp_path: Path, transport: Transport, caplog: pytest.LogCaptureFixture
 ) -> Iterator[RunningBroker]:
     """A broker with the topic ``orders``. It must not log an error."""
-    with RunningBroker(tmp_path / "logs", transport=transport) as found:
-        with found.client() as client:
+    with RunningBroker(tmp_path / "logs", transport=transport) as running:
+        with running.client() as client:
             client.ask("CREATE", topic="orders", partitions=1)
-        wait_for(lambda: not len(found.serving.clients))
-        yield found
+        wait_for(lambda: not len(running.serving.clients))
+        yield running
     assert not [record for record in caplog.get_records("call") if record.levelname == "ERROR"]
 
 
@@ -66,7 +66,7 @@ def test_a_reset_does_not_cancel_a_received_batch_with_acks_0(broker: RunningBro
     wait_for(lambda: not len(clients))
     decode.set()
     wait_for(lambda: not clients.admission.bytes)
-    assert clients.counters.records == 2
+    assert clients.counters.accepted_records == 2
 
 
 @pytest.mark.slow
@@ -90,7 +90,7 @@ def test_an_answer_above_the_frame_limit_becomes_an_error(broker: RunningBroker)
         client.ask("LIST")
 
 
-def look(broker: RunningBroker, seconds: float) -> None:
+def check_timeouts_after(broker: RunningBroker, seconds: float) -> None:
     """Check the time limits of all connections as if some seconds had passed."""
 
     async def check() -> None:
@@ -110,11 +110,11 @@ def test_a_frame_has_its_own_time_after_an_idle_period(
 ) -> None:
     monkeypatch.setattr("cursus.server.network.connections.TIMEOUT_CHECK_SECONDS", 3600)
     with RunningBroker(tmp_path / "logs", transport=transport) as broker, broker.client() as client:
-        look(broker, 100)
+        check_timeouts_after(broker, 100)
         header, _ = client.wire.request(Command.PUBLISH, batch(bytes(10_000)))[1]
         client.socket.sendall(header + b"x")
-        wait_for(lambda: broker.serving.clients.admission.arriving)
-        look(broker, 100 + seconds)
+        wait_for(lambda: broker.serving.clients.admission.arriving_bytes)
+        check_timeouts_after(broker, 100 + seconds)
         with broker.client():
             assert len(broker.serving.clients) == connections
 
@@ -126,7 +126,7 @@ def test_a_record_for_a_late_topic_does_not_time_out_after_it_was_added(
     fsync = threading.Event()
 
     def hold_the_record(operation: Operation) -> None:
-        if operation.kind == "fsync" and "/late/" in operation.path and tally.records:
+        if operation.kind == "fsync" and "/late/" in operation.path and counters.accepted_records:
             fsync.wait(60)
 
     machine = this_machine(Durable(hold_the_record))
@@ -137,11 +137,11 @@ def test_a_record_for_a_late_topic_does_not_time_out_after_it_was_added(
         broker.client() as client,
         broker.client() as admin,
     ):
-        tally = broker.serving.clients.counters
+        counters = broker.serving.clients.counters
         client.begin("PUBLISH", topic="late", producerId="p", message="x")
         admin.ask("CREATE", topic="late")
-        wait_for(lambda: tally.records)
-        look(broker, 31)
+        wait_for(lambda: counters.accepted_records)
+        check_timeouts_after(broker, 31)
         fsync.set()
         assert b'"last_offset":0' in client.reply()
 
@@ -192,12 +192,12 @@ def test_a_value_cannot_hide_any_number_of_arguments(broker: RunningBroker) -> N
 def test_answers_to_a_reset_connection_do_not_fill_the_log(
     broker: RunningBroker, caplog: pytest.LogCaptureFixture
 ) -> None:
-    turn = threading.Barrier(2, timeout=60)
+    barrier = threading.Barrier(2, timeout=60)
     with broker.client() as client:
         client.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        broker.loop.call_soon_threadsafe(lambda: (turn.wait(), turn.wait()))
-        turn.wait()  # the broker pauses until the connection is reset
+        broker.loop.call_soon_threadsafe(lambda: (barrier.wait(), barrier.wait()))
+        barrier.wait()  # the broker pauses until the connection is reset
         client.socket.sendall(b"".join(client.wire.request(Command.HELP, CommandPayload())[1]) * 50)
-    turn.wait()
+    barrier.wait()
     wait_for(lambda: not len(broker.serving.clients))
     assert not [record.message for record in caplog.records if record.name == "asyncio"]

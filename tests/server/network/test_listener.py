@@ -23,7 +23,7 @@ def test_without_descriptors_the_broker_is_not_ready_and_recovers(
 ) -> None:
     attempts: list[float] = []
 
-    async def look(process: Process) -> None:
+    async def check_broker(process: Process) -> None:
         loop = asyncio.get_running_loop()
         accept = socket.socket.accept
 
@@ -51,7 +51,7 @@ def test_without_descriptors_the_broker_is_not_ready_and_recovers(
         while (await get(health, "/ready")).status != 200:
             await asyncio.sleep(0.01)
 
-    run_process(tmp_path / "logs", look)
+    run_process(tmp_path / "logs", check_broker)
     assert attempts[5] - attempts[4] > 0.07, "the pause doubles from 5 ms"
     assert sum("cannot accept" in record.message for record in caplog.records) == 1
 

@@ -40,13 +40,15 @@ def test_stalled_requests_delay_nobody_and_can_continue(
         stalled = [stack.enter_context(broker.client(compression=compression)) for _ in range(40)]
         rests = [stall(other, size, 10) for other in stalled]
         admission = broker.serving.clients.admission
-        wait_for(lambda: admission.arriving > 40 * 500)
+        wait_for(lambda: admission.arriving_bytes > 40 * 500)
         client.send(Command.PUBLISH, batch(bytes(100_000)))
         assert b'"last_offset":0' in client.reply()
         stalled[0].socket.sendall(rests[0])
         assert b'"last_offset":1' in stalled[0].reply()
         stack.close()
-        wait_for(lambda: (admission.arriving, admission.bytes, admission.requests) == (0, 0, 0))
+        wait_for(
+            lambda: (admission.arriving_bytes, admission.bytes, admission.requests) == (0, 0, 0)
+        )
 
 
 @pytest.mark.slow
@@ -63,13 +65,13 @@ def test_a_stalled_sender_loses_its_memory_only_if_another_needs_it(
         clients = broker.serving.clients
         for other in (first, second):
             stall(other, 400_000, 10)
-        wait_for(lambda: clients.admission.arriving > 800_000)
+        wait_for(lambda: clients.admission.arriving_bytes > 800_000)
         client.send(Command.PUBLISH, batch(bytes(100_000)))
         client.reply()
-        assert not clients.counters.too_slow["request"]
+        assert not clients.counters.slow_disconnects["request"]
         client.send(Command.PUBLISH, batch(bytes(400_000)))
         assert b'"last_offset":1' in client.reply()
-        assert clients.counters.too_slow["request"] in {1, 2}
+        assert clients.counters.slow_disconnects["request"] in {1, 2}
 
 
 @pytest.mark.slow
@@ -93,8 +95,8 @@ def test_senders_that_exceed_the_limit_together_all_get_through(
         with ThreadPoolExecutor(12) as pool:
             list(pool.map(publish, range(1, 13)))
         admission = broker.serving.clients.admission
-        assert broker.serving.clients.counters.records == 48
-        assert (admission.arriving, admission.bytes, admission.waiting) == (0, 0, 0)
+        assert broker.serving.clients.counters.accepted_records == 48
+        assert (admission.arriving_bytes, admission.bytes, admission.waiting) == (0, 0, 0)
 
 
 @pytest.mark.slow
@@ -113,7 +115,7 @@ def test_consumers_that_never_read_stay_within_the_limit(
         client.send(Command.PUBLISH, batch(bytes(9 * MIB)))
         client.reply()
         client.ask("PUBLISH", topic="orders", partition=1, producerId="p", message="small")
-        budget, tally = broker.serving.services.responses, broker.serving.clients.counters
+        budget, counters = broker.serving.services.responses, broker.serving.clients.counters
         for number in range(6):
             greedy = stack.enter_context(broker.client())
             greedy.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
@@ -123,7 +125,9 @@ def test_consumers_that_never_read_stay_within_the_limit(
         assert budget.bytes < 30 * MIB
         (record,) = decode_batch(client.ask("CONSUME", **FETCH)).records
         assert len(record.payload) == 9 * MIB
-        wait_for(lambda: tally.too_slow["answer"])  # our fetch may have overtaken the last of them
+        wait_for(
+            lambda: counters.slow_disconnects["answer"]
+        )  # our fetch may have overtaken the last of them
         stack.close()
         wait_for(lambda: not budget.bytes)
 

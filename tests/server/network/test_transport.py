@@ -35,7 +35,7 @@ def test_clients_that_announce_much_and_send_nothing_stop_nobody(
         with broker.client() as client:
             client.ask("CREATE", topic="orders")
             client.ask("PUBLISH", topic="orders", producerId="p", message="x" * (16 << 20))
-        assert (admission.bytes, admission.arriving, admission.waiting) == (0, 0, 0)
+        assert (admission.bytes, admission.arriving_bytes, admission.waiting) == (0, 0, 0)
         for client in silent:
             client.close()
         wait_for(lambda: (admission.bytes, admission.requests) == (0, 0))
@@ -57,8 +57,8 @@ def test_who_does_not_read_is_dropped_and_others_go_on(
             greedy.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             fields = {"topic": "orders", "partition": "0", "offset": "0", "member": "m"}
             greedy.send(Command.CONSUME, CommandPayload(fields | {"batch": "8192"}))
-            tally = broker.serving.clients.counters
-            wait_for(lambda: tally.write_failures["timeout"] == 1)
+            counters = broker.serving.clients.counters
+            wait_for(lambda: counters.write_failures["timeout"] == 1)
             client.ask("LIST")
         wait_for(lambda: broker.serving.services.responses.bytes == 0)
 

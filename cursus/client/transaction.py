@@ -373,7 +373,7 @@ class Transaction:
         await self._send_abort(attempts)
         _, epoch = await self._new_epoch(attempts)
         if epoch != self.epoch + 1:
-            text = "answers were lost, and another producer may have used the ID since then"
+            text = "responses were lost, and another producer may have used the ID since then"
             raise self._aborted_error(text, "transaction_interrupted")
         self.epoch, self._sent = epoch, 0
 

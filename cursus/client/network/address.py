@@ -250,7 +250,7 @@ def _diagnose(
     if connection.first_bytes.startswith(_TLS_ALERT):
         return "tls_required", "the broker expects TLS on this port, and the client does not use it"
     if connection.first_bytes.startswith(_HTTP):
-        return "not_a_broker", "an HTTP server answers on this port, not a Cursus broker"
+        return "not_a_broker", "an HTTP server responds on this port, not a Cursus broker"
     if isinstance(error, ssl.SSLCertVerificationError):
         return _diagnose_certificate(address, error)
     if isinstance(error, socket.gaierror):
@@ -259,8 +259,10 @@ def _diagnose(
         return "connection_refused", "connection refused: nothing listens on this port"
     if isinstance(error, TimeoutError):
         if not connected:
-            return "no_answer", f"no answer to the connection attempt within {seconds:.3g} s"
-        text = "connected, no answer to the negotiation: the broker may be at its connection limit"
+            return "no_answer", f"no response to the connection attempt within {seconds:.3g} s"
+        text = (
+            "connected, no response to the negotiation: the broker may be at its connection limit"
+        )
         return "no_answer", text
     if isinstance(error, ssl.SSLError) and not connected:
         return (
@@ -268,7 +270,7 @@ def _diagnose(
             f"the TLS handshake failed; the port may be without TLS ({error})",
         )
     if isinstance(error, WireError) and not error.code.startswith("frame_truncated"):
-        return "not_a_broker", f"the answer is not that of a Cursus broker ({error.message})"
+        return "not_a_broker", f"the response is not that of a Cursus broker ({error.message})"
     if connected:
         return "connection_lost", "the connection was closed during the negotiation"
     if address.tls is not None and isinstance(error, _RESET_ERRORS):

@@ -41,7 +41,7 @@ class Backoff:
         """Reset the delay, because the broker has responded to a request."""
         self._next_delay = _FIRST_DELAY
         if self._outage_start is not None:
-            log.info("the broker answers again after %.1f s", self._clock() - self._outage_start)
+            log.info("the broker responds again after %.1f s", self._clock() - self._outage_start)
             self._outage_start = None
 
     def wait(self, error: BaseException) -> float:

@@ -89,7 +89,7 @@ SEPARATOR: Final = b"\0"
 _FIRST_BYTES: Final = 16
 #: From this size on, header and payload are written separately, to avoid a copy.
 _LARGE_PAYLOAD_BYTES: Final = 1 << 16
-_TIMEOUT_MESSAGE: Final = "no answer before the deadline"
+_TIMEOUT_MESSAGE: Final = "no response before the deadline"
 
 
 class _Status(msgspec.Struct):
@@ -482,11 +482,11 @@ class BrokerConnection(asyncio.BufferedProtocol):
         """Return the error for a request that has no response."""
         error: CursusError
         if sent and command not in READ_COMMANDS:
-            text = f"no complete answer to {command.name}; it may have been carried out"
+            text = f"no complete response to {command.name}; it may have been carried out"
             error = OutcomeUnknown(text, code="outcome_unknown", host=self.host)
         else:
             timed_out = isinstance(reason, TimeoutError)
-            text = f"no answer to {command.name}" if timed_out else "the connection was lost"
+            text = f"no response to {command.name}" if timed_out else "the connection was lost"
             code = "no_answer" if timed_out else "connection_lost"
             error = ConnectionFailed(text, code=code, host=self.host)
         error.__cause__ = reason

@@ -235,4 +235,6 @@ def convert_fields(values: Mapping[str, Any], kind: type[_Value]) -> _Value:
 
 def unexpected_response_error(text: str) -> BrokerFailed:
     """Return the error for a response that cannot be parsed."""
-    return BrokerFailed(f"the broker sent an unexpected answer: {text[:200]!r}", code="bad_answer")
+    return BrokerFailed(
+        f"the broker sent an unexpected response: {text[:200]!r}", code="bad_answer"
+    )

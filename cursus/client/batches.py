@@ -3,10 +3,10 @@
 :mod:`cursus.wire.batch` defines the format of a batch and processes one record at a time. This
 module processes all records of a batch together, which is faster. The producer encodes an
 :class:`Outgoing` with :func:`encode`, and the consumer decodes each response into a
-:class:`Fetched`.
+:class:`FetchedPage`.
 
-*Presence bits* (``bits``) are a bit mask of the optional fields that occur in a batch, such as
-``KEY``. A *control marker* is the record that ends a transaction, which applications never see.
+``presence_bits`` is a mask of the optional fields that occur in a batch, such as ``KEY``.
+Applications never see the control markers that end transactions.
 
 Source: docs/spec/wire-v2.md, sections 5 and 6.
 """
@@ -93,12 +93,12 @@ class Outgoing:
 
     def remove(self, positions: Iterable[int]) -> None:
         """Remove the records at these positions."""
-        kept = sorted(set(range(len(self.values))).difference(positions))
-        self.values = [self.values[position] for position in kept]
-        self.keys = [self.keys[position] for position in kept if position < len(self.keys)]
+        remaining = sorted(set(range(len(self.values))).difference(positions))
+        self.values = [self.values[position] for position in remaining]
+        self.keys = [self.keys[position] for position in remaining if position < len(self.keys)]
         self.extras = {
             new: self.extras[position]
-            for new, position in enumerate(kept)
+            for new, position in enumerate(remaining)
             if position in self.extras
         }
 
@@ -108,13 +108,13 @@ class Numbering(msgspec.Struct, frozen=True):
 
     producer: str
     epoch: int
-    first: int
+    first_sequence: int
 
 
 def encode(records: Outgoing, head: BatchHead, numbering: Numbering) -> Payload:
     """Encode the payload of a ``PUBLISH``. Raises :class:`cursus.wire.errors.WireError`."""
     count = len(records.values)
-    first = numbering.first
+    first = numbering.first_sequence
     last = first + count - 1
     head = BatchHead(head.topic, head.partition, head.acks, head.idempotent, first, last)
     if records.extras:
@@ -122,9 +122,9 @@ def encode(records: Outgoing, head: BatchHead, numbering: Numbering) -> Payload:
     if count < _MIN_COLUMNAR_ENCODE:
         producer = numbering.producer.encode()
         return encode_simple_batch(head, records.values, records.keys, producer, numbering.epoch)
-    fields = {"payload": text_column(records.values)}
+    fields = {"payload": make_text_column(records.values)}
     if records.keys:
-        fields["key"] = text_column(records.keys + [b""] * (count - len(records.keys)))
+        fields["key"] = make_text_column(records.keys + [b""] * (count - len(records.keys)))
     return encode_columns(fields, head, numbering)
 
 
@@ -139,7 +139,7 @@ def _to_wire_records(records: Outgoing, numbering: Numbering) -> list[WireRecord
                 payload=value,
                 key=key,
                 producer_id=numbering.producer.encode(),
-                sequence=numbering.first + position,
+                sequence=numbering.first_sequence + position,
                 epoch=numbering.epoch,
                 event_type=extra.event_type.encode("utf-8", "surrogateescape"),
                 schema_version=extra.schema_version,
@@ -155,7 +155,8 @@ _NO_EXTRAS: Final = Extras()
 
 def encode_columns(fields: Mapping[str, Any], head: BatchHead, numbering: Numbering) -> Payload:
     """Like :func:`encode`, for some fields of ``RecordColumns``. One of them is ``payload``."""
-    count, first = len(fields["payload"]), numbering.first
+    count = len(fields["payload"])
+    first = numbering.first_sequence
     head = msgspec.structs.replace(head, first_sequence=first, last_sequence=first + count - 1)
     return write_records(_build_columns(fields, count, numbering), head, encode_head(head, count))
 
@@ -173,25 +174,27 @@ def _build_columns(fields: Mapping[str, Any], count: int, numbering: Numbering) 
     # The positions and lengths of the records in ``data`` are not needed for encoding.
     return RecordColumns(
         data,
-        zeros,
-        zeros,
+        position=zeros,
+        length=zeros,
         offset=constant_column(0, count, "u8"),
         partition=zeros,
-        sequence=np.arange(numbering.first, numbering.first + count, dtype=np.uint64),
+        sequence=np.arange(
+            numbering.first_sequence, numbering.first_sequence + count, dtype=np.uint64
+        ),
         epoch=constant_column(numbering.epoch, count),
         producer_id=TextColumn(data, zeros, constant_column(len(producer), count)),
         **{**absent, **fields},
     )
 
 
-def text_column(values: Sequence[Any]) -> TextColumn:
+def make_text_column(values: Sequence[Any]) -> TextColumn:
     """Join values into a column without gaps. All are bytes, or all are text for UTF-8."""
     if not isinstance(values[0], str):
         joined = b"".join(values)
     elif (text := "".join(values)).isascii():
         joined = text.encode()
     else:
-        return text_column(list(map(str.encode, values)))
+        return make_text_column(list(map(str.encode, values)))
     data = np.frombuffer(joined or b"\0", np.uint8)
     sizes = np.fromiter(map(len, values), np.int64, len(values))
     return TextColumn(data, sizes.cumsum() - sizes, sizes)
@@ -223,19 +226,16 @@ class Fingerprint(msgspec.Struct, frozen=True):
     digest: int
 
 
-def _fingerprint(
+def _make_fingerprint(
     offset: int, value: bytes, key: bytes, producer: bytes, sequence: int
 ) -> Fingerprint:
     return Fingerprint(offset, hash((value, key, producer, sequence)))
 
 
-class Fetched:
+class FetchedPage:
     """The records in the response to a fetch, for one partition.
 
-    ``start`` is the offset of the first record, ``last`` is the fingerprint of the last record, and
-    ``next`` is the next offset to fetch. These three are ``None`` if the response is empty.
-    ``first`` is the offset of the first record that is not a control marker, or ``None``.
-    ``transactional`` says whether a transaction wrote the last record, so that a marker may follow.
+    The offsets and the fingerprint are ``None`` if the response has no such record.
 
     :meth:`records` creates the record objects only when the application needs them. The constructor
     raises :class:`cursus.wire.errors.WireError`.
@@ -243,21 +243,22 @@ class Fetched:
 
     def __init__(self, data: bytes, topic: str) -> None:
         head, count, position = decode_head(data)
-        columns_and_bits = (
-            read_records(data, position, count, head) if count >= _MIN_COLUMNAR_DECODE else None
-        )
         self._make_records: Callable[[], list[Record]]
-        self.first: int | None = None
-        self.next: int | None = None
-        self.start: int | None = None
-        self.last: Fingerprint | None = None
-        self.transactional = False
+        self.first_offset: int | None = None
+        #: The offset of the first record that is not a control marker.
+        self.first_data_offset: int | None = None
+        self.next_offset: int | None = None
+        self.last_fingerprint: Fingerprint | None = None
+        #: Has a transaction written the last record, so that a marker may follow?
+        self.ends_in_transaction = False
         #: The offset after the last record that is not a control marker.
         self._records_end: int | None = None
-        # Columns have no timestamps. A broker sends none, because it does not store them.
-        if columns_and_bits is not None and not columns_and_bits[1] & TIMESTAMP:
-            self._read_columns(*columns_and_bits, topic, head.partition)
-            return
+        if count >= _MIN_COLUMNAR_DECODE and (decoded := read_records(data, position, count, head)):
+            columns, presence_bits = decoded
+            # Columns have no timestamps. A broker sends none, because it does not store them.
+            if not presence_bits & TIMESTAMP:
+                self._read_columns(columns, presence_bits, topic, head.partition)
+                return
         records = decode_batch(data).records
         data_records = [
             _from_wire_record(topic, record) for record in records if not record.control_type
@@ -265,27 +266,37 @@ class Fetched:
         self._make_records = partial(list, data_records)
         if records:
             last = records[-1]
-            self.start, self.next = records[0].offset, last.offset + 1
-            self.last = _fingerprint(
+            self.first_offset = records[0].offset
+            self.next_offset = last.offset + 1
+            self.last_fingerprint = _make_fingerprint(
                 last.offset, last.payload, last.key, last.producer_id, last.sequence
             )
-            self.transactional = bool(last.transactional_id)
+            self.ends_in_transaction = bool(last.transactional_id)
         if data_records:
-            self.first, self._records_end = data_records[0].offset, data_records[-1].offset + 1
+            self.first_data_offset = data_records[0].offset
+            self._records_end = data_records[-1].offset + 1
 
-    def _read_columns(self, columns: RecordColumns, bits: int, topic: str, partition: int) -> None:
+    def _read_columns(
+        self, columns: RecordColumns, presence_bits: int, topic: str, partition: int
+    ) -> None:
         """Set the attributes from a batch that was decoded by column."""
-        self.start, self.next = int(columns.offset[0]), int(columns.offset[-1]) + 1
+        self.first_offset = int(columns.offset[0])
+        self.next_offset = int(columns.offset[-1]) + 1
         value_key_producer = columns.payload.at(-1), columns.key.at(-1), columns.producer_id.at(-1)
-        self.last = _fingerprint(self.next - 1, *value_key_producer, int(columns.sequence[-1]))
-        self.transactional = bool(columns.transactional_id.length[-1])
-        if bits & CONTROL_TYPE:
+        self.last_fingerprint = _make_fingerprint(
+            self.next_offset - 1, *value_key_producer, int(columns.sequence[-1])
+        )
+        self.ends_in_transaction = bool(columns.transactional_id.length[-1])
+        if presence_bits & CONTROL_TYPE:
             columns = columns.rows(~columns.control_type.present)
-        self._make_records = partial(_records_from_columns, columns, bits, topic, partition)
+        self._make_records = partial(
+            _records_from_columns, columns, presence_bits, topic, partition
+        )
         if len(columns):
-            self.first, self._records_end = int(columns.offset[0]), int(columns.offset[-1]) + 1
+            self.first_data_offset = int(columns.offset[0])
+            self._records_end = int(columns.offset[-1]) + 1
 
-    def after_records(self, end: int | None) -> int | None:
+    def find_records_end(self, end: int | None) -> int | None:
         """Return the offset after the last record of ``records(end)``, or ``None`` without any."""
         if end is None or self._records_end is None or self._records_end <= end:
             return self._records_end
@@ -296,15 +307,15 @@ class Fetched:
     def records(self, end: int | None = None) -> Sequence[Record]:
         """Return the records with offsets below ``end``, without control markers."""
         records = self._make_records()
-        if end is None or self.next is None or self.next <= end:
+        if end is None or self.next_offset is None or self.next_offset <= end:
             return records
         return [record for record in records if record.offset < end]
 
 
 def _records_from_columns(
-    columns: RecordColumns, bits: int, topic: str, partition: int
+    columns: RecordColumns, presence_bits: int, topic: str, partition: int
 ) -> list[Record]:
-    """Build records from columns. ``bits`` has the presence bit of each field that is in use."""
+    """Build records from columns."""
     if not len(columns):
         return []
     fields: list[Iterable[Any]] = [
@@ -319,7 +330,7 @@ def _records_from_columns(
     ]
     # ``fields`` is in the order of Record's fields. Trailing ones that no record has are left to
     # their defaults.
-    if bits & ~(PRODUCER | KEY):
+    if presence_bits & ~(PRODUCER | KEY):
         fields += [
             _interned_values(columns.event_type, _decode_text),
             _int_values(columns.schema_version),
@@ -327,7 +338,7 @@ def _records_from_columns(
             _bytes_values(columns.metadata),
         ]
     # The transaction and control fields have the highest bits.
-    if bits >= TRANSACTIONAL_ID:
+    if presence_bits >= TRANSACTIONAL_ID:
         fields += [
             _interned_values(columns.transactional_id, _decode_text),
             _interned_values(columns.transaction_state, _decode_text),

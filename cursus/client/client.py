@@ -252,13 +252,10 @@ class Client:
                     raise
                 if await attempts.wait_to_retry(error):
                     continue
-                if (
-                    # An earlier attempt may have been executed, which matters more than this
-                    # transient (``passing``) error.
-                    attempts.unknown_outcome is not None
-                    and error.passing
-                    and command not in READ_COMMANDS
-                ):
+                # That an earlier attempt may have changed data matters more than a transient error.
+                is_transient = error.passing
+                changes_data = command not in READ_COMMANDS
+                if attempts.unknown_outcome is not None and is_transient and changes_data:
                     raise attempts.unknown_outcome from error
                 raise
 

@@ -195,8 +195,8 @@ def records_lost_class(kind: type[CursusError]) -> type[RecordsLost]:
     """Return the class that is both :class:`RecordsLost` and ``kind``."""
 
     def reduce(error: RecordsLost) -> tuple[Any, ...]:  # pickle cannot find the class by its name
-        # Keep the arguments, state and cause, and replace the class with ``kind``.
-        return _rebuilt_lost, (kind, *CursusError.__reduce__(error)[1][1:])
+        _, (_combined_class, args, state, cause) = CursusError.__reduce__(error)
+        return _rebuilt_lost, (kind, args, state, cause)
 
     if issubclass(RecordsLost, kind) or issubclass(kind, RecordsLost):
         return RecordsLost

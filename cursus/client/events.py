@@ -24,7 +24,7 @@ from typing import Final
 
 import msgspec
 
-from cursus.client.batches import Fetched, Record
+from cursus.client.batches import FetchedPage, Record
 from cursus.client.client import Client
 from cursus.client.errors import (
     CursusError,
@@ -36,7 +36,7 @@ from cursus.client.errors import (
     error_from_reply,
 )
 from cursus.client.network import responses
-from cursus.client.network.connection import SEPARATOR
+from cursus.client.network.connection import FRAME_SEPARATOR
 from cursus.client.network.requests import Attempts, encode_command, to_bytes
 from cursus.formats.enum_names import old_name
 from cursus.wire.command import CommandPayload
@@ -46,7 +46,7 @@ from cursus.wire.frame import Command
 
 _SNAPSHOT_PREFIX: Final = b"OK snapshot="
 #: Maximum number of events in one response.
-_PAGE: Final = 50_000
+_MAX_PAGE_EVENTS: Final = 50_000
 #: The value, type, schema version and metadata of an event.
 _Content = tuple[bytes, str, int, bytes]
 
@@ -82,7 +82,7 @@ class _SnapshotJson(msgspec.Struct, frozen=True):
     version: int
     payload: str
 
-    def snapshot(self) -> AggregateSnapshot:
+    def to_snapshot(self) -> AggregateSnapshot:
         return AggregateSnapshot(self.version, self.payload.encode())
 
 
@@ -141,7 +141,7 @@ class EventStore:
         content = (to_bytes(value), sent_type, schema_version or 1, to_bytes(metadata))
         while True:
             try:
-                return await self._append(payload, content, unique, attempts)
+                return await self._append_once(payload, content, unique, attempts)
             except CursusError as error:
                 if error.code == "append_stream_failed" and _may_be_written(error.fields):
                     raise convert_error(error, OutcomeUnknown) from error
@@ -151,7 +151,7 @@ class EventStore:
                     raise attempts.unknown_outcome from error
                 raise
 
-    async def _append(
+    async def _append_once(
         self, payload: CommandPayload, content: _Content, unique: bool, attempts: Attempts
     ) -> Appended:
         """Make one attempt.
@@ -166,7 +166,7 @@ class EventStore:
             if attempts.unknown_outcome is None:
                 raise
             stored = await self._read_stored_event(payload.fields["key"], conflict, attempts)
-            if _content_of(stored) != content:
+            if _content_of(stored) != content:  # another writer has taken the version
                 attempts.unknown_outcome = None
             elif unique:
                 return Appended(conflict.version, stored.offset, stored.partition)
@@ -182,7 +182,9 @@ class EventStore:
         """
         if conflict.current < conflict.version:
             raise conflict  # the lost request may still arrive, after the missing versions
-        history = await self._read_page(key, conflict.version, False, 1, attempts)
+        history = await self._read_page(
+            key, conflict.version, with_snapshot=False, max_events=1, attempts=attempts
+        )
         if history.version < conflict.version:
             text = f"version {conflict.version} is not on the broker's disk yet"
             raise Unavailable(text, code="event_not_durable", host=conflict.host)
@@ -205,11 +207,21 @@ class EventStore:
         and the version 0. ``timeout`` applies to each part of a long history.
         """
         attempts = Attempts(self.client, timeout)
-        page = first_page = await self._read_page(key, from_version, snapshot, _PAGE, attempts)
+        page = first_page = await self._read_page(
+            key,
+            from_version,
+            with_snapshot=snapshot,
+            max_events=_MAX_PAGE_EVENTS,
+            attempts=attempts,
+        )
         events = list(first_page.events)
         while page.events and (last := events[-1].aggregate_version) < first_page.version:
             page = await self._read_page(
-                key, last + 1, False, _PAGE, Attempts(self.client, timeout)
+                key,
+                last + 1,
+                with_snapshot=False,
+                max_events=_MAX_PAGE_EVENTS,
+                attempts=Attempts(self.client, timeout),
             )
             events += page.events
         return History(
@@ -238,20 +250,23 @@ class EventStore:
             "max_events": max_events,
         }
         payload = encode_command(Command.READ_STREAM, fields)
-        response = await attempts.repeat(self.client.shared, Command.READ_STREAM, payload)
-        header_json, separator, batch = response.partition(SEPARATOR)
+        response = await attempts.send_with_retries(
+            self.client.shared, Command.READ_STREAM, payload
+        )
+        header_json, separator, batch = response.partition(FRAME_SEPARATOR)
         head = responses.parse_json(header_json, _StreamHeader)
-        # The connection joins the JSON header and the batch with SEPARATOR. An error has no batch.
+        # The connection joins the JSON header and the batch with FRAME_SEPARATOR. An error has no
+        # batch.
         if not separator:
             code, _, details = head.error.partition(" ")
             if not code:
                 raise responses.unexpected_response_error(header_json.decode("utf-8", "replace"))
             raise error_from_reply(refusal(code, reason=details), str(self.client.address))
         try:
-            events = Fetched(batch, self.topic).records()
+            events = FetchedPage(batch, self.topic).records()
         except WireError as error:
             raise responses.unexpected_response_error(error.message) from error
-        snapshot = None if head.snapshot is None else head.snapshot.snapshot()
+        snapshot = None if head.snapshot is None else head.snapshot.to_snapshot()
         preceding_version = from_version - 1 if snapshot is None else snapshot.version
         last_version = events[-1].aggregate_version if events else preceding_version
         return History(snapshot, events, last_version if head.version is None else head.version)
@@ -295,7 +310,9 @@ def parse_snapshot(response: bytes) -> AggregateSnapshot | None:
     """Decode the response to ``READ_SNAPSHOT``."""
     if response == _SNAPSHOT_PREFIX + b"null":
         return None
-    return responses.parse_json(response.removeprefix(_SNAPSHOT_PREFIX), _SnapshotJson).snapshot()
+    return responses.parse_json(
+        response.removeprefix(_SNAPSHOT_PREFIX), _SnapshotJson
+    ).to_snapshot()
 
 
 class _Version(msgspec.Struct, frozen=True):

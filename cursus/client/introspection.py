@@ -59,6 +59,7 @@ _OUTER_FUTURE_VARIABLES: Final = {
     "_wait.<locals>._on_completion": "waiter",
     "_chain_future.<locals>._call_set_state": "destination",
 }
+_POLL_SECONDS: Final = 0.00002
 #: The callback of ``run_until_complete()``, in asyncio and in uvloop.
 _LOOP_STOP_CALLBACKS: Final = ("_run_until_complete_cb", "run_until_complete.<locals>.done_cb")
 #: The callback of ``wait_for()`` in Python 3.11.
@@ -106,9 +107,8 @@ class Wait:
     @property
     def is_still_waiting(self) -> bool:
         """Is the context still in the same wait?"""
-        return self.detachable is None or self.detachable.suspended_on is getattr(
-            self.context, "_fut_waiter", None
-        )
+        suspended_on = getattr(self.context, "_fut_waiter", None)
+        return self.detachable is None or self.detachable.suspended_on is suspended_on
 
     @property
     def has_raised(self) -> bool:
@@ -127,12 +127,12 @@ class Wait:
     def exceptions(self) -> list[BaseException]:
         """The exceptions that the context is handling. For a task, those in variables count too."""
         if self.thread is not None:
-            return active_exceptions(self.thread)
-        held = gc.get_referents(*_coroutines(self.context))
-        return [item for item in held if isinstance(item, BaseException)]
+            return find_active_exceptions(self.thread)
+        referents = gc.get_referents(*_walk_coroutines(self.context))
+        return [item for item in referents if isinstance(item, BaseException)]
 
 
-def active_exceptions(context: ExecutionContext) -> list[BaseException]:
+def find_active_exceptions(context: ExecutionContext) -> list[BaseException]:
     """Return the exceptions that a thread or a suspended task is handling."""
     if isinstance(context, Thread):
         error: object = sys.exception()
@@ -158,7 +158,7 @@ def current_context() -> ExecutionContext:
     return task or _context_of_thread(threading.current_thread(), inspect.currentframe())
 
 
-def sole_waiting_task(context: ExecutionContext) -> asyncio.Task[Any] | None:
+def find_sole_waiting_task(context: ExecutionContext) -> asyncio.Task[Any] | None:
     """Return the task that waits for ``context`` alone, with ``await`` or ``wait_for()``.
 
     This is the quick case of :func:`find_waiter`, for programs that make a task for each record.
@@ -167,9 +167,9 @@ def sole_waiting_task(context: ExecutionContext) -> asyncio.Task[Any] | None:
     if not callbacks or len(callbacks) > 1:
         return None
     # asyncio stores each callback as a pair of the function and its contextvars context.
-    callback = callbacks[0][0]
+    callback, _context = callbacks[0]
     if type(callback) is partial and callback.func is _WAIT_FOR_CALLBACK:
-        return sole_waiting_task(callback.args[0])
+        return find_sole_waiting_task(callback.args[0])
     bound_to = getattr(callback, "__self__", None)
     return bound_to if isinstance(bound_to, asyncio.Task) else None
 
@@ -189,7 +189,7 @@ def find_waiting_task(future: AnyFuture) -> tuple[asyncio.Task[Any] | None, bool
             return vars(bound_to).get("_parent_task"), False
         name = getattr(callback, "__qualname__", "")
         is_wait_for = type(callback) is partial and callback.func is _WAIT_FOR_CALLBACK
-        outer = callback.args[0] if is_wait_for else _future_completed_by(callback, name)
+        outer = callback.args[0] if is_wait_for else _find_outer_future(callback, name)
         if outer is None:
             continue
         task, waits_alone = find_waiting_task(outer)
@@ -201,7 +201,7 @@ def find_waiting_task(future: AnyFuture) -> tuple[asyncio.Task[Any] | None, bool
     return None, False
 
 
-def sole_function_callback(task: asyncio.Task[Any]) -> object:
+def find_sole_function_callback(task: asyncio.Task[Any]) -> object:
     """Return the only callback of a task if that is a function, as with ``gather()``."""
     callbacks = getattr(task, "_callbacks", None)
     if callbacks and len(callbacks) == 1 and type(callback := callbacks[0][0]) is FunctionType:
@@ -216,9 +216,9 @@ def block_until_chained(job: Job[Any], seconds: float) -> bool:
     """
     deadline = time.monotonic() + seconds
     while not (callbacks := getattr(job, "_done_callbacks", ())) and time.monotonic() < deadline:
-        time.sleep(0.00002)
+        time.sleep(_POLL_SECONDS)
     return any(
-        _future_completed_by(item, getattr(item, "__qualname__", "")) for item in list(callbacks)
+        _find_outer_future(item, getattr(item, "__qualname__", "")) for item in list(callbacks)
     )
 
 
@@ -235,24 +235,30 @@ def waits_for_own_lock(task: asyncio.Task[Any]) -> bool:
 
     The block may also be in a task that waits for this one.
     """
-    calls = list(_coroutines(task))
+    calls = list(_walk_coroutines(task))
     # In such a wait, the innermost call is Lock.acquire(), and its caller is Lock.__aenter__().
-    frame = getattr(calls[-2], "cr_frame", None) if calls[1:] else None
+    frame = getattr(calls[-2], "cr_frame", None) if len(calls) >= 2 else None
     if frame is None or frame.f_code is not asyncio.Lock.__aenter__.__code__:
         return False
     if not isinstance(lock := frame.f_locals["self"], asyncio.Lock):
         return False
-    if (waiting_task := sole_waiting_task(task)) is not None:
-        calls += _coroutines(waiting_task)
+    if (waiting_task := find_sole_waiting_task(task)) is not None:
+        calls += _walk_coroutines(waiting_task)
+    return _count_lock_blocks(lock, calls) > 1  # one is the block that it wants to enter
+
+
+def _count_lock_blocks(lock: asyncio.Lock, coroutines: list[object]) -> int:
+    """Count the ``async with lock`` blocks that suspended coroutines are in, or are entering."""
     # A block keeps its `__aexit__` on the stack: bound, or since Python 3.14 next to its object.
-    exit_method = lock.__aexit__
-    blocks = sum(
-        item == exit_method
-        if type(item) is MethodType
-        else item is type(lock).__aexit__ and after is lock
-        for item, after in pairwise([*gc.get_referents(*calls), None])
-    )
-    return blocks > 1  # one is the block that it wants to enter
+    count = 0
+    for item, next_item in pairwise([*gc.get_referents(*coroutines), None]):
+        if type(item) is MethodType:
+            is_exit_method = item == lock.__aexit__
+        else:
+            is_exit_method = item is type(lock).__aexit__ and next_item is lock
+        if is_exit_method:
+            count += 1
+    return count
 
 
 def read_method(method: _Method) -> _Method:
@@ -269,15 +275,16 @@ def is_read_task(context: object) -> TypeGuard[asyncio.Task[Any]]:
     )
 
 
-def find_waiter(context: ExecutionContext, unawaited: list[Job[Any]]) -> Wait | None:
+def find_waiter(context: ExecutionContext, unawaited_jobs: list[Job[Any]]) -> Wait | None:
     """Return how ``context`` is awaited, or ``None`` unless exactly one other context waits for it.
 
     A thread begins to wait for a job only after it has submitted the job, so the search can come
-    too early. Jobs that have no waiter yet are appended to ``unawaited``, for the caller to retry.
+    too early. Jobs that have no waiter yet are appended to ``unawaited_jobs``, for the caller to
+    retry.
     """
     if isinstance(context, Thread):
         return None
-    waits = _find_waits(context, unawaited)
+    waits = _find_waits(context, unawaited_jobs)
     if len(waits) > 1 and any(wait.context is not waits[0].context for wait in waits):
         return None
     return waits[-1] if waits else None
@@ -286,15 +293,16 @@ def find_waiter(context: ExecutionContext, unawaited: list[Job[Any]]) -> Wait | 
 def block_until_awaited(job: Job[Any], seconds: float) -> bool:
     """Block until somebody waits for the job, at most ``seconds``. Return whether somebody does."""
     deadline = time.monotonic() + seconds
-    while not (waits := _waits_for_job(job)) and time.monotonic() < deadline:
-        time.sleep(0.00002)
+    while not (waits := _find_job_waits(job)) and time.monotonic() < deadline:
+        time.sleep(_POLL_SECONDS)
     return bool(waits)
 
 
-async def until_awaited(job: Job[Any], seconds: float) -> bool:
+async def wait_until_awaited(job: Job[Any], seconds: float) -> bool:
     """Like :func:`block_until_awaited`, but the other tasks go on."""
-    deadline, pause = time.monotonic() + seconds, 0.0
-    while not (waits := _waits_for_job(job)) and time.monotonic() < deadline:
+    deadline = time.monotonic() + seconds
+    pause = 0.0
+    while not (waits := _find_job_waits(job)) and time.monotonic() < deadline:
         await asyncio.sleep(pause)
         pause = 0.001
     return bool(waits)
@@ -324,37 +332,41 @@ def call_on_result_request(job: Job[Any], listener: Callable[[], object]) -> Non
     result.listeners.append(listener)
 
 
-def _find_waits(future: AnyFuture, unawaited: list[Job[Any]]) -> list[Wait]:
-    """Return all waits for a future. Append it to ``unawaited`` if it is a job without any."""
+def _find_waits(future: AnyFuture, unawaited_jobs: list[Job[Any]]) -> list[Wait]:
+    """Return all waits for a future. Append it to ``unawaited_jobs`` if it is a job without any."""
     if isinstance(future, Job):
-        if not (waits := _waits_for_job(future)):
-            unawaited.append(future)
+        if not (waits := _find_job_waits(future)):
+            unawaited_jobs.append(future)
         return waits
     waits = []
     for callback, _context in getattr(future, "_callbacks", None) or ():
-        waits += _waits_woken_by(callback, future, unawaited)
+        waits += _find_waits_woken_by(callback, future, unawaited_jobs)
     return waits
 
 
-def _waits_for_job(job: Job[Any]) -> list[Wait]:
+def _find_job_waits(job: Job[Any]) -> list[Wait]:
     """Return the waits of tasks for a job, or else those of threads in ``job.result()``."""
     callbacks = list(getattr(job, "_done_callbacks", ()))
-    waits = [wait for callback in callbacks for wait in _waits_woken_by(callback, job, [])]
-    for thread in () if waits else threading.enumerate():
+    waits = [wait for callback in callbacks for wait in _find_waits_woken_by(callback, job, [])]
+    if waits:
+        return waits
+    for thread in threading.enumerate():
         for frame in _walk_stack(_top_frame(thread)):
             if frame.f_code is Job.result.__code__ and frame.f_locals.get("self") is job:
                 waits.append(Wait(_context_of_thread(thread, frame), thread))
     return waits
 
 
-def _waits_woken_by(callback: Any, future: AnyFuture, unawaited: list[Job[Any]]) -> list[Wait]:
+def _find_waits_woken_by(
+    callback: Any, future: AnyFuture, unawaited_jobs: list[Job[Any]]
+) -> list[Wait]:
     """Return the waits that end when ``future`` runs this done callback."""
     bound_to = getattr(callback, "__self__", None)
     if isinstance(bound_to, asyncio.Task):
         return [Wait(bound_to)]
     if isinstance(callback, partial):
         return (
-            _waits_in_wait_for(callback.args[0], unawaited)
+            _find_waits_in_wait_for(callback.args[0], unawaited_jobs)
             if callback.func is _WAIT_FOR_CALLBACK
             else []
         )
@@ -366,55 +378,57 @@ def _waits_woken_by(callback: Any, future: AnyFuture, unawaited: list[Job[Any]])
         return [wait]
     name = getattr(callback, "__qualname__", "")
     if name in _LOOP_STOP_CALLBACKS and not isinstance(future, Job):
-        return _waits_for_loop(future.get_loop())
-    if (outer := _future_completed_by(callback, name)) is not None and not outer.done():
-        waits = _find_waits(outer, unawaited)
+        return _find_loop_waits(future.get_loop())
+    if (outer := _find_outer_future(callback, name)) is not None and not outer.done():
+        waits = _find_waits(outer, unawaited_jobs)
         return [wait for wait in waits if _note_indirect_wait(wait, future, outer, name)]
     return []
 
 
-def _future_completed_by(callback: Any, name: str) -> AnyFuture | None:
+def _find_outer_future(callback: Any, name: str) -> AnyFuture | None:
     """Return the future that a callback of asyncio with this qualified name completes."""
-    if (
-        name not in _OUTER_FUTURE_VARIABLES
-        or _OUTER_FUTURE_VARIABLES[name] not in callback.__code__.co_freevars
-    ):
+    variable = _OUTER_FUTURE_VARIABLES.get(name)
+    if variable is None or variable not in callback.__code__.co_freevars:
         return None
-    cell = callback.__closure__[callback.__code__.co_freevars.index(_OUTER_FUTURE_VARIABLES[name])]
+    cell = callback.__closure__[callback.__code__.co_freevars.index(variable)]
     return cast("AnyFuture | None", cell.cell_contents)
 
 
-def _waits_for_loop(loop: asyncio.AbstractEventLoop) -> list[Wait]:
+def _find_loop_waits(loop: asyncio.AbstractEventLoop) -> list[Wait]:
     """Return the wait of the thread that runs ``loop``, which waits for the loop's main task."""
     if loop is running_loop():
         thread = threading.current_thread()
         return [Wait(_context_of_thread(thread, inspect.currentframe()), thread)]
-    tops = [(thread, _top_frame(thread)) for thread in threading.enumerate()]
+    top_frames = [(thread, _top_frame(thread)) for thread in threading.enumerate()]
     return [
-        Wait(_context_of_thread(thread, top), thread)
-        for thread, top in tops
-        if _is_running_loop(loop, thread, top)
+        Wait(_context_of_thread(thread, top_frame), thread)
+        for thread, top_frame in top_frames
+        if _is_running_loop(loop, thread, top_frame)
     ]
 
 
 def _is_running_loop(
-    loop: asyncio.AbstractEventLoop, thread: threading.Thread, top: FrameType | None
+    loop: asyncio.AbstractEventLoop, thread: threading.Thread, top_frame: FrameType | None
 ) -> bool:
     """Does the thread run the loop? uvloop hides its thread, so look for ``Runner.run()``."""
     if hasattr(loop, "_thread_id"):
-        return top is not None and loop._thread_id == thread.ident
-    runners = (frame for frame in _walk_stack(top) if frame.f_code is asyncio.Runner.run.__code__)
+        return top_frame is not None and loop._thread_id == thread.ident
+    runners = (
+        frame for frame in _walk_stack(top_frame) if frame.f_code is asyncio.Runner.run.__code__
+    )
     return any(getattr(frame.f_locals["self"], "_loop", None) is loop for frame in runners)
 
 
-def _waits_in_wait_for(wakeup: asyncio.Future[Any], unawaited: list[Job[Any]]) -> list[Wait]:
+def _find_waits_in_wait_for(
+    wakeup: asyncio.Future[Any], unawaited_jobs: list[Job[Any]]
+) -> list[Wait]:
     """Return the waits in a ``wait_for()`` of Python 3.11, which sleeps on ``wakeup``.
 
     ``wait_for()`` still returns a result that arrives between its timeout and the moment it
     resumes.
     """
     if not wakeup.done():
-        return _find_waits(wakeup, unawaited)
+        return _find_waits(wakeup, unawaited_jobs)
     tasks = asyncio.all_tasks(wakeup.get_loop())
     return [Wait(task) for task in tasks if getattr(task, "_fut_waiter", None) is wakeup]
 
@@ -429,7 +443,7 @@ def _note_indirect_wait(wait: Wait, future: AnyFuture, outer: AnyFuture, callbac
         return True
     siblings = getattr(outer, "_children", ())
     if callback.startswith("_wait."):
-        calls = [item for item in _coroutines(wait.context) if isinstance(item, CoroutineType)]
+        calls = [item for item in _walk_coroutines(wait.context) if isinstance(item, CoroutineType)]
         frames = [item.cr_frame for item in calls if item.cr_code is asyncio.wait.__code__]
         if not frames or frames[0] is None:
             return False
@@ -441,7 +455,7 @@ def _note_indirect_wait(wait: Wait, future: AnyFuture, outer: AnyFuture, callbac
     return True
 
 
-def _coroutines(context: ExecutionContext) -> Iterator[object]:
+def _walk_coroutines(context: ExecutionContext) -> Iterator[object]:
     """Yield the coroutines in which a task is suspended, outermost first."""
     item: object = context.get_coro() if isinstance(context, asyncio.Task) else None
     while item is not None:
@@ -467,12 +481,13 @@ def _walk_stack(frame: FrameType | None) -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def _context_of_thread(thread: threading.Thread, top: FrameType | None) -> ExecutionContext:
+def _context_of_thread(thread: threading.Thread, top_frame: FrameType | None) -> ExecutionContext:
     """Return the job that a pool thread is running, or else the thread itself."""
-    for frame in _walk_stack(top):
-        pool = frame.f_globals.get("__name__") == "concurrent.futures.thread"
-        if pool and isinstance(job := getattr(frame.f_locals.get("self"), "future", None), Job):
-            return job
+    for frame in _walk_stack(top_frame):
+        if frame.f_globals.get("__name__") == "concurrent.futures.thread":
+            work_item = frame.f_locals.get("self")
+            if isinstance(job := getattr(work_item, "future", None), Job):
+                return job
     return thread
 
 
@@ -514,13 +529,16 @@ def has_failed(future: AnyFuture) -> bool:
 
 def is_library_task(future: AnyFuture) -> bool:
     """Is this a task that runs only code of this package, and so processes no record?"""
-    frame = getattr(next(_coroutines(future), None), "cr_frame", None)
+    frame = getattr(next(_walk_coroutines(future), None), "cr_frame", None)
     return frame is not None and frame.f_globals.get("__name__", "").startswith("cursus.")
 
 
 def is_library_close_task(future: AnyFuture) -> bool:
     """Is this a task that closes a client, a producer or a consumer?"""
-    return is_library_task(future) and getattr(next(_coroutines(future)), "__name__", "") == "close"
+    return (
+        is_library_task(future)
+        and getattr(next(_walk_coroutines(future)), "__name__", "") == "close"
+    )
 
 
 def call_when_done(future: AnyFuture, callback: Callable[[Any], object]) -> None:

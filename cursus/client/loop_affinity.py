@@ -81,7 +81,7 @@ class LoopAffinity:
         self._is_busy = is_busy
         self._on_migration = on_migration
         self._client = client
-        self._stays = pinned
+        self._pinned = pinned
         self._on_fork = on_fork
         #: The loop whose calls need no check.
         self._checked_loop: object = _NO_LOOP
@@ -97,14 +97,15 @@ class LoopAffinity:
         """
         if not SAME_PROCESS:
             detect_fork()
-        loop, client = running_loop(), self._client
+        loop = running_loop()
+        client = self._client
         if loop is not self._checked_loop or (
             client is not None and loop is not client._checked_loop
         ):
-            self._bind(loop, self._stays)
+            self._bind(loop, self._pinned)
 
     def check_close(self) -> bool:
-        """Check the caller of a close. Return False in a forked child, unless it is a daemon."""
+        """Return whether the caller may close the object. A forked child may only as a daemon."""
         detect_fork()
         loop = running_loop()
         if self._parent_pid is not None and self.loop is not None:
@@ -141,26 +142,30 @@ class LoopAffinity:
     def _bind(self, loop: asyncio.AbstractEventLoop | None, pinned: bool) -> None:
         """Bind the object to ``loop`` and this process, or raise an error if it cannot migrate."""
         with self._bind_lock:
-            old_loop, is_forked = self.loop, self._parent_pid is not None
+            old_loop = self.loop
+            is_forked = self._parent_pid is not None
             is_new_loop = old_loop is not None and old_loop is not loop
             if old_loop is not None and is_new_loop:
-                is_gone = is_forked or old_loop.is_closed()
-                if loop is None or ((pinned or not is_gone) and self._is_busy()):
-                    raise self._refusal(is_gone)
+                is_old_loop_gone = is_forked or old_loop.is_closed()
+                may_migrate_while_busy = is_old_loop_gone and not pinned
+                if loop is None or (not may_migrate_while_busy and self._is_busy()):
+                    raise self._make_refusal_error(is_old_loop_gone)
             if loop is None:
                 return
             if self._client is not None:
                 self._client.check_call()
-            self.loop, self._checked_loop, self._parent_pid = loop, loop, None
+            self.loop = loop
+            self._checked_loop = loop
+            self._parent_pid = None
             if is_new_loop or is_forked:
                 self._on_migration(Migration(is_new_loop, is_forked))
 
-    def _refusal(self, is_gone: bool) -> CursusError:
-        """Return the error for a refused call. ``is_gone`` means that the old loop cannot run."""
+    def _make_refusal_error(self, is_old_loop_gone: bool) -> CursusError:
+        """Return the error for a refused call."""
         name = self._name
         if self._parent_pid is not None:
             return forked_error(name)
-        if is_gone:
+        if is_old_loop_gone:
             text = f"the event loop of the {name} is closed; create a new {name} in this loop"
         else:
             text = (

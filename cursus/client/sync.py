@@ -42,16 +42,16 @@ from typing import (
     cast,
 )
 
-from cursus.client import client as core
+from cursus.client import client as async_client
 from cursus.client import events, introspection
-from cursus.client import transaction as transacting
+from cursus.client import transaction as async_transaction
 from cursus.client.batches import Extras, Record
-from cursus.client.consumer import consumer as consuming
+from cursus.client.consumer import consumer as async_consumer
 from cursus.client.consumer.cursor import check_max_records
 from cursus.client.errors import ClientClosed
 from cursus.client.loop_thread import Portal as Portal
-from cursus.client.producer import producer as producing
-from cursus.client.producer.callers import find_caller
+from cursus.client.producer import producer as async_producer
+from cursus.client.producer.callers import NO_CACHED_CALLER, find_caller
 from cursus.client.producer.delivery_failures import Flush
 from cursus.client.producer.record_queue import (
     WAIT_NONE,
@@ -91,7 +91,7 @@ class ProducerOptions(TypedDict, total=False):
     batch_bytes: int
     buffer_bytes: int
     timeout: float | None
-    partitioner: producing.Partitioner
+    partitioner: async_producer.Partitioner
 
 
 class ConsumerOptions(TypedDict, total=False):
@@ -99,7 +99,7 @@ class ConsumerOptions(TypedDict, total=False):
 
     group: str | None
     partitions: Iterable[int] | None
-    start: consuming.Start | int | Mapping[int, int]
+    start: async_consumer.Start | int | Mapping[int, int]
     until: Literal["end"] | None
     reset: Literal["earliest", "latest", "error"]
     committed_only: bool
@@ -109,7 +109,7 @@ class ConsumerOptions(TypedDict, total=False):
     on_rebalance: Callable[[Sequence[int], Sequence[int]], None] | None
 
 
-def _blocking(
+def _make_blocking(
     method: Callable[Concatenate[Any, _Params], Coroutine[Any, Any, _Result]],
 ) -> Callable[Concatenate[Any, _Params], _Result]:
     """Make a blocking method from a method of the asyncio class."""
@@ -125,7 +125,7 @@ class Client:
     """The client for programs without asyncio; see :class:`cursus.client.Client`."""
 
     def __init__(self, address: str = "localhost:9000", **options: Unpack[ClientOptions]) -> None:
-        self.inner = core.Client(address, **options)
+        self.inner = async_client.Client(address, **options)
         self.portal = Portal()
         #: The open producers. They close first, so that no consumer commits before their records.
         self.producers: set[Producer] = set()
@@ -166,19 +166,19 @@ class Client:
         if portal is not None and not portal.loop.is_closed() and not portal.inherited:
             warnings.warn(f"{self!r} was not closed", ResourceWarning, source=self, stacklevel=2)
 
-    create_topic = _blocking(core.Client.create_topic)
-    delete_topic = _blocking(core.Client.delete_topic)
-    truncate_topic = _blocking(core.Client.truncate_topic)
-    topics = _blocking(core.Client.topics)
-    topic = _blocking(core.Client.topic)
-    describe = _blocking(core.Client.describe)
-    offsets = _blocking(core.Client.offsets)
-    register_group = _blocking(core.Client.register_group)
-    groups = _blocking(core.Client.groups)
-    group = _blocking(core.Client.group)
-    committed = _blocking(core.Client.committed)
-    transaction_status = _blocking(core.Client.transaction_status)
-    fence = _blocking(core.Client.fence)
+    create_topic = _make_blocking(async_client.Client.create_topic)
+    delete_topic = _make_blocking(async_client.Client.delete_topic)
+    truncate_topic = _make_blocking(async_client.Client.truncate_topic)
+    topics = _make_blocking(async_client.Client.topics)
+    topic = _make_blocking(async_client.Client.topic)
+    describe = _make_blocking(async_client.Client.describe)
+    offsets = _make_blocking(async_client.Client.offsets)
+    register_group = _make_blocking(async_client.Client.register_group)
+    groups = _make_blocking(async_client.Client.groups)
+    group = _make_blocking(async_client.Client.group)
+    committed = _make_blocking(async_client.Client.committed)
+    transaction_status = _make_blocking(async_client.Client.transaction_status)
+    fence = _make_blocking(async_client.Client.fence)
 
     def transaction(
         self, transactional_id: str, *, consumer: Consumer | None = None
@@ -199,10 +199,10 @@ class Producer:
 
     def __init__(self, client: Client, **options: Unpack[ProducerOptions]) -> None:
         self.portal = client.portal
-        self.inner = producing.Producer(client.inner, **options)
+        self.inner = async_producer.Producer(client.inner, **options)
         self._record_queue = self.inner._record_queue
-        self._callers = threading.local()
-        self._find_caller = partial(find_caller, self._callers)
+        self._thread_local = threading.local()
+        self._find_caller = partial(find_caller, self._thread_local)
         self._open_in_client = client.producers
         self._open_in_client.add(self)
 
@@ -230,8 +230,8 @@ class Producer:
 
     def _current_caller(self) -> object:
         """Return the calling thread or task, so that its own flush reports its lost records."""
-        # The cached caller is valid while ``probe() is expected``. The default never is.
-        probe, expected, caller = getattr(self._callers, "cached_caller", (bool, True, None))
+        # The cached caller is valid while ``probe() is expected``.
+        probe, expected, caller = getattr(self._thread_local, "cached_caller", NO_CACHED_CALLER)
         return caller if probe() is expected else self._find_caller()
 
     @property
@@ -284,13 +284,13 @@ class Producer:
             self._require_open()
         wait_for = WAIT_NONE
         if (
-            queue.bytes >= self.inner._free_buffer_bytes
+            queue.queued_bytes >= self.inner._free_buffer_bytes
             and queue.has_at_least(self._backlog)
             and not portal.is_current
         ):
             wait_for = WAIT_SPACE
         try:  # this inlines _current_caller() for speed
-            probe, expected, caller = self._callers.cached_caller
+            probe, expected, caller = self._thread_local.cached_caller
             if probe() is not expected:
                 caller = self._find_caller()
         except AttributeError:
@@ -302,7 +302,7 @@ class Producer:
         queue.append(entry)
         if queue.closed:
             self._require_queued_before_close(entry)
-        elif wait_for:
+        elif wait_for == WAIT_SPACE:
             self._wait_for_space(entry)
         elif not queue.is_drain_scheduled:
             try:
@@ -321,7 +321,7 @@ class Producer:
 
     def _require_queued_before_close(self, entry: Entry) -> None:
         """Raise :class:`ClientClosed` if another thread or a signal handler has closed first."""
-        if self._record_queue.closed and self._record_queue.is_late(entry):
+        if self._record_queue.closed and self._record_queue.is_queued_after_close(entry):
             raise producer_closed_error()
 
     def _wait_for_space(self, entry: Entry) -> None:
@@ -346,7 +346,7 @@ class Producer:
         flush = Flush()
         self.portal.call(self.inner._wait_for_flush(flush, timeout))
         self.inner._losses.note_caller(flush, self._current_caller)
-        self.inner._losses.report(flush)
+        self.inner._losses.raise_losses(flush)
 
     def close(self) -> None:
         """Send all remaining records and close. Raises :class:`RecordsLost`."""
@@ -358,13 +358,13 @@ class Consumer:
 
     def __init__(self, client: Client, topic: str, **options: Unpack[ConsumerOptions]) -> None:
         self.portal = client.portal
-        self.inner = consuming.Consumer(client.inner, topic, **options)
+        self.inner = async_consumer.Consumer(client.inner, topic, **options)
         self.inner.wrapped = True
         self._cursor = self.inner.cursor
         #: The last reader, if it is an ordinary thread and not a task or a job of a thread pool.
-        self._thread: threading.Thread | None = None
+        self._last_reader_thread: threading.Thread | None = None
         #: The last reader that is a job of a thread pool, as its thread and its future.
-        self._job: tuple[threading.Thread | None, Future[Any] | None] = None, None
+        self._last_reader_job: tuple[threading.Thread | None, Future[Any] | None] = None, None
         self._read_lock = threading.RLock()
         self._open_in_client = client.consumers
         self._open_in_client.add(self)
@@ -382,7 +382,7 @@ class Consumer:
         self.let_go(failed=error is not None)
         self.portal.end(self.inner.__aexit__(kind, error, trace))
 
-    def close(self, timeout: float = consuming.CLOSE_SECONDS) -> Mapping[int, int]:
+    def close(self, timeout: float = async_consumer.CLOSE_SECONDS) -> Mapping[int, int]:
         """Commit the processed records, leave the group and close the connections.
 
         Waits for a close that has already begun. Returns the processed offsets that could not be
@@ -408,13 +408,17 @@ class Consumer:
 
     def __iter__(self) -> Iterator[Record]:
         """Iterate over records until the consumer is closed or reaches the end."""
-        portal, read_lock, take = self.portal, self._read_lock, self._cursor.take
+        portal = self.portal
+        read_lock = self._read_lock
+        take = self._cursor.take
         current_thread = threading.current_thread
-        self._thread = None  # the cached thread may have begun to run tasks
+        self._last_reader_thread = None  # the cached thread may have begun to run tasks
         while (portal.is_open and SAME_PROCESS) or not portal.inherited:
             thread = current_thread()
             with read_lock:
-                record = take(thread if thread is self._thread else self._current_reader(thread))
+                record = take(
+                    thread if thread is self._last_reader_thread else self._current_reader(thread)
+                )
             if record is not None:
                 yield record
             elif not self._wait_until_ready(None):
@@ -430,7 +434,7 @@ class Consumer:
         # list, and must now watch the record.
         for record in (records := self.get_many(timeout, max_records=1)):
             return self._cursor.commit_tracker.transfer_watch(records, record)
-        raise consuming.consumer_ended_error()
+        raise async_consumer.consumer_ended_error()
 
     def get_many(
         self, timeout: float | None = None, *, max_records: int | None = None
@@ -459,16 +463,16 @@ class Consumer:
         Searching the stack for each record would be slow.
         """
         if introspection.running_loop() is None:
-            if thread is self._thread:
+            if thread is self._last_reader_thread:
                 return thread
-            job_thread, job = self._job
+            job_thread, job = self._last_reader_job
             if job_thread is thread and job is not None and not job.done():
                 return job
         context = introspection.current_context()
         if context is thread:
-            self._thread = thread
+            self._last_reader_thread = thread
         elif isinstance(context, Future):
-            self._job = thread, context
+            self._last_reader_job = thread, context
         return context
 
     def _wait_until_ready(self, timeout: float | None) -> bool:
@@ -488,8 +492,8 @@ class Consumer:
         self.portal.require_running()
         self.portal.loop.call_soon_threadsafe(self.inner.commit_soon)
 
-    start = _blocking(consuming.Consumer.start)
-    commit = _blocking(consuming.Consumer.commit)
+    start = _make_blocking(async_consumer.Consumer.start)
+    commit = _make_blocking(async_consumer.Consumer.commit)
 
 
 class Transaction:
@@ -517,15 +521,15 @@ class Transaction:
         if error is None or not self.portal.inherited:  # a forked child may leave with sys.exit()
             self.portal.call(self.inner.__aexit__(kind, error, trace))
 
-    initialise = _blocking(transacting.Transaction.initialise)
-    begin = _blocking(transacting.Transaction.begin)
-    put = _blocking(transacting.Transaction.put)
-    send = _blocking(transacting.Transaction.send)
-    send_offsets = _blocking(transacting.Transaction.send_offsets)
-    flush = _blocking(transacting.Transaction.flush)
-    commit = _blocking(transacting.Transaction.commit)
-    abort = _blocking(transacting.Transaction.abort)
-    close = _blocking(transacting.Transaction.close)
+    initialise = _make_blocking(async_transaction.Transaction.initialise)
+    begin = _make_blocking(async_transaction.Transaction.begin)
+    put = _make_blocking(async_transaction.Transaction.put)
+    send = _make_blocking(async_transaction.Transaction.send)
+    send_offsets = _make_blocking(async_transaction.Transaction.send_offsets)
+    flush = _make_blocking(async_transaction.Transaction.flush)
+    commit = _make_blocking(async_transaction.Transaction.commit)
+    abort = _make_blocking(async_transaction.Transaction.abort)
+    close = _make_blocking(async_transaction.Transaction.close)
 
 
 class EventStore:
@@ -535,8 +539,8 @@ class EventStore:
         self.portal = client.portal
         self.inner = events.EventStore(client.inner, topic)
 
-    append = _blocking(events.EventStore.append)
-    read = _blocking(events.EventStore.read)
-    version = _blocking(events.EventStore.version)
-    save_snapshot = _blocking(events.EventStore.save_snapshot)
-    snapshot = _blocking(events.EventStore.snapshot)
+    append = _make_blocking(events.EventStore.append)
+    read = _make_blocking(events.EventStore.read)
+    version = _make_blocking(events.EventStore.version)
+    save_snapshot = _make_blocking(events.EventStore.save_snapshot)
+    snapshot = _make_blocking(events.EventStore.snapshot)

@@ -104,6 +104,11 @@ class _Step(NamedTuple):
     fields: Mapping[str, str]
 
 
+class _PendingStep(msgspec.Struct, frozen=True):
+    connection: BrokerConnection
+    response: asyncio.Future[bytes]
+
+
 class Transaction:
     """One transaction. Use it with ``async with``, or call :meth:`begin` and :meth:`commit`.
 
@@ -139,9 +144,9 @@ class Transaction:
         self._lazy_connection: LazyConnection | None = None
         self._steps: list[_Step] = []
         #: The number of steps that were sent in this epoch.
-        self._sent = 0
-        #: The connection and the response future of each unconfirmed step, oldest first.
-        self._pending_responses: deque[tuple[BrokerConnection, asyncio.Future[bytes]]] = deque()
+        self._sent_step_count = 0
+        #: The unconfirmed steps, oldest first.
+        self._pending_responses: deque[_PendingStep] = deque()
         #: The reason why the transaction cannot commit.
         self._failure: CursusError | None = None
         self._affinity = LoopAffinity(
@@ -156,7 +161,7 @@ class Transaction:
             self._lock = asyncio.Lock()
             self._pending_responses.clear()
 
-    def _checked_lock(self) -> asyncio.Lock:
+    def _check_call_and_get_lock(self) -> asyncio.Lock:
         """Return the lock for a call, or refuse a call from another event loop or process."""
         self._affinity.check_call()
         return self._lock
@@ -164,7 +169,7 @@ class Transaction:
     @property
     def _id_name(self) -> str:
         """The ID at the broker, for messages. It differs from the text of an enum member."""
-        return self._client.shared.name("transactional_id", self.transactional_id)
+        return self._client.shared.get_sent_name("transactional_id", self.transactional_id)
 
     async def __aenter__(self) -> Self:
         await self.begin()
@@ -189,20 +194,22 @@ class Transaction:
         """Get a new epoch, which fences earlier producers. :meth:`begin` does this if necessary."""
         self._affinity.check_call()
         self._require_state("new")
-        self.producer_id, self.epoch = await self._new_epoch(Attempts(self._client, timeout))
+        self.producer_id, self.epoch = await self._request_new_epoch(
+            Attempts(self._client, timeout)
+        )
 
-    async def _new_epoch(self, attempts: Attempts) -> tuple[str, int]:
+    async def _request_new_epoch(self, attempts: Attempts) -> tuple[str, int]:
         """Send ``INIT_PRODUCER_ID`` with retries, and return the producer ID and the epoch."""
         payload = encode_command(
             Command.INIT_PRODUCER_ID, {"transactional_id": self.transactional_id}
         )
         while True:
             try:
-                response = await self._own_connection().ask(
+                response = await self._get_dedicated_connection().ask(
                     Command.INIT_PRODUCER_ID, payload, attempts.deadline
                 )
             except CursusError as error:
-                reason = _reason(error)
+                reason = _get_reason(error)
                 converted = (
                     convert_error(error, InvalidRequest) if reasons.is_invalid(reason) else error
                 )
@@ -217,15 +224,15 @@ class Transaction:
 
     async def begin(self, *, timeout: float | None = None) -> None:
         """Begin the transaction. Raises :class:`NotAccepted` or one of its subclasses."""
-        async with self._checked_lock():
+        async with self._check_call_and_get_lock():
             self._require_state("new")
             attempts = Attempts(self._client, timeout)
             try:
                 if not self.producer_id:
-                    self.producer_id, self.epoch = await self._new_epoch(attempts)
+                    self.producer_id, self.epoch = await self._request_new_epoch(attempts)
                 self.state = "open"
                 self._steps.append(_Step(Command.BEGIN_TXN, {}))
-                await self._send_steps(0, attempts)
+                await self._send_steps(attempts, max_pending=0)
             except BaseException:
                 await self._end("aborted")
                 raise
@@ -247,9 +254,9 @@ class Transaction:
         This method raises :class:`InvalidRequest` for them. The broker also refuses keys and values
         that are not valid UTF-8. After any error, the transaction cannot commit.
         """
-        async with self._adding_step():
+        async with self._lock_for_step():
             self._add_record(topic, value, key, partition)
-            await self._send_steps(_MAX_PENDING_STEPS, Attempts(self._client, None))
+            await self._send_steps(Attempts(self._client, None), max_pending=_MAX_PENDING_STEPS)
 
     async def send(
         self,
@@ -261,15 +268,15 @@ class Transaction:
         timeout: float | None = None,
     ) -> None:
         """Do the same as :meth:`put`, but wait until the broker has accepted the record."""
-        async with self._adding_step():
+        async with self._lock_for_step():
             self._add_record(topic, value, key, partition)
-            await self._send_steps(0, Attempts(self._client, timeout))
+            await self._send_steps(Attempts(self._client, timeout), max_pending=0)
 
     @asynccontextmanager
-    async def _adding_step(self) -> AsyncIterator[None]:
+    async def _lock_for_step(self) -> AsyncIterator[None]:
         """Hold the lock. After any error, a step is missing, so the transaction must not commit."""
         # A call from the wrong event loop must not fail the transaction.
-        lock = self._checked_lock()
+        lock = self._check_call_and_get_lock()
         try:
             async with lock:
                 yield
@@ -309,9 +316,9 @@ class Transaction:
 
         Raises :class:`TransactionAborted` if the member does not own the partitions.
         """
-        async with self._adding_step():
+        async with self._lock_for_step():
             self._add_offsets(Progress(topic, group, member, generation, offsets))
-            await self._send_steps(0, Attempts(self._client, timeout))
+            await self._send_steps(Attempts(self._client, timeout), max_pending=0)
 
     def _add_offsets(self, progress: Progress) -> None:
         pairs = sorted(progress.offsets.items())
@@ -325,11 +332,11 @@ class Transaction:
 
     async def flush(self, *, timeout: float | None = None) -> None:
         """Wait until the broker has accepted all records. They are still not visible."""
-        async with self._checked_lock():
+        async with self._check_call_and_get_lock():
             self._require_state("open")
-            await self._send_steps(0, Attempts(self._client, timeout))
+            await self._send_steps(Attempts(self._client, timeout), max_pending=0)
 
-    async def _send_steps(self, max_pending: int, attempts: Attempts) -> None:
+    async def _send_steps(self, attempts: Attempts, *, max_pending: int) -> None:
         """Send the new steps, and wait until at most ``max_pending`` responses are missing."""
         try:
             while True:
@@ -351,19 +358,21 @@ class Transaction:
         """Send steps and read responses until at most ``max_pending`` responses are missing."""
         pending = self._pending_responses
         while True:
-            unsent = self._sent < len(self._steps)
+            unsent = self._sent_step_count < len(self._steps)
             limit = _MAX_PENDING_STEPS - 1 if unsent else max_pending
             # Take the oldest response if it has arrived, or wait for it if too many are missing.
-            if pending and (len(pending) > limit or pending[0][1].done()):
-                connection, response = pending.popleft()
-                await connection.wait_for_response(response, deadline)
+            if pending and (len(pending) > limit or pending[0].response.done()):
+                oldest = pending.popleft()
+                await oldest.connection.wait_for_response(oldest.response, deadline)
                 self._client.backoff.record_success()
             elif unsent:
-                command, fields = self._steps[self._sent]
-                payload = await self._client.shared.resolve_names(self._payload(fields), deadline)
-                connection = await self._own_connection().get_connection(deadline)
-                pending.append((connection, connection.send(command, payload)))
-                self._sent += 1
+                command, fields = self._steps[self._sent_step_count]
+                payload = await self._client.shared.resolve_names(
+                    self._make_payload(fields), deadline
+                )
+                connection = await self._get_dedicated_connection().get_connection(deadline)
+                pending.append(_PendingStep(connection, connection.send(command, payload)))
+                self._sent_step_count += 1
             else:
                 return
 
@@ -371,15 +380,16 @@ class Transaction:
         """Replace the transaction at the broker with an empty one. See the module's docstring."""
         self._discard_responses()
         await self._send_abort(attempts)
-        _, epoch = await self._new_epoch(attempts)
+        _, epoch = await self._request_new_epoch(attempts)
         if epoch != self.epoch + 1:
             text = "responses were lost, and another producer may have used the ID since then"
             raise self._aborted_error(text, "transaction_interrupted")
-        self.epoch, self._sent = epoch, 0
+        self.epoch = epoch
+        self._sent_step_count = 0
 
     def _discard_responses(self) -> None:
         while self._pending_responses:
-            response = self._pending_responses.pop()[1]
+            response = self._pending_responses.pop().response
             if not (response.cancel() or response.cancelled()):
                 response.exception()  # otherwise asyncio logs the error
 
@@ -391,7 +401,7 @@ class Transaction:
         Raises :class:`OutcomeUnknown` if the broker may have committed the transaction. You can
         then call this method again. After every other error, the transaction has no effect.
         """
-        async with self._checked_lock():
+        async with self._check_call_and_get_lock():
             if self.state == "committed":
                 return
             attempts = Attempts(self._client, timeout)
@@ -414,7 +424,7 @@ class Transaction:
                 self._failure = self._classify_error(error)
                 raise self._failure from self._failure.__cause__
             self._add_offsets(self._progress)
-        await self._send_steps(0, attempts)
+        await self._send_steps(attempts, max_pending=0)
 
     async def _send_commit(self, attempts: Attempts) -> None:
         """Send the commit. If it fails, find out whether an earlier attempt has committed."""
@@ -422,8 +432,10 @@ class Transaction:
         self.state = "unknown"  # also if this call is cancelled
         while True:
             try:
-                payload = self._payload({"result": "commit"})
-                await self._own_connection().ask(Command.END_TXN, payload, attempts.deadline)
+                payload = self._make_payload({"result": "commit"})
+                await self._get_dedicated_connection().ask(
+                    Command.END_TXN, payload, attempts.deadline
+                )
                 return await self._end("committed")
             except CursusError as error:
                 refusal = error
@@ -451,7 +463,7 @@ class Transaction:
         never commits. After a commit without a response, it raises :class:`Conflict` if the broker
         has committed, and :class:`OutcomeUnknown` if the result is still unknown.
         """
-        async with self._checked_lock():
+        async with self._check_call_and_get_lock():
             self._failure = None  # the application knows that nothing will be committed
             if self.state in {"new", "aborted"}:
                 return await self._end("aborted")
@@ -518,7 +530,7 @@ class Transaction:
 
     # -- requests and errors ---------------------------------------------------------------
 
-    def _own_connection(self) -> LazyConnection:
+    def _get_dedicated_connection(self) -> LazyConnection:
         """Return a separate connection, because a commit delays the requests behind it."""
         if self._lazy_connection is None:
             spare = self._client.spare
@@ -526,13 +538,13 @@ class Transaction:
             self._client.join(self)
         return self._lazy_connection
 
-    def _payload(self, fields: Mapping[str, str]) -> CommandPayload:
+    def _make_payload(self, fields: Mapping[str, str]) -> CommandPayload:
         identity = {"producerId": self.producer_id, "epoch": str(self.epoch)}
         return CommandPayload({"transactional_id": self.transactional_id, **identity, **fields})
 
     async def _send_abort(self, attempts: Attempts) -> None:
-        payload = self._payload({"result": "abort"})
-        await attempts.repeat(self._own_connection(), Command.END_TXN, payload)
+        payload = self._make_payload({"result": "abort"})
+        await attempts.send_with_retries(self._get_dedicated_connection(), Command.END_TXN, payload)
 
     def _require_state(self, state: State) -> None:
         if self._failure is not None:
@@ -551,7 +563,7 @@ class Transaction:
         The broker has no codes for a fenced producer and an aborted transaction in most commands.
         It names them in the field ``reason``.
         """
-        reason = _reason(error)
+        reason = _get_reason(error)
         fenced = error.code in {"producer_fenced", "stale_producer_epoch"}
         if fenced or reasons.PRODUCER_FENCED in reason:
             text = f"another producer or an operator has taken over the ID {self._id_name}"
@@ -583,7 +595,7 @@ class Transaction:
         return error
 
 
-def _reason(error: CursusError) -> str:
+def _get_reason(error: CursusError) -> str:
     return error.fields.get("reason", "")
 
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from cursus.client.batches import text_column
+from cursus.client.batches import make_text_column
 from cursus.formats.segment.columns import RecordColumns
 from cursus.formats.segment.text_column import TextColumn
 from cursus.restore.source import NUMBERS, TEXTS, Block
@@ -33,7 +33,7 @@ def of_block(block: Block) -> Fields:
     for name, field in zip(TEXTS, _TEXTS, strict=True):
         if field == "payload" or block.has(name):
             # A ``plain`` block has only strings. Otherwise raw() must decode Base64.
-            fields[field] = text_column(block.column(name) if block.plain else block.raw(name))
+            fields[field] = make_text_column(block.column(name) if block.plain else block.raw(name))
     for name in filter(block.has, NUMBERS):
         fields[name] = np.array(block.column(name), np.uint64)
     return fields

@@ -248,7 +248,7 @@ async def _publish(
         except CursusError as error:
             is_unknown = isinstance(error, OutcomeUnknown)
             unknown_outcome = error if is_unknown else unknown_outcome
-            pause = client.backoff.wait(error)
+            pause = client.backoff.next_delay_after(error)
             # ``passing`` means that the error is transient.
             if not (is_unknown or error.passing) or loop.time() + pause >= deadline:
                 raise (unknown_outcome or error) from None

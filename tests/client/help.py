@@ -18,7 +18,7 @@ def run(main: Coroutine[Any, Any, None]) -> None:
     """Run a test; it fails when a task or an exception is left behind."""
     problems: list[str] = []
 
-    async def watched() -> None:
+    async def run_and_check() -> None:
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda _, context: problems.append(str(context)))
         await main
@@ -26,11 +26,11 @@ def run(main: Coroutine[Any, Any, None]) -> None:
         left = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
         assert not left, left
 
-    asyncio.run(watched())
+    asyncio.run(run_and_check())
     assert not problems, problems
 
 
-async def unasked(work: Coroutine[Any, Any, Any]) -> Any:
+async def run_unawaited(work: Coroutine[Any, Any, Any]) -> Any:
     """Run ``work`` as a signal handler would: the caller is busy meanwhile, not waiting for it."""
     task, ended = asyncio.ensure_future(work), asyncio.Event()
     task.add_done_callback(lambda _: ended.set())
@@ -92,23 +92,23 @@ class Proxy:
         task = asyncio.current_task()
         assert task is not None
         self._tasks.add(task)
-        other = None
+        to_broker = None
         try:
-            from_broker, other = await asyncio.open_connection("127.0.0.1", self.target)
-            ways = [
-                asyncio.ensure_future(self._pass(reader, other, self.requests)),
+            from_broker, to_broker = await asyncio.open_connection("127.0.0.1", self.target)
+            directions = [
+                asyncio.ensure_future(self._pass(reader, to_broker, self.requests)),
                 asyncio.ensure_future(self._pass(from_broker, writer, self.answers)),
             ]
             try:
-                await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait(directions, return_when=asyncio.FIRST_COMPLETED)
             finally:
-                for way in ways:
-                    way.cancel()
-                await asyncio.gather(*ways, return_exceptions=True)
+                for direction in directions:
+                    direction.cancel()
+                await asyncio.gather(*directions, return_exceptions=True)
         except (OSError, asyncio.CancelledError):
             pass
         finally:
-            for end in (writer, other):
+            for end in (writer, to_broker):
                 if end is not None:
                     end.close()
             self._tasks.discard(task)
@@ -146,42 +146,42 @@ class Faults:
         """The client sends the next such request, but it never arrives."""
         self.planned.append((command, False, meanwhile))
 
-    def lose_answer(self, command: Command, meanwhile: Meanwhile | None = None) -> None:
-        """The broker executes the next such request, but its answer never arrives."""
+    def lose_response(self, command: Command, meanwhile: Meanwhile | None = None) -> None:
+        """The broker executes the next such request, but its response never arrives."""
         self.planned.append((command, True, meanwhile))
 
-    def _due(self, command: Command, executed: bool) -> bool:
+    def _take_planned_fault(self, command: Command, executed: bool) -> bool:
         if not self.planned or self.planned[0][:2] != (command, executed):
             return False
         self._meanwhile = self.planned.pop(0)[2]
         return True
 
     async def dial(
-        self, address: Address, make_link: Callable[[], BrokerConnection], seconds: float
+        self, address: Address, make_connection: Callable[[], BrokerConnection], seconds: float
     ) -> None:
-        """Connect in the usual way, with a link that loses what is planned."""
+        """Connect in the usual direction, with a connection that loses what is planned."""
         meanwhile, self._meanwhile = self._meanwhile, None
         if meanwhile is not None:
             await meanwhile()
 
-        def faulty_link() -> BrokerConnection:
-            link = make_link()
-            take, encode = link._dispatch_reply, link._wire.request
+        def make_faulty_connection() -> BrokerConnection:
+            connection = make_connection()
+            dispatch, encode = connection._dispatch_reply, connection._wire.request
 
             def request(command: Command, payload: Any) -> Any:
                 number, pieces = encode(command, payload)
-                if not self._due(command, False):
+                if not self._take_planned_fault(command, executed=False):
                     return number, pieces
-                asyncio.get_running_loop().call_soon(link.abort)
+                asyncio.get_running_loop().call_soon(connection.abort)
                 return number, (b"", b"")
 
             def receive(reply: Any) -> None:
-                if self._due(reply.command, True):
-                    link.abort()
-                elif link.usable:
-                    take(reply)
+                if self._take_planned_fault(reply.command, executed=True):
+                    connection.abort()
+                elif connection.is_usable:
+                    dispatch(reply)
 
-            link._dispatch_reply, link._wire.request = receive, request
-            return link
+            connection._dispatch_reply, connection._wire.request = receive, request
+            return connection
 
-        await dial(address, faulty_link, seconds)
+        await dial(address, make_faulty_connection, seconds)

@@ -1,4 +1,4 @@
-"""Programs that Hypothesis writes for the client, and the laws that they must not break.
+"""Programs that Hypothesis writes for the client, and the invariants that they must not break.
 
 *order*      within a partition, the program gets each record in order, without a gap
 *unfinished* no commit passes a record whose processing did not finish
@@ -34,8 +34,8 @@ from cursus.wire.frame import Command
 
 PARTITIONS = (0, 1)
 #: Seconds between automatic commits, and for a read that is expected to find nothing.
-INTERVAL, GLANCE = 0.05, 0.01
-WAYS = ("get", "wait_for", "get_many", "max_records", "loop", "page")
+COMMIT_SECONDS, EMPTY_READ_SECONDS = 0.05, 0.01
+READ_METHODS = ("get", "wait_for", "get_many", "max_records", "loop", "page")
 #: So that the judge can also run against a release without this argument.
 HAS_MAX_RECORDS = "max_records" in inspect.signature(core.Consumer.get_many).parameters
 WAIT_FOR_MAKES_A_TASK = sys.version_info < (3, 12)
@@ -77,58 +77,62 @@ class Programs(RuleBasedStateMachine):
     def __init__(self, runner):
         super().__init__()
         self.runner = runner
-        self.topic, self.out, self.group = (runner.prefix + name for name in ("in", "out", "g"))
+        self.topic, self.output_topic, self.group = (
+            runner.prefix + name for name in ("in", "out", "g")
+        )
         self.log = {partition: [] for partition in PARTITIONS}
         self.ends, self.received, self.processed = (dict.fromkeys(PARTITIONS, 0) for _ in range(3))
         self.receipts = {}
         self.sent = 0
         self.broken = self.damaged = self.closed = False
-        self.consumer = self.limit = None
+        self.consumer = self.connection_patch = None
         self.warnings = Warnings()
         logging.getLogger("cursus.client").addHandler(self.warnings)
-        #: Why the client may be unable to commit the records in hand, or ``None``.
-        self.excuse = None
-        self.client, self.outside = runner.client(), runner.client()
+        #: Why the client may be unable to commit the unprocessed records, or ``None``.
+        self.warning_reason = None
+        self.client, self.observer = runner.client(), runner.client()
 
     # -- the account -----------------------------------------------------------------------
 
-    def pending(self):
+    def count_unreceived(self):
         return sum(len(self.log[n]) - self.received[n] for n in PARTITIONS)
 
-    def finish(self):
+    def mark_processed(self):
         self.processed = dict(self.received)
 
     def receive(self, record):
         partition, got = record.partition, (record.offset, record.value)
-        due = self.log[partition][self.received[partition] :][:1]
-        check_invariant("order", [got] == due, f"got {got} in partition {partition}, not {due}")
+        expected = self.log[partition][self.received[partition] :][:1]
+        check_invariant(
+            "order", [got] == expected, f"got {got} in partition {partition}, not {expected}"
+        )
         self.received[partition] += 1
         if not self.warnings.count:
-            self.excuse = None
+            self.warning_reason = None
 
     def receive_next(self, record):
-        self.finish()
+        self.mark_processed()
         self.receive(record)
 
-    async def committed(self):
+    async def check_committed_counts(self):
         """Return the number of records below each committed offset, and check it."""
         counts, self.offsets = {}, {}
         for n in PARTITIONS:
-            self.offsets[n] = await call(self.outside.committed(self.group, self.topic, n))
+            self.offsets[n] = await call(self.observer.committed(self.group, self.topic, n))
             counts[n] = sum(offset < self.offsets[n] for offset, _ in self.log[n])
-            fine = counts[n] <= self.processed[n] and self.offsets[n] <= self.ends[n]
+            is_valid = counts[n] <= self.processed[n] and self.offsets[n] <= self.ends[n]
             check_invariant(
-                "unfinished", fine, f"committed {self.offsets}, but processed {self.processed}"
+                "unfinished", is_valid, f"committed {self.offsets}, but processed {self.processed}"
             )
         return counts
 
     async def check_commit(self, name):
-        counts = await self.committed()
+        counts = await self.check_committed_counts()
         check_invariant(
             name, counts == self.processed, f"committed {counts} of {self.processed} records"
         )
         for n in PARTITIONS:
-            if counts[n] == len(self.log[n]) > self.first[n]:
+            if counts[n] == len(self.log[n]) > self.committed_at_start[n]:
                 check_invariant(
                     name, self.offsets[n] == self.ends[n], f"a lag remains at {self.offsets}"
                 )
@@ -136,24 +140,33 @@ class Programs(RuleBasedStateMachine):
     async def check_close(self):
         warnings = self.warnings.count
         check_invariant(
-            "close", warnings <= bool(self.excuse), f"{warnings} warnings, with {self.excuse}"
+            "close",
+            warnings <= bool(self.warning_reason),
+            f"{warnings} warnings, with {self.warning_reason}",
         )
         if self.mode == "automatic" and not warnings:
             await self.check_commit("close")
         else:
-            await self.committed()
-        members = (await call(self.outside.group(self.group))).member_count
+            await self.check_committed_counts()
+        members = (await call(self.observer.group(self.group))).member_count
         check_invariant("close", not members, "the member has not left")
 
-    async def stored(self, partition):
-        inner, found = getattr(self.outside, "inner", self.outside), {}
+    async def read_output(self, partition):
+        inner, values = getattr(self.observer, "inner", self.observer), {}
         while True:
-            given = {"topic": self.out, "partition": partition, "member": "judge", "generation": 0}
-            asking = inner.ask(Command.CONSUME, given | {"offset": max(found, default=-1) + 1})
-            answer = await asking if inner is self.outside else self.outside.portal.call(asking)
-            if not (records := decode_batch(answer).records):
-                return found
-            found |= {record.offset: record.payload for record in records}
+            fields = {
+                "topic": self.output_topic,
+                "partition": partition,
+                "member": "judge",
+                "generation": 0,
+            }
+            request = inner.ask(Command.CONSUME, fields | {"offset": max(values, default=-1) + 1})
+            response = (
+                await request if inner is self.observer else self.observer.portal.call(request)
+            )
+            if not (records := decode_batch(response).records):
+                return values
+            values |= {record.offset: record.payload for record in records}
 
     # -- the beginning and the end ---------------------------------------------------------
 
@@ -167,31 +180,31 @@ class Programs(RuleBasedStateMachine):
     @step
     async def begin(self, mode, push, connections, backlog, bystander):
         if bystander:
-            self.runner.add_bystander()
+            self.runner.add_idle_task()
         self.mode, self.push = mode, push
-        self.limit = patch.object(fetcher, "_MAX_CONNECTIONS", connections, create=True)
-        self.limit.start()
-        for topic in (self.topic, self.out):
-            await call(self.outside.create_topic(topic, len(PARTITIONS)))
-        await call(self.outside.register_group(self.group, self.topic))
-        self.source = self.runner.api.Producer(self.outside)
+        self.connection_patch = patch.object(fetcher, "_MAX_CONNECTIONS", connections, create=True)
+        self.connection_patch.start()
+        for topic in (self.topic, self.output_topic):
+            await call(self.observer.create_topic(topic, len(PARTITIONS)))
+        await call(self.observer.register_group(self.group, self.topic))
+        self.source = self.runner.api.Producer(self.observer)
         self.producer = self.runner.api.Producer(self.client)
         await self.write(0, backlog, transactional=False)
         await self.open()
 
     def count_warning(self):
         if self.warnings.count:
-            WARNED[self.excuse] += 1
+            WARNED[self.warning_reason] += 1
             self.consumer.abandon() if self.runner.api is core else self.consumer.inner.abandon()
-        self.warnings.count, self.excuse = 0, None
+        self.warnings.count, self.warning_reason = 0, None
 
     async def open(self):
         self.count_warning()
-        self.first = await self.committed()
-        self.received, self.processed = dict(self.first), dict(self.first)
+        self.committed_at_start = await self.check_committed_counts()
+        self.received, self.processed = dict(self.committed_at_start), dict(self.committed_at_start)
         self.uncopied = []
         self.closed = self.damaged = False
-        every = INTERVAL if self.mode == "automatic" else None
+        every = COMMIT_SECONDS if self.mode == "automatic" else None
         self.consumer = self.runner.api.Consumer(
             self.client, self.topic, group=self.group, commit=every, push=self.push
         )
@@ -205,46 +218,46 @@ class Programs(RuleBasedStateMachine):
             with suppress(Exception):
                 self.runner.run(self.disconnect())
             logging.getLogger("cursus.client").removeHandler(self.warnings)
-            if self.limit is not None:
-                self.limit.stop()
+            if self.connection_patch is not None:
+                self.connection_patch.stop()
             errors = self.runner.end()
         check_invariant("answer", self.broken or not errors, str(errors))
 
     async def disconnect(self):
-        for client in (self.client, self.outside):
+        for client in (self.client, self.observer):
             with suppress(RecordsLost):
                 await call(client.close())
 
     async def conclude(self):
-        self.finish()
+        self.mark_processed()
         with suppress(RecordsLost):
             await call(self.client.close())
         await self.check_close()
         self.count_warning()
-        stored = await self.stored(0)
+        stored = await self.read_output(0)
         for value, offset in self.receipts.items():
             check_invariant(
                 "receipt", stored.get(offset) == value, f"{value} is not at {offset}: {stored}"
             )
         if self.mode == "transactions":
-            counts = await self.committed()
-            due = sorted(value for n in PARTITIONS for _, value in self.log[n][: counts[n]])
-            copies = sorted((await self.stored(1)).values())
-            check_invariant("once", copies == due, f"{copies} are not {due}")
+            counts = await self.check_committed_counts()
+            expected = sorted(value for n in PARTITIONS for _, value in self.log[n][: counts[n]])
+            copies = sorted((await self.read_output(1)).values())
+            check_invariant("once", copies == expected, f"{copies} are not {expected}")
 
     # -- the world -------------------------------------------------------------------------
 
     async def write(self, partition, count, transactional):
         first = self.ends[partition]
         records = [(n, b"%d-%d" % (partition, n)) for n in range(first, first + count)]
-        target = self.outside.transaction(self.topic) if transactional else self.source
+        target = self.observer.transaction(self.topic) if transactional else self.source
 
         async def put():
             for _, value in records:
                 await call(target.put(self.topic, value, partition=partition))
 
         if transactional:
-            await self.runner.within(target, put)
+            await self.runner.run_in_with_block(target, put)
         else:
             await put()
             await call(target.flush())
@@ -263,16 +276,16 @@ class Programs(RuleBasedStateMachine):
     async def time_passes(self, cut):
         if cut:
             self.runner.cut()
-        await self.runner.sleep(1.5 * INTERVAL)
-        await self.committed()
+        await self.runner.sleep(1.5 * COMMIT_SECONDS)
+        await self.check_committed_counts()
 
     # -- reading ---------------------------------------------------------------------------
 
     async def take(self, way, count):
-        runner, consumer, pending = self.runner, self.consumer, self.pending()
-        seconds = runner.patience if pending else GLANCE
+        runner, consumer, pending = self.runner, self.consumer, self.count_unreceived()
+        seconds = runner.patience if pending else EMPTY_READ_SECONDS
         before = dict(self.received)
-        self.finish()
+        self.mark_processed()
         try:
             if way == "get":
                 self.receive(await call(consumer.get(seconds)))
@@ -290,30 +303,35 @@ class Programs(RuleBasedStateMachine):
                 loop = runner.loop_over if way == "loop" else runner.page
                 count = min(count, pending)
                 try:
-                    await runner.bounded(loop(consumer, count, self.receive_next), seconds)
-                    if pending - self.pending() < count:
-                        self.finish()  # the loop has asked its page for more
+                    await runner.run_with_timeout(loop(consumer, count, self.receive_next), seconds)
+                    if pending - self.count_unreceived() < count:
+                        self.mark_processed()  # the loop has asked its page for more
                 except BaseException:
-                    self.finish()  # the loop was waiting for the next record
+                    self.mark_processed()  # the loop was waiting for the next record
                     raise
             else:
                 await call(consumer.get(seconds))
         except TimeoutError:
-            check_invariant("order", not pending, f"{self.pending()} records do not arrive")
+            check_invariant(
+                "order", not pending, f"{self.count_unreceived()} records do not arrive"
+            )
         finally:
             for n in PARTITIONS:
                 self.uncopied += self.log[n][before[n] : self.received[n]]
 
-    @rule(way=st.sampled_from(WAYS), count=st.integers(1, 5), cancel=cancel_points)
+    @rule(way=st.sampled_from(READ_METHODS), count=st.integers(1, 5), cancel=cancel_points)
     @step
     async def read(self, way, count, cancel):
-        await self.usable()
-        await self.interrupted(self.take(way, count), cancel)
+        await self.replace_unusable_consumer()
+        await self.run_cancellable(self.take(way, count), cancel)
 
-    @rule(ways=st.lists(st.sampled_from(WAYS), min_size=2, max_size=3), count=st.integers(1, 3))
+    @rule(
+        ways=st.lists(st.sampled_from(READ_METHODS), min_size=2, max_size=3),
+        count=st.integers(1, 3),
+    )
     @step
     async def read_in_several_ways(self, ways, count):
-        await self.usable()
+        await self.replace_unusable_consumer()
         for way in ways:
             await self.take(way, count)
 
@@ -326,8 +344,8 @@ class Programs(RuleBasedStateMachine):
     @step
     async def read_through(self, detour, body, closer, closes):
         """Another task or thread only makes the call, or also works on the records."""
-        await self.usable()
-        if not self.pending():
+        await self.replace_unusable_consumer()
+        if not self.count_unreceived():
             await self.write(0, 3, transactional=False)
         ways = self.runner.detours + self.runner.hidden
         detour = ways[detour % len(ways)]
@@ -343,21 +361,21 @@ class Programs(RuleBasedStateMachine):
             if body == "failure":
                 raise WorkError
 
-        self.finish()
+        self.mark_processed()
         with suppress(WorkError):
             if body == "call":
-                receive(await self.runner.through(detour, ask))
+                receive(await self.runner.call_indirectly(detour, ask))
             else:
-                await self.runner.through(detour, work)
+                await self.runner.call_indirectly(detour, work)
         if body == "failure":
             if detour == "wait_for" and not WAIT_FOR_MAKES_A_TASK:
-                self.finish()  # the reader itself has caught the exception
+                self.mark_processed()  # the reader itself has caught the exception
             else:
-                self.excuse = "the reader failed"
+                self.warning_reason = "the reader failed"
         elif detour == "thread" or (body == "work" and detour in self.runner.hidden):
-            self.excuse = f"reader: {detour}, {body}"  # release 0.3.0 commits none of these
+            self.warning_reason = f"reader: {detour}, {body}"  # release 0.3.0 commits none of these
         if closes and body != "failure":
-            self.finish()
+            self.mark_processed()
         if closes or body == "failure":
             await self.close_through(closer)
             await self.check_close()
@@ -366,12 +384,12 @@ class Programs(RuleBasedStateMachine):
     @rule(rival=st.booleans(), closer=detours)
     @step
     async def leave_a_result(self, rival, closer):
-        await self.usable()
-        if not self.pending():
+        await self.replace_unusable_consumer()
+        if not self.count_unreceived():
             await self.write(1, 1, transactional=False)
-        self.finish()
-        await self.runner.ignore(partial(self.consumer.get, self.runner.patience), rival)
-        self.excuse = "a result was not collected"
+        self.mark_processed()
+        await self.runner.ignore_result(partial(self.consumer.get, self.runner.patience), rival)
+        self.warning_reason = "a result was not collected"
         await self.close_through(closer)
         await self.check_close()
         await self.open()
@@ -379,17 +397,17 @@ class Programs(RuleBasedStateMachine):
     async def close_through(self, detour):
         if detour >= len(self.runner.detours):
             return await call(self.consumer.close())
-        await self.runner.through(self.runner.detours[detour], self.consumer.close)
+        await self.runner.call_indirectly(self.runner.detours[detour], self.consumer.close)
 
-    async def interrupted(self, work, cancel):
+    async def run_cancellable(self, work, cancel):
         if cancel is None:
             return await work
-        return await self.runner.cancelled(work, cancel)
+        return await self.runner.run_and_cancel(work, cancel)
 
-    async def usable(self):
+    async def replace_unusable_consumer(self):
         """Close a consumer that cannot read any more, and start the next one."""
         if self.closed or self.damaged:
-            self.finish()
+            self.mark_processed()
             await call(self.consumer.close())
             await self.check_close()
             await self.open()
@@ -399,39 +417,39 @@ class Programs(RuleBasedStateMachine):
     @rule(cancel=cancel_points, fails=st.booleans())
     @step
     async def commit(self, cancel, fails):
-        await self.usable()
+        await self.replace_unusable_consumer()
         if self.mode == "transactions":
             return await self.transact(cancel, fails)
-        self.finish()
+        self.mark_processed()
 
         async def commit():
             await call(self.consumer.commit())
 
-        if not await self.interrupted(commit(), cancel):
+        if not await self.run_cancellable(commit(), cancel):
             await self.check_commit("close")
 
     async def transact(self, cancel, fails):
-        transaction = self.client.transaction(self.out, consumer=self.consumer)
-        before = await self.committed()
+        transaction = self.client.transaction(self.output_topic, consumer=self.consumer)
+        before = await self.check_committed_counts()
 
         async def copy():
             for _, value in self.uncopied:
-                await call(transaction.put(self.out, value, partition=1))
+                await call(transaction.put(self.output_topic, value, partition=1))
             if fails:
                 raise WorkError
 
         with suppress(WorkError, TransactionAborted):
-            await self.interrupted(self.runner.within(transaction, copy), cancel)
+            await self.run_cancellable(self.runner.run_in_with_block(transaction, copy), cancel)
         state, self.uncopied = getattr(transaction, "inner", transaction).state, []
         if state == "committed":
-            self.finish()
+            self.mark_processed()
             await self.check_commit("once")
         elif state == "aborted":
             self.received, self.processed = dict(before), dict(before)
         else:
-            await call(self.outside.fence(self.out))  # waits for the result
+            await call(self.observer.fence(self.output_topic))  # waits for the result
             self.damaged = True
-            self.finish()
+            self.mark_processed()
 
     # -- closing ---------------------------------------------------------------------------
 
@@ -443,11 +461,11 @@ class Programs(RuleBasedStateMachine):
         async def work():
             if how in ("finally", "raise"):
                 raise WorkError
-            self.finish()
+            self.mark_processed()
 
         async def close():
             if how in ("with", "raise"):
-                return await self.runner.within(consumer, work)
+                return await self.runner.run_in_with_block(consumer, work)
             try:
                 await work()
             finally:
@@ -455,7 +473,7 @@ class Programs(RuleBasedStateMachine):
 
         again = how == "twice"
         with suppress(WorkError):
-            again |= bool(await self.interrupted(close(), cancel))
+            again |= bool(await self.run_cancellable(close(), cancel))
         if again:
             await call(consumer.close())
         await self.check_close()
@@ -467,9 +485,9 @@ class Programs(RuleBasedStateMachine):
         with suppress(WorkError):
             try:
                 if fails:
-                    self.excuse = self.excuse or "the reader failed"
+                    self.warning_reason = self.warning_reason or "the reader failed"
                     raise WorkError
-                self.finish()
+                self.mark_processed()
             finally:
                 await self.close_through(detour)
         await self.check_close()
@@ -479,7 +497,7 @@ class Programs(RuleBasedStateMachine):
     @step
     async def close_elsewhere(self, handler):
         """The reader goes on in the next step: it asks again, closes, or fails."""
-        await self.runner.elsewhere(self.consumer.close, handler=handler)
+        await self.runner.close_from_elsewhere(self.consumer.close, handler=handler)
         self.closed = True
         await self.check_close()
 
@@ -487,9 +505,9 @@ class Programs(RuleBasedStateMachine):
     @step
     async def close_elsewhere_and_here(self, asks):
         """As after SIGTERM: the program ends without waiting for the other close."""
-        await self.usable()
-        self.finish()
-        await self.runner.elsewhere(self.consumer.close, wait=False)
+        await self.replace_unusable_consumer()
+        self.mark_processed()
+        await self.runner.close_from_elsewhere(self.consumer.close, wait=False)
         if asks and self.runner.api is core:
             await self.runner.loop_over(self.consumer, 1, self.receive)
         else:
@@ -503,18 +521,18 @@ class Programs(RuleBasedStateMachine):
         value = b"sent-%d" % self.sent
         self.sent += 1
         with suppress(CursusError):
-            receipt = await call(self.producer.send(self.out, value, partition=0))
+            receipt = await call(self.producer.send(self.output_topic, value, partition=0))
             self.receipts[value] = receipt.offset
 
     @rule(cancel=cancel_points)
     @step
     async def publish(self, cancel):
-        await self.interrupted(self.send(), cancel)
+        await self.run_cancellable(self.send(), cancel)
 
     @rule(after=st.integers(0, 8), then_sends=st.booleans())
     @step
     async def cancel_all_tasks(self, after, then_sends):
-        await call(self.producer.put(self.out, b"in flight", partition=0))
+        await call(self.producer.put(self.output_topic, b"in flight", partition=0))
         await self.runner.sleep(after / 2000)
         self.damaged |= await self.runner.cancel_all_tasks()
         if then_sends:
@@ -558,8 +576,8 @@ def main():
         count = min(250, options.programs - done)
         judge(count, number=number)
         print(f"seed {number}: {done + count} programs have broken no law", flush=True)
-    for excuse, count in WARNED.most_common():
-        print(f"{count} warnings: {excuse}")
+    for warning_reason, count in WARNED.most_common():
+        print(f"{count} warnings: {warning_reason}")
 
 
 if __name__ == "__main__":

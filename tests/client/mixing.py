@@ -22,11 +22,11 @@ TOPICS = ("a", "b", "c")
 OPTIONS = {"timeout": 0.25, "buffer_bytes": 6000, "batch_records": 5}
 
 
-class Book:
+class CallLog:
     """The calls in the order in which they began, and what each was told."""
 
     def __init__(self, seed, outages):
-        self.dice = Random(seed)
+        self.rng = Random(seed)
         self.outages = outages
         self.past = 0
         self.calls = {}
@@ -35,14 +35,14 @@ class Book:
 
     def record(self, keys="xyz"):
         """Later topics are first used in an outage."""
-        topic = self.dice.choice(TOPICS[: 1 + self.past])
-        if self.dice.random() < 0.03:
+        topic = self.rng.choice(TOPICS[: 1 + self.past])
+        if self.rng.random() < 0.03:
             topic = "missing"
-        value = str(next(self._numbers)).ljust(self.dice.choice([5, 200, 1500]))
-        return topic, value, self.dice.choice(keys)
+        value = str(next(self._numbers)).ljust(self.rng.choice([5, 200, 1500]))
+        return topic, value, self.rng.choice(keys)
 
     @contextmanager
-    def calling(self, value):
+    def track_call(self, value):
         call = self.calls[int(value)] = {"told": "nothing"}
         try:
             yield call
@@ -52,7 +52,7 @@ class Book:
             call["told"] = "refused"
 
     @contextmanager
-    def flushing(self):
+    def track_flush(self):
         try:
             yield
         except RecordsLost as lost:
@@ -61,32 +61,32 @@ class Book:
             pass
 
 
-async def disturb(proxy, book, dice, longest=0.5):
+async def disturb(proxy, call_log, rng, longest=0.5):
     """Every other outage is longer than the time-out."""
     for seconds in itertools.cycle([longest, 0.05]):
         proxy.stalled, proxy.requests, proxy.answers = False, everything, everything
-        await asyncio.sleep(dice.uniform(0.05, 0.2))
-        book.past += 1
-        how = dice.choice(["stalled", "requests", "answers"])
-        setattr(proxy, how, how == "stalled" or first(dice.choice([0, 100])))
+        await asyncio.sleep(rng.uniform(0.05, 0.2))
+        call_log.past += 1
+        how = rng.choice(["stalled", "requests", "answers"])
+        setattr(proxy, how, how == "stalled" or first(rng.choice([0, 100])))
         if how != "stalled":
             proxy.cut_all()
         await asyncio.sleep(seconds)
 
 
-def without_asyncio(address, book):
-    dice = book.dice
+def without_asyncio(address, call_log):
+    rng = call_log.rng
     client = sync.Client(address)
     producer = sync.Producer(client, **OPTIONS)
 
     def act(keys):
-        choice = dice.random()
+        choice = rng.random()
         if choice < 0.1:
-            with book.flushing():
-                producer.flush(dice.choice([None, 0.001, 0.05]))
+            with call_log.track_flush():
+                producer.flush(rng.choice([None, 0.001, 0.05]))
             return
-        topic, value, key = book.record(keys)
-        with book.calling(value) as call:
+        topic, value, key = call_log.record(keys)
+        with call_log.track_call(value) as call:
             if choice < 0.25:
                 call.update(told="receipt", receipt=producer.send(topic, value, key=key))
             else:
@@ -96,53 +96,53 @@ def without_asyncio(address, book):
     def handle(*_):
         # The interrupted call may have its number and not have begun, so the keys are others.
         act("uv")
-        signal.setitimer(signal.ITIMER_REAL, dice.uniform(0.0001, 0.01))
+        signal.setitimer(signal.ITIMER_REAL, rng.uniform(0.0001, 0.01))
 
     signal.signal(signal.SIGALRM, handle)
     signal.setitimer(signal.ITIMER_REAL, 0.001)
-    while book.past < book.outages:
+    while call_log.past < call_log.outages:
         act("xyz")
-        time.sleep(dice.choice([0, 0, 0, 0.005]))
+        time.sleep(rng.choice([0, 0, 0, 0.005]))
     signal.signal(signal.SIGALRM, signal.SIG_IGN)
-    with book.flushing():
+    with call_log.track_flush():
         producer.close()
     client.close()
     return producer.acknowledged
 
 
-async def with_asyncio(address, book):
-    dice, tasks = book.dice, []
+async def with_asyncio(address, call_log):
+    rng, tasks = call_log.rng, []
 
     async def act():
-        choice = dice.random()
+        choice = rng.random()
         if choice < 0.1:
-            with book.flushing():
-                await producer.flush(dice.choice([None, 0.001, 0.05]))
+            with call_log.track_flush():
+                await producer.flush(rng.choice([None, 0.001, 0.05]))
             return
-        topic, value, key = book.record()
-        with book.calling(value) as call:
+        topic, value, key = call_log.record()
+        with call_log.track_call(value) as call:
             if choice < 0.25:
                 call.update(told="receipt", receipt=await producer.send(topic, value, key=key))
                 return
             call["told"] = "cancelled"
             with suppress(TimeoutError):
-                async with asyncio.timeout(dice.choice([None, None, 0, 0.002])):
+                async with asyncio.timeout(rng.choice([None, None, 0, 0.002])):
                     await producer.put(topic, value, key=key)
                     call["told"] = "put"
 
     def handle():
         tasks.append(asyncio.ensure_future(act()))
-        signal.setitimer(signal.ITIMER_REAL, dice.uniform(0.0001, 0.02))
+        signal.setitimer(signal.ITIMER_REAL, rng.uniform(0.0001, 0.02))
 
     async with Client(address) as client:
         producer = Producer(client, **OPTIONS)
         asyncio.get_running_loop().add_signal_handler(signal.SIGALRM, handle)
         signal.setitimer(signal.ITIMER_REAL, 0.001)
-        while book.past < book.outages:
-            await asyncio.gather(*(act() for _ in range(dice.choice([1, 1, 10]))))
+        while call_log.past < call_log.outages:
+            await asyncio.gather(*(act() for _ in range(rng.choice([1, 1, 10]))))
         signal.signal(signal.SIGALRM, signal.SIG_IGN)
         signal.setitimer(signal.ITIMER_REAL, 0)
-        with book.flushing():
+        with call_log.track_flush():
             await producer.close()
         await asyncio.gather(*tasks)
     signal.setitimer(signal.ITIMER_REAL, 0)
@@ -151,17 +151,21 @@ async def with_asyncio(address, book):
 
 def main(address, kind, seed, outages):
     logging.getLogger("cursus.client").setLevel(logging.ERROR)
-    book = Book(int(seed), int(outages))
+    call_log = CallLog(int(seed), int(outages))
     portal, proxy = Portal(), Proxy(int(address.rpartition(":")[2]))
     portal.call(proxy.__aenter__())
-    portal.begin(disturb(proxy, book, Random(seed)))
+    portal.begin(disturb(proxy, call_log, Random(seed)))
     if kind == "sync":
-        acknowledged = without_asyncio(proxy.address, book)
+        acknowledged = without_asyncio(proxy.address, call_log)
     else:
-        acknowledged = asyncio.run(with_asyncio(proxy.address, book))
+        acknowledged = asyncio.run(with_asyncio(proxy.address, call_log))
     portal.call(proxy.__aexit__())
     portal.close()
-    print(json.dumps({"calls": book.calls, "reports": book.reports, "acknowledged": acknowledged}))
+    print(
+        json.dumps(
+            {"calls": call_log.calls, "reports": call_log.reports, "acknowledged": acknowledged}
+        )
+    )
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from campaigns.simulation.run import Report
 from campaigns.simulation.universe import FaultSchedule, Universe
 from campaigns.simulation.visitors import SETTINGS
 
-from client.help import unasked
+from client.help import run_unawaited
 from cursus import client as core
 from cursus.client import sync
 from cursus.settings.load import load
@@ -81,18 +81,18 @@ class Simulated:
         for record in itertools.islice(await consumer.page() or (), count):
             body(record)
 
-    async def bounded(self, work, seconds):
+    async def run_with_timeout(self, work, seconds):
         async with asyncio.timeout(seconds):
             await work
 
     async def get_with_limit(self, consumer, seconds):
         return await asyncio.wait_for(consumer.get(), seconds)
 
-    async def within(self, manager, body):
+    async def run_in_with_block(self, manager, body):
         async with manager:
             await body()
 
-    async def cancelled(self, work, point):
+    async def run_and_cancel(self, work, point):
         """Cancel ``work`` at one of its awaits: when it begins to wait, or when the wait ends."""
         task, (nth, late) = asyncio.current_task(), divmod(point, 2)
 
@@ -121,13 +121,13 @@ class Simulated:
             task.uncancel()
         return False
 
-    async def elsewhere(self, close, *, handler=False, wait=True):
+    async def close_from_elsewhere(self, close, *, handler=False, wait=True):
         if wait:
-            return await unasked(close())
+            return await run_unawaited(close())
         self._others.append(asyncio.ensure_future(close()))
         await asyncio.sleep(0)
 
-    async def through(self, detour, work):
+    async def call_indirectly(self, detour, work):
         if detour == "wait_for":
             return await asyncio.wait_for(work(), 60)
         if detour == "gather":
@@ -135,7 +135,7 @@ class Simulated:
         if detour == "shield":
             return await asyncio.shield(work())
         if detour == "nested":
-            return await asyncio.wait_for(self.through("gather", work), 60)
+            return await asyncio.wait_for(self.call_indirectly("gather", work), 60)
         if detour == "task group":
             try:
                 async with asyncio.TaskGroup() as group:
@@ -144,9 +144,9 @@ class Simulated:
                 raise errors.exceptions[0] from None
             return task.result()
         if detour == "late":
-            return await unasked(work())
+            return await run_unawaited(work())
         if detour == "late wait_for":
-            return await unasked(asyncio.wait_for(work(), 60))
+            return await run_unawaited(asyncio.wait_for(work(), 60))
         if detour == "as_completed":
             return await next(iter(asyncio.as_completed([work()])))
         task = asyncio.ensure_future(work())
@@ -161,7 +161,7 @@ class Simulated:
         task.add_done_callback(other.set_result)
         await asyncio.wait([task, other], return_when=asyncio.FIRST_COMPLETED)
 
-    async def ignore(self, work, rival):
+    async def ignore_result(self, work, rival):
         """Let a task get a result that the program never looks at."""
         task = asyncio.ensure_future(work())
         if rival:
@@ -169,7 +169,7 @@ class Simulated:
         while not task.done():
             await asyncio.sleep(0.001)
 
-    def add_bystander(self):
+    def add_idle_task(self):
         self._others.append(self.loop.create_task(asyncio.Event().wait()))
 
     async def cancel_all_tasks(self):
@@ -233,7 +233,7 @@ class Blocking:
 
     page = loop_over
 
-    async def bounded(self, work, seconds):
+    async def run_with_timeout(self, work, seconds):
         def late(*_):
             raise TimeoutError
 
@@ -248,15 +248,15 @@ class Blocking:
     async def get_with_limit(self, consumer, seconds):
         return consumer.get(seconds)
 
-    async def within(self, manager, body):
+    async def run_in_with_block(self, manager, body):
         with manager:
             await body()
 
-    async def cancelled(self, work, _point):
+    async def run_and_cancel(self, work, _point):
         await work
         return False
 
-    async def elsewhere(self, close, *, handler=False, wait=True):
+    async def close_from_elsewhere(self, close, *, handler=False, wait=True):
         if handler:
             before = signal.signal(signal.SIGUSR1, lambda *_: close())
             signal.raise_signal(signal.SIGUSR1)
@@ -266,7 +266,7 @@ class Blocking:
         if wait:
             self._others[-1].exception()  # result() would ask for the close
 
-    async def through(self, detour, work):
+    async def call_indirectly(self, detour, work):
         def done():
             return self.run(call(work()))
 
@@ -293,10 +293,10 @@ class Blocking:
     async def _call(self, work):
         return await call(work())
 
-    async def ignore(self, work, _rival):
+    async def ignore_result(self, work, _rival):
         self._threads.submit(work).exception()
 
-    def add_bystander(self):
+    def add_idle_task(self):
         pass
 
     async def cancel_all_tasks(self):

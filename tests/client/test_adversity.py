@@ -29,7 +29,7 @@ from cursus.client import (
 NEGOTIATION = 35
 
 
-async def values(client: Client, topic: str) -> list[bytes]:
+async def read_values(client: Client, topic: str) -> list[bytes]:
     async with Consumer(client, topic, until="end") as consumer:
         return [record.value async for record in consumer]
 
@@ -60,7 +60,7 @@ def test_a_publish_that_is_cut_anywhere_is_reported_truly(tmp_path: Path, way: s
                 except NotAccepted:
                     outcome = "not there"
                 await client.close()
-                found = value in await values(direct, "t")
+                found = value in await read_values(direct, "t")
                 assert {"there": found, "not there": not found, "unknown": True}[outcome], cut
                 outcomes.add(outcome)
         assert outcomes == {"there", "unknown", "not there"}
@@ -92,7 +92,7 @@ def test_an_idempotent_producer_repeats_until_the_log_holds_it_once(tmp_path: Pa
                     if n % 2:
                         proxy.cut_all()
             assert sent == list(range(26))
-            assert await values(direct, "t") == [str(n).encode() for n in range(26)]
+            assert await read_values(direct, "t") == [str(n).encode() for n in range(26)]
 
     with RunningBroker(tmp_path / "logs") as broker:
         run(main())

@@ -28,7 +28,7 @@ async def accounts(client: Client) -> EventStore:
     return EventStore(client, "accounts")
 
 
-async def values(store: EventStore, key: str) -> list[bytes]:
+async def read_values(store: EventStore, key: str) -> list[bytes]:
     return [event.value for event in (await store.read(key, snapshot=False)).events]
 
 
@@ -88,7 +88,7 @@ def test_what_cannot_be_stored_exactly_is_refused(served: BrokerProcess) -> None
 def test_a_long_history_is_read_in_parts(
     served: BrokerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(events, "_PAGE", 20)
+    monkeypatch.setattr(events, "_MAX_PAGE_EVENTS", 20)
 
     async def main() -> None:
         async with Client(served.address, tls=served.tls) as client:
@@ -114,7 +114,7 @@ def test_an_append_without_an_answer_is_stored_once(served: BrokerProcess) -> No
             faults.lose_request(Command.APPEND_STREAM)
             assert (await store.append("a", "one", version=1)).offset == 0
 
-            faults.lose_answer(
+            faults.lose_response(
                 Command.APPEND_STREAM, lambda: rival.save_snapshot("a", "s", version=2)
             )
             assert (await store.append("a", "two", version=2, unique=True)).offset == 1
@@ -130,7 +130,7 @@ def test_an_append_without_an_answer_is_stored_once(served: BrokerProcess) -> No
             with pytest.raises(OutcomeUnknown):
                 await store.append("a", "+5", version=4)
 
-            assert await values(store, "a") == [b"one", b"two", b"rival", b"+5"]
+            assert await read_values(store, "a") == [b"one", b"two", b"rival", b"+5"]
             assert not faults.planned
 
     run(main())
@@ -151,12 +151,12 @@ def test_a_lost_answer_stays_unknown_if_the_broker_goes_away(served: BrokerProce
 
         async with Client(served.address, tls=served.tls, dial=dial) as client:
             store = await accounts(client)
-            faults.lose_answer(Command.APPEND_STREAM, go_away)
+            faults.lose_response(Command.APPEND_STREAM, go_away)
             with pytest.raises(OutcomeUnknown):
                 await store.append("a", "one", version=1, unique=True, timeout=1)
             away = False
             assert await store.version("a") == 1
-            faults.lose_answer(Command.SAVE_SNAPSHOT, go_away)
+            faults.lose_response(Command.SAVE_SNAPSHOT, go_away)
             with pytest.raises(OutcomeUnknown):
                 await store.save_snapshot("a", "state", version=1, timeout=1)
 

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from cursus.client import batches
-from cursus.client.batches import Fetched, Record
+from cursus.client.batches import FetchedPage, Record
 from cursus.wire.batch import Batch, BatchHead, encode_batch
 from cursus.wire.record import WireRecord
 
@@ -23,10 +23,16 @@ CHOICES = {
 }
 
 
-def seen(data, end):
-    page = Fetched(data, "bills")
-    told = page.first, page.start, page.next, page.last, page.transactional
-    return told, page.after_records(end), page.records(end)
+def decode_page(data, end):
+    page = FetchedPage(data, "bills")
+    attributes = (
+        page.first_data_offset,
+        page.first_offset,
+        page.next_offset,
+        page.last_fingerprint,
+        page.ends_in_transaction,
+    )
+    return attributes, page.find_records_end(end), page.records(end)
 
 
 @pytest.mark.slow
@@ -43,16 +49,16 @@ def test_columns_give_the_page_of_single_records(seed, monkeypatch):
         data = encode_batch(Batch(BatchHead(b"bills", 3), records))
         end = random.choice([None, 7])
         monkeypatch.setattr(batches, "_MIN_COLUMNAR_DECODE", 2**31)
-        expected = seen(data, end)
+        expected = decode_page(data, end)
         monkeypatch.setattr(batches, "_MIN_COLUMNAR_DECODE", 1)
-        assert seen(data, end) == expected
+        assert decode_page(data, end) == expected
 
 
 def test_a_page_of_events_is_not_decoded_one_by_one(monkeypatch):
     monkeypatch.delattr(batches, "decode_batch")
     event = {"key": b"cart", "event_type": b"Paid", "schema_version": 2, "metadata": b"{}"}
     sent = [WireRecord(offset=n, payload=b"1", aggregate_version=n + 1, **event) for n in range(20)]
-    found = Fetched(encode_batch(Batch(BatchHead(b"bills", 3), sent)), "bills").records()
+    found = FetchedPage(encode_batch(Batch(BatchHead(b"bills", 3), sent)), "bills").records()
     event["event_type"] = "Paid"
     assert found == [
         Record("bills", 3, n, b"1", aggregate_version=n + 1, **event) for n in range(20)

@@ -63,7 +63,7 @@ def test_a_close_that_finishes_the_record_of_another_task_is_found(monkeypatch):
     close = Consumer.close
 
     async def finishing(self):
-        self.cursor.finish()
+        self.cursor.mark_processed()
         return await close(self)
 
     monkeypatch.setattr(Consumer, "close", finishing)

@@ -16,7 +16,7 @@ from support.broker_process import BrokerProcess
 from support.forks import FROM_C
 
 from client.help import run
-from client.producer.test_producers import python, stored
+from client.producer.test_producers import python, read_records
 from client.visiting import RECIPES, WAITING, topic_for
 from cursus.client import Client, Consumer, InvalidRequest, Producer, sync
 
@@ -92,7 +92,9 @@ def test_a_visitor_is_served_or_refused_and_the_owner_goes_on(served, way):
             elif "Offset" not in name:
                 if name.endswith(":Transaction") and "last" not in worked:
                     worked = []
-                assert [record.value.decode() for record in stored(client, topic)] == worked, name
+                assert [
+                    record.value.decode() for record in read_records(client, topic)
+                ] == worked, name
         assert refusing == REFUSING[way]
 
 
@@ -120,7 +122,7 @@ def test_workers_of_a_preloaded_application_have_their_own_names(served):
     with sync.Client(served.address) as client:
         client.create_topic("t", 1)
         assert python("-c", PRELOADED, served.address).stderr == ""
-        assert [record.value for record in stored(client)] == [b"0", b"1", b"2"]
+        assert [record.value for record in read_records(client)] == [b"0", b"1", b"2"]
         assert client.group("g").member_count == 3
 
 
@@ -165,7 +167,7 @@ def test_a_child_that_leaves_the_blocks_of_its_parent_changes_nothing(served, fo
         sync.Producer(client).send("t", "old")
         done = python("-W", "ignore", "-c", fork + LEAVING, served.address)
         assert (done.stdout, done.stderr) == ("0 1 1 0\n", "")
-        assert [record.value for record in stored(client)] == [b"old", b"put", b"staged"]
+        assert [record.value for record in read_records(client)] == [b"old", b"put", b"staged"]
 
 
 IN_A_BATCH = """
@@ -195,7 +197,7 @@ def test_a_fork_from_c_inside_a_task_adds_nothing_to_the_batch_of_its_parent(ser
         client.create_topic("t", 1)
         done = python("-c", FROM_C + IN_A_BATCH, served.address)
         assert (done.stdout, done.stderr) == ("forked\n", "")
-        assert [record.value for record in stored(client)] == [b"a", b"b", b"c"]
+        assert [record.value for record in read_records(client)] == [b"a", b"b", b"c"]
 
 
 DAEMON = """
@@ -221,7 +223,7 @@ def test_a_daemon_sends_what_its_parent_has_put(served, first, values, fork):
     with sync.Client(served.address) as client:
         client.create_topic("t", 1)
         assert python("-W", "ignore", "-c", fork + DAEMON, served.address, first).stderr == ""
-        assert [record.value.decode() for record in stored(client)] == values
+        assert [record.value.decode() for record in read_records(client)] == values
 
 
 def test_another_thread_is_refused_while_the_owner_is_in_the_middle_of_a_batch(served):

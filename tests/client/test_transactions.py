@@ -47,7 +47,7 @@ async def clients(broker: BrokerProcess) -> AsyncIterator[tuple[Client, Faults, 
     assert not faults.planned
 
 
-async def visible(client: Client, committed_only: bool = True) -> list[bytes]:
+async def read_visible_values(client: Client, committed_only: bool = True) -> list[bytes]:
     async with Consumer(client, "out", until="end", committed_only=committed_only) as records:
         return [record.value async for record in records]
 
@@ -60,7 +60,7 @@ def test_commit_and_abort(served: BrokerProcess) -> None:
                 await transaction.send("out", bytearray(b"a"), key="k")
                 status = await other.transaction_status("t")
                 assert (status.state, status.messages) == ("open", 2)
-                assert await visible(other) == []
+                assert await read_visible_values(other) == []
             with pytest.raises(ClientClosed):
                 await transaction.put("out", "late")
             with pytest.raises(ZeroDivisionError):
@@ -71,7 +71,11 @@ def test_commit_and_abort(served: BrokerProcess) -> None:
             async with client.transaction("t") as transaction:
                 await transaction.put("out", "c")
                 await transaction.abort()
-            assert await visible(other) == await visible(other, False) == [b"a", b"a"]
+            assert (
+                await read_visible_values(other)
+                == await read_visible_values(other, False)
+                == [b"a", b"a"]
+            )
 
     run(main())
 
@@ -98,7 +102,7 @@ def test_a_cancelled_call_prevents_the_commit(served: BrokerProcess) -> None:
                     with suppress(TimeoutError):
                         async with asyncio.timeout(0):
                             await transaction.send("out", "maybe")
-            assert await visible(other) == []
+            assert await read_visible_values(other) == []
 
     run(main())
 
@@ -111,7 +115,7 @@ def test_a_new_transaction_fences_the_old_one(served: BrokerProcess) -> None:
                     await old.send("out", "old")
                     async with other.transaction("t") as new:
                         await new.put("out", "new")
-            assert await visible(other) == [b"new"]
+            assert await read_visible_values(other) == [b"new"]
 
     run(main())
 
@@ -127,13 +131,13 @@ def test_every_lost_request_and_answer_is_made_up_for(served: BrokerProcess) -> 
                 Command.TXN_PUBLISH,
                 Command.END_TXN,
             ):
-                for lose in (faults.lose_request, faults.lose_answer):
+                for lose in (faults.lose_request, faults.lose_response):
                     lose(command)
                     async with client.transaction("t") as transaction:
                         for _ in range(3):
                             wanted.append(b"%d" % len(wanted))
                             await transaction.put("out", wanted[-1])
-            assert await visible(other) == wanted
+            assert await read_visible_values(other) == wanted
 
     run(main())
 
@@ -141,16 +145,16 @@ def test_every_lost_request_and_answer_is_made_up_for(served: BrokerProcess) -> 
 def test_a_fenced_transaction_is_not_sent_again(served: BrokerProcess) -> None:
     async def main() -> None:
         async with clients(served) as (client, faults, other):
-            faults.lose_answer(Command.TXN_PUBLISH, lambda: other.fence("t"))
+            faults.lose_response(Command.TXN_PUBLISH, lambda: other.fence("t"))
             with pytest.raises(Fenced):
                 async with client.transaction("t") as transaction:
                     await transaction.put("out", "fenced before the abort")
             with pytest.raises(TransactionAborted):
                 async with client.transaction("t") as transaction:
-                    faults.lose_answer(Command.TXN_PUBLISH)
+                    faults.lose_response(Command.TXN_PUBLISH)
                     faults.lose_request(Command.INIT_PRODUCER_ID, lambda: other.fence("t"))
                     await transaction.put("out", "fenced after the abort")
-            assert await visible(other) == []
+            assert await read_visible_values(other) == []
 
     run(main())
 
@@ -158,11 +162,11 @@ def test_a_fenced_transaction_is_not_sent_again(served: BrokerProcess) -> None:
 def test_a_commit_whose_result_is_gone_is_unknown(served: BrokerProcess) -> None:
     async def main() -> None:
         async with clients(served) as (client, faults, other):
-            faults.lose_answer(Command.END_TXN, lambda: other.fence("t"))
+            faults.lose_response(Command.END_TXN, lambda: other.fence("t"))
             with pytest.raises(OutcomeUnknown):
                 async with client.transaction("t") as transaction:
                     await transaction.put("out", "there")
-            assert await visible(other) == [b"there"]
+            assert await read_visible_values(other) == [b"there"]
 
     run(main())
 
@@ -182,15 +186,15 @@ def test_each_record_is_processed_once(served: BrokerProcess) -> None:
                     async with client.transaction("copy", consumer=source):
                         await source.get(30)
                         raise ZeroDivisionError
-                faults.lose_answer(Command.SEND_OFFSETS_TO_TXN)
+                faults.lose_response(Command.SEND_OFFSETS_TO_TXN)
                 await copy(client, source, 1)
-                faults.lose_answer(Command.END_TXN, lambda: other.fence("copy"))
+                faults.lose_response(Command.END_TXN, lambda: other.fence("copy"))
                 with pytest.raises(OutcomeUnknown):
                     await copy(client, source, 2)
                 with pytest.raises(TransactionAborted):
                     await copy(client, source, 2)  # the same two records again
                 await copy(client, source, 2)
-            assert await visible(other) == [b"%d" % number for number in range(6)]
+            assert await read_visible_values(other) == [b"%d" % number for number in range(6)]
             assert await other.committed("g", "in", 0) == 6
 
     run(main())
@@ -214,7 +218,7 @@ def test_records_of_a_revoked_partition_are_not_committed(served: BrokerProcess)
                         second = Consumer(other, "in", **options)
                         await second.start()
                         await changed.wait()
-                assert await visible(other) == []
+                assert await read_visible_values(other) == []
 
     run(main())
 
@@ -291,7 +295,7 @@ def test_a_caught_error_prevents_the_commit(served, call, error):
             with pytest.raises(InvalidRequest):
                 await transaction.commit()
             assert (await other.transaction_status("t")).state == "aborted"
-            assert await visible(other) == []
+            assert await read_visible_values(other) == []
 
     run(main())
 

@@ -32,7 +32,7 @@ async def call(function, *words, **options):
     return await result if inspect.isawaitable(result) else result
 
 
-def closing(*things):
+def make_closer(*things):
     async def close():
         for thing in things:
             await call(thing.close)
@@ -47,7 +47,7 @@ def module_of(name):
 @recipe("cursus.client:Client", "cursus.client.sync:Client")
 async def client_(name, address, topic):
     client = module_of(name).Client(address)
-    return lambda value: call(client.create_topic, f"{topic}.{value}", 1), closing(client)
+    return lambda value: call(client.create_topic, f"{topic}.{value}", 1), make_closer(client)
 
 
 @recipe("cursus.client:Producer", "cursus.client.sync:Producer")
@@ -59,14 +59,14 @@ async def producer_(name, address, topic):
         await call(producer.put, topic, value)
         await call(producer.flush)
 
-    return use, closing(producer, client)
+    return use, make_closer(producer, client)
 
 
 @recipe("cursus.client:Delivery")
 async def delivery_(_name, address, topic):
     client = aio.Client(address)
     producer = aio.Producer(client)
-    return partial(producer.send, topic), closing(client)
+    return partial(producer.send, topic), make_closer(client)
 
 
 @recipe("cursus.client:Consumer", "cursus.client.sync:Consumer")
@@ -80,7 +80,7 @@ async def consumer_(name, address, topic):
         await call(consumer.commit)
         return record.value.decode()
 
-    return use, closing(consumer, client)
+    return use, make_closer(consumer, client)
 
 
 @recipe("cursus.client:Transaction", "cursus.client.sync:Transaction")
@@ -94,14 +94,14 @@ async def transaction_(name, address, topic):
         if value == "last":
             await call(transaction.commit)
 
-    return use, closing(transaction, client)
+    return use, make_closer(transaction, client)
 
 
 @recipe("cursus.client:EventStore", "cursus.client.sync:EventStore")
 async def store_(name, address, topic):
     client = module_of(name).Client(address)
     store = module_of(name).EventStore(client, topic)
-    return lambda value: call(store.append, value, value, version=1), closing(client)
+    return lambda value: call(store.append, value, value, version=1), make_closer(client)
 
 
 @recipe("cursus:Producer", "cursus:AsyncProducer")
@@ -113,7 +113,7 @@ async def official_producer(name, address, topic):
         await call(producer.send, value)
         await call(producer.flush)
 
-    return use, closing(producer)
+    return use, make_closer(producer)
 
 
 @recipe("cursus:Consumer", "cursus:AsyncConsumer")
@@ -127,7 +127,7 @@ async def official_consumer(name, address, topic):
     async def use(_value):
         return (await call(take)).payload
 
-    return use, closing(consumer)
+    return use, make_closer(consumer)
 
 
 @recipe("cursus:EventStore", "cursus:AsyncEventStore")
@@ -137,7 +137,7 @@ async def official_store(name, address, topic):
     def use(value):
         return call(store.append, value, 1, cursus.Event(type="Said", payload=value))
 
-    return use, closing(store)
+    return use, make_closer(store)
 
 
 @recipe("cursus:TransactionalProducer")
@@ -148,23 +148,23 @@ async def official_transactions(_name, address, topic):
         with producer.transaction():
             producer.publish(topic, value)
 
-    return use, closing(producer)
+    return use, make_closer(producer)
 
 
 @recipe("cursus:AdminClient")
 async def admin(_name, address, topic):
     client = cursus.AdminClient(cursus.AdminConfig([address]))
     patch = cursus.TopicDefinitionPatch(partitions=1)
-    return lambda value: call(client.create_topic, f"{topic}.{value}", patch), closing()
+    return lambda value: call(client.create_topic, f"{topic}.{value}", patch), make_closer()
 
 
 @recipe("cursus:OffsetClient")
 async def offsets(_name, address, topic):
     client = cursus.OffsetClient([address])
-    return lambda _value: call(client.list_offsets, topic), closing()
+    return lambda _value: call(client.list_offsets, topic), make_closer()
 
 
-async def told(work):
+async def capture_outcome(work):
     """Return ``["ok", text or None]``, or ``["refused", message]``."""
     try:
         result = await work()
@@ -173,7 +173,7 @@ async def told(work):
     return ["ok", result if isinstance(result, str) else None]
 
 
-def in_child(work):
+def run_in_child(work):
     reader, writer = os.pipe()
     if (child := os.fork()) == 0:
         try:
@@ -194,23 +194,25 @@ def visit(name, address, topic, way):
     runner = asyncio.Runner()
     use, close = runner.run(RECIPES[name](name, address, topic))
     first, guest, last = (partial(use, value) for value in ("first", "guest", "last"))
-    said = {"first": runner.run(told(first))}
+    said = {"first": runner.run(capture_outcome(first))}
     if way == "thread":
-        said["guest"] = runner.run(asyncio.to_thread(asyncio.run, told(guest)))
+        said["guest"] = runner.run(asyncio.to_thread(asyncio.run, capture_outcome(guest)))
     elif way == "idle loop":
         with ThreadPoolExecutor(1) as pool:
-            said["guest"] = pool.submit(asyncio.run, told(guest)).result()
+            said["guest"] = pool.submit(asyncio.run, capture_outcome(guest)).result()
     elif way == "closed loop":
         runner.close()
         runner = asyncio.Runner()
     elif way == "child":
-        said["guest"] = in_child(lambda: asyncio.run(told(guest)))
+        said["guest"] = run_in_child(lambda: asyncio.run(capture_outcome(guest)))
     elif way == "closing child":
-        in_child(lambda: asyncio.run(told(close)))
+        run_in_child(lambda: asyncio.run(capture_outcome(close)))
     elif way == "daemon":
-        said["last"], _ = in_child(lambda: [runner.run(told(work)) for work in (last, close)])
+        said["last"], _ = run_in_child(
+            lambda: [runner.run(capture_outcome(work)) for work in (last, close)]
+        )
         return said, (runner, use)
-    said["last"] = runner.run(told(last))
+    said["last"] = runner.run(capture_outcome(last))
     with runner:
         runner.run(close())
     return said, None

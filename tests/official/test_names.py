@@ -137,7 +137,7 @@ EXCEPTIONS = [
 ]
 
 
-def shown(parameter: inspect.Parameter) -> str:
+def format_parameter(parameter: inspect.Parameter) -> str:
     if parameter.default is parameter.empty:
         return parameter.name
     return f"{parameter.name}={parameter.default!r}"
@@ -146,7 +146,7 @@ def shown(parameter: inspect.Parameter) -> str:
 @pytest.mark.parametrize("name", PARAMETERS)
 def test_parameters(name: str) -> None:
     parameters = inspect.signature(getattr(cursus, name)).parameters.values()
-    found = ", ".join(map(shown, parameters)).replace("brokers=<factory>", "brokers")
+    found = ", ".join(map(format_parameter, parameters)).replace("brokers=<factory>", "brokers")
     assert found == PARAMETERS[name]
 
 

@@ -37,7 +37,7 @@ def broker(tmp_path):
         yield running
 
 
-def stored(broker):
+def read_records(broker):
     with sync.Client(broker.address) as client, sync.Consumer(client, "t", until="end") as records:
         return list(records)
 
@@ -59,7 +59,7 @@ def test_producers_take_any_key_and_unset_settings(broker):
             transaction.publish("t", 5, key=key, partition=None)
         producer.flush()
     transaction.close()
-    assert [record.key for record in stored(broker)] == [*keys.values()] * 3
+    assert [record.key for record in read_records(broker)] == [*keys.values()] * 3
 
 
 def test_event_stores_take_any_key_and_absent_fields(broker):
@@ -138,7 +138,9 @@ def test_the_asyncio_producer_waits_for_room_in_order(broker):
         return producer.unique_ack_count
 
     assert asyncio.run(asyncio.wait_for(load(), 60)) == 49
-    assert [int(record.value) for record in stored(broker)] == [n for n in range(50) if n != 7]
+    assert [int(record.value) for record in read_records(broker)] == [
+        n for n in range(50) if n != 7
+    ]
 
 
 def test_a_close_ends_the_calls_that_wait_for_room(broker):
@@ -151,7 +153,7 @@ def test_a_close_ends_the_calls_that_wait_for_room(broker):
 
     errors = asyncio.run(asyncio.wait_for(load(), 60))
     assert [isinstance(error, cursus.ProducerClosedError) for error in errors] == [True] * 3
-    assert [record.value for record in stored(broker)] == [b"first"]
+    assert [record.value for record in read_records(broker)] == [b"first"]
 
 
 def test_a_block_ends_with_the_close_of_a_subclass(broker):

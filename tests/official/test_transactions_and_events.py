@@ -48,7 +48,7 @@ def address(client: sync.Client) -> str:
     return str(client.inner.address)
 
 
-def visible(client: sync.Client) -> list[bytes]:
+def read_visible_values(client: sync.Client) -> list[bytes]:
     with sync.Consumer(client, "out", until="end") as records:
         return [record.value for record in records]
 
@@ -70,7 +70,7 @@ def test_transactions_follow_each_other(client: sync.Client) -> None:
     assert (refusal.value.code, producer.status().state) == ("topic_not_found", "aborted")
     with producer.transaction():
         producer.publish("out", "three")
-    assert (producer.epoch, visible(client)) == (2, [b"one", b"three"])
+    assert (producer.epoch, read_visible_values(client)) == (2, [b"one", b"three"])
     producer.close()
 
 
@@ -84,7 +84,7 @@ def test_a_fenced_producer_stays_fenced(client: sync.Client) -> None:
     producer.init_producer_id()
     with producer:
         producer.publish("out", "new")
-    assert visible(client) == [b"new"]
+    assert read_visible_values(client) == [b"new"]
     producer.close()
 
 
@@ -103,7 +103,7 @@ def test_only_transactions_commit_the_offsets(client: sync.Client) -> None:
                 producer.send_offsets_to_transaction(*metadata, {0: message.offset + 1})
                 if message.payload == "aborted":
                     producer.abort_transaction()
-    assert (client.committed("g", "in", 0), visible(client)) == (1, [b"committed"])
+    assert (client.committed("g", "in", 0), read_visible_values(client)) == (1, [b"committed"])
     producer.close()
 
 

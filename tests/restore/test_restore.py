@@ -15,7 +15,7 @@ from server.running import RunningBroker
 from cursus import restore
 from cursus.broker.blocking import BlockingRuntime
 from cursus.client import sync
-from cursus.client.batches import text_column
+from cursus.client.batches import make_text_column
 from cursus.formats.record import Record
 from cursus.restore import records
 from inspect_db.cli.program import run as inspect
@@ -308,7 +308,7 @@ def test_what_was_just_sent_is_compared_by_digests(cursus, broker, saved, monkey
 )
 def test_a_record_that_is_stored_wrongly_is_found(change, cursus, broker, saved, monkeypatch):
     wrong = {
-        name: (np.array if "version" in name else text_column)(it) for name, it in change.items()
+        name: (np.array if "version" in name else make_text_column)(it) for name, it in change.items()
     }
     encode = records.encode_columns
     monkeypatch.setattr(records, "encode_columns", lambda it, *more: encode(it | wrong, *more))

@@ -34,6 +34,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future as Job
+from enum import Enum, auto
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -54,6 +55,15 @@ _POLL_SECONDS: Final = 0.005
 _MAX_CHAIN_LENGTH: Final = 32
 
 
+class CloseOutcome(Enum):
+    """What a close means for the unprocessed records."""
+
+    PROCESSED = auto()
+    NOT_PROCESSED = auto()
+    #: Their owner may still finish them with a later call.
+    UNDECIDED = auto()
+
+
 def _has_ended(context: ExecutionContext) -> bool:
     if isinstance(context, Thread):  # before Python 3.13, an ended greenlet claims to be alive
         return context not in threading.enumerate() or not introspection.is_alive(context)
@@ -65,13 +75,13 @@ def _has_failed(context: ExecutionContext) -> bool:
 
 
 def _is_idle(
-    future: AnyFuture, harmless: Callable[[AnyFuture], bool] = introspection.is_library_task
+    future: AnyFuture, is_harmless: Callable[[AnyFuture], bool] = introspection.is_library_task
 ) -> bool:
     """Is it certain that ``future`` is not processing a record, and has not failed?
 
-    A future that is still running counts as idle only if ``harmless`` returns True for it.
+    A future that is still running counts as idle only if ``is_harmless`` returns True for it.
     """
-    return not introspection.has_failed(future) if future.done() else harmless(future)
+    return not introspection.has_failed(future) if future.done() else is_harmless(future)
 
 
 class RecordOwner:
@@ -83,7 +93,7 @@ class RecordOwner:
 
     waiter: RecordOwner | None = None
     #: Was the waiter still waiting when the context ended?
-    _awaited = True
+    _was_awaited = True
     _wait: Wait | None = None
     _has_checked_waiter = False
     #: Futures that may have woken the waiter first, so that it ignores this context's result.
@@ -105,7 +115,7 @@ class RecordOwner:
                 introspection.call_when_done(self.context, self._note_other_tasks)
             return
         self._wait = wait
-        self._awaited = not wait.in_group_body and wait.detachable is None
+        self._was_awaited = not wait.in_group_body and wait.detachable is None
         if wait.detachable is not None:
             self._siblings = wait.siblings if wait.resumes_on_first else ()
             introspection.call_when_done(wait.detachable.future, lambda _: self._note_wait(wait))
@@ -117,14 +127,14 @@ class RecordOwner:
 
     def _note_wait(self, wait: Wait) -> None:
         """Record, as the context ends, whether its waiter is still waiting."""
-        self._awaited = wait.is_still_waiting
+        self._was_awaited = wait.is_still_waiting
         if self._siblings:  # the waiter sees the siblings that are done when it resumes
             asyncio.get_running_loop().call_soon(self._drop_pending_siblings)
 
     def _drop_pending_siblings(self) -> None:
         self._siblings = tuple(sibling for sibling in self._siblings if sibling.done())
 
-    def exceptions_of_waiters(self) -> list[BaseException]:
+    def collect_waiter_exceptions(self) -> list[BaseException]:
         """Return the exceptions that the chain of waiters is handling, on the first call only.
 
         A waiter stays suspended until this context ends, so its exceptions cannot change.
@@ -133,22 +143,23 @@ class RecordOwner:
         if waiter is None or self._has_checked_waiter:
             return []
         self._has_checked_waiter = True
-        return (
-            # A waiter that is a job keeps its exceptions in the thread that runs it.
-            introspection.active_exceptions((wait and wait.thread) or waiter.context)
-            + waiter.exceptions_of_waiters()
-        )
+        # A waiter that is a job keeps its exceptions in the thread that runs it.
+        context = wait.thread if wait and wait.thread else waiter.context
+        return introspection.find_active_exceptions(context) + waiter.collect_waiter_exceptions()
 
-    def current_owner(self) -> RecordOwner:
+    def find_current_owner(self) -> RecordOwner:
         """Return the present owner, by following the chain past contexts that have succeeded."""
         context = self.context
         if self.waiter is None or isinstance(context, Thread):
             return self
         if not context.done() or introspection.has_failed(context):
             return self
-        collected = self._awaited and not any(sibling.done() for sibling in self._siblings)
-        collected &= not self.is_abandoned
-        return self.waiter.current_owner() if collected or context.result() is None else self
+        woken_by_sibling = any(sibling.done() for sibling in self._siblings)
+        was_collected = self._was_awaited and not woken_by_sibling and not self.is_abandoned
+        # A result of None has no records in it, so the waiter need not have collected it.
+        if was_collected or context.result() is None:
+            return self.waiter.find_current_owner()
+        return self
 
     @property
     def is_abandoned(self) -> bool:
@@ -159,7 +170,7 @@ class RecordOwner:
         """If this context returns the records, might no waiter retrieve that result?"""
         if isinstance(self.context, Thread):
             return False
-        if self.waiter is None or not self._awaited or (self._wait and self._wait.combinator):
+        if self.waiter is None or not self._was_awaited or (self._wait and self._wait.combinator):
             return True
         return self.waiter.may_go_uncollected()
 
@@ -175,7 +186,10 @@ class RecordOwner:
 
     def pass_to(self, waiter: RecordOwner) -> None:
         """Note that ``waiter`` has collected the result."""
-        self.waiter, self._awaited, self._wait, self._siblings = waiter, True, None, ()
+        self.waiter = waiter
+        self._was_awaited = True
+        self._wait = None
+        self._siblings = ()
 
     def is_handed_over_by(self, wait: Wait) -> bool:
         """Does the waiter receive the records only when ``wait`` is over?
@@ -200,10 +214,10 @@ class RecordOwner:
         return all(task in close_waiters or _is_idle(task) for task in tasks)
 
 
-def _find_close_waiters(closer: ExecutionContext, unawaited: list[Job[Any]]) -> Iterator[Wait]:
+def _find_close_waiters(closer: ExecutionContext, unawaited_jobs: list[Job[Any]]) -> Iterator[Wait]:
     """Yield the waits of the contexts that wait for nothing but this close, nearest first."""
     for _ in range(_MAX_CHAIN_LENGTH):
-        wait = introspection.find_waiter(closer, unawaited)
+        wait = introspection.find_waiter(closer, unawaited_jobs)
         if wait is None or wait.in_group_body:
             return
         if not all(_is_idle(other, introspection.is_library_close_task) for other in wait.siblings):
@@ -231,11 +245,14 @@ class CommitTracker:
     """Tracks the owner of one consumer's unprocessed records, and applies the rules above.
 
     ``has_unprocessed`` returns whether there are such records. ``name`` identifies the consumer in
-    warnings. It is ``None`` if the consumer does not commit when it closes.
+    warnings. ``commits_on_close`` is false for a consumer that never commits automatically.
     """
 
-    def __init__(self, name: str | None, has_unprocessed: Callable[[], bool]) -> None:
+    def __init__(
+        self, name: str, has_unprocessed: Callable[[], bool], *, commits_on_close: bool
+    ) -> None:
         self.name = name
+        self.commits_on_close = commits_on_close
         self.owner: RecordOwner | None = None
         self._has_unprocessed = has_unprocessed
         #: Remaining seconds for finding a waiting thread. Failed searches reduce it, so they
@@ -254,7 +271,7 @@ class CommitTracker:
         self._result_user: RecordOwner | None = None
         self._previous_result_user: RecordOwner | None = None
 
-    def owner_for(self, context: ExecutionContext, depth: int = 0) -> RecordOwner:
+    def get_or_create_owner(self, context: ExecutionContext, depth: int = 0) -> RecordOwner:
         """Return the :class:`RecordOwner` for a running context, with its chain of waiters.
 
         The waiters must be found now, because they cannot be seen after the context has ended. A
@@ -269,32 +286,37 @@ class CommitTracker:
         if existing_owner is not None:
             return existing_owner
         owner = RecordOwner(context)
-        if self.name is None or depth == _MAX_CHAIN_LENGTH:
+        if not self.commits_on_close or depth == _MAX_CHAIN_LENGTH:
             return owner
-        if (task := introspection.sole_waiting_task(context)) is not None:
-            owner.waiter = self.owner_for(task, depth + 1)
+        if (task := introspection.find_sole_waiting_task(context)) is not None:
+            owner.waiter = self.get_or_create_owner(task, depth + 1)
             return owner
-        unawaited: list[Job[Any]] = []
-        wait = introspection.find_waiter(context, unawaited)
-        if wait is None and unawaited and self._search_seconds_left > 0:
+        unawaited_jobs: list[Job[Any]] = []
+        wait = introspection.find_waiter(context, unawaited_jobs)
+        if wait is None and unawaited_jobs and self._search_seconds_left > 0:
             if (loop := introspection.running_loop()) is not None:
-                self._give_up_search()
-                search = self._search = _WaiterSearch(owner, unawaited[0], time.monotonic(), depth)
-                self._searched_owner, self.is_search_pending = owner, True
-                introspection.call_on_result_request(
-                    search.job, partial(self._on_result_requested, search)
-                )
-                loop.call_soon(self._poll_search, search)
-            elif introspection.block_until_awaited(unawaited[0], self._search_seconds_left):
+                self._start_search(loop, owner, unawaited_jobs[0], depth)
+            elif introspection.block_until_awaited(unawaited_jobs[0], self._search_seconds_left):
                 wait = introspection.find_waiter(context, [])
             else:
                 self._search_seconds_left = 0
         self._set_waiter(owner, wait, depth)
         return owner
 
+    def _start_search(
+        self, loop: asyncio.AbstractEventLoop, owner: RecordOwner, job: Job[Any], depth: int
+    ) -> None:
+        """Look for the thread that waits for ``job`` in the background."""
+        self._give_up_search()
+        search = self._search = _WaiterSearch(owner, job, time.monotonic(), depth)
+        self._searched_owner = owner
+        self.is_search_pending = True
+        introspection.call_on_result_request(job, partial(self._on_result_requested, search))
+        loop.call_soon(self._poll_search, search)
+
     def _set_waiter(self, owner: RecordOwner, wait: Wait | None, depth: int) -> None:
         if wait is not None:
-            owner.waiter = self.owner_for(wait.context, depth + 1)
+            owner.waiter = self.get_or_create_owner(wait.context, depth + 1)
         owner.track_wait(wait)
 
     def _on_result_requested(self, search: _WaiterSearch) -> None:
@@ -311,10 +333,8 @@ class CommitTracker:
     def _poll_search(self, search: _WaiterSearch) -> None:
         """Poll for the waiting thread, without blocking the event loop."""
         if search is self._search and not self._try_finish_search(search):
-            if (
-                time.monotonic() - search.started_at < self._search_seconds_left
-                and not search.job.done()
-            ):
+            has_time_left = time.monotonic() - search.started_at < self._search_seconds_left
+            if has_time_left and not search.job.done():
                 asyncio.get_running_loop().call_later(_POLL_SECONDS, self._poll_search, search)
             else:
                 self._give_up_search()
@@ -344,7 +364,7 @@ class CommitTracker:
         """
         self.is_search_pending = False
         if (search := self._search) is not None:
-            await introspection.until_awaited(
+            await introspection.wait_until_awaited(
                 search.job, min(self._search_seconds_left, _MAX_LOOP_DELAY_SECONDS)
             )
             self._try_finish_search(search)
@@ -359,22 +379,22 @@ class CommitTracker:
             owner = RecordOwner(reader)
         else:
             self.is_search_pending = False
-            owner = self.owner_for(reader)
+            owner = self.get_or_create_owner(reader)
             if self.is_search_pending:
                 return False
         self.owner, self._previous_result_user, self._result_user = owner, self._result_user, None
         if owner.waiter is not None:
-            if errors := owner.exceptions_of_waiters():
+            if errors := owner.collect_waiter_exceptions():
                 self.earlier_exceptions.note_waiters(errors)
         elif self._previous_result_user is not None and (
-            errors := introspection.active_exceptions(self._previous_result_user.context)
+            errors := introspection.find_active_exceptions(self._previous_result_user.context)
         ):
             self.earlier_exceptions.note_waiters(errors)
         return True
 
     def watch_first_use(self, result: _Result) -> _Result:
         """Return the records for a new owner, watching for their first use if rule 2 needs it."""
-        if self.name is None or self.owner is None or not self.owner.may_go_uncollected():
+        if not self.commits_on_close or self.owner is None or not self.owner.may_go_uncollected():
             return result
         watch: FirstUseWatch[_Result] = FirstUseWatch(result, self._on_first_use)
         self.watch = watch
@@ -389,13 +409,14 @@ class CommitTracker:
     def _on_first_use(self, result: object) -> None:
         """Pass ownership to the running context, which is the first to use a watched result."""
         assert self.owner is not None
-        owner, context = self.owner.current_owner(), introspection.current_context()
+        owner = self.owner.find_current_owner()
+        context = introspection.current_context()
         if owner.has_returned(result):
             previous_user = self._previous_result_user
             self._result_user = (
                 previous_user
                 if previous_user is not None and previous_user.context is context
-                else self.owner_for(context)
+                else self.get_or_create_owner(context)
             )
             owner.pass_to(self._result_user)
         elif owner.context is context and owner is not self.owner:
@@ -407,67 +428,73 @@ class CommitTracker:
         The second result lists the jobs at which the chain ends because they have no waiter yet.
         """
         assert self.owner is not None
-        context = self.owner.current_owner().context
+        context = self.owner.find_current_owner().context
         waits: list[Wait] = []
-        unawaited: list[Job[Any]] = []
-        if context is closer or self.name is None or _has_failed(context):
+        unawaited_jobs: list[Job[Any]] = []
+        if context is closer or not self.commits_on_close or _has_failed(context):
             return [], []
-        for wait in _find_close_waiters(closer, unawaited):
+        for wait in _find_close_waiters(closer, unawaited_jobs):
             if self.owner.is_handed_over_by(wait):
                 return waits, []
             waits.append(wait)
             if wait.context is context:
                 return waits, []
-        return waits, unawaited
+        return waits, unawaited_jobs
 
     async def wait_for_close_waiters(self, closer: ExecutionContext) -> None:
         """Give a thread that has submitted this close to the event loop time to wait for it."""
         for _ in range(_MAX_CHAIN_LENGTH):
             _, jobs = self._trace_close(closer)
-            if not (jobs and await introspection.until_awaited(jobs[-1], _SEARCH_SECONDS)):
+            if not (jobs and await introspection.wait_until_awaited(jobs[-1], _SEARCH_SECONDS)):
                 return
 
     def decide(
-        self, closer: ExecutionContext | None, *, failed: bool, blocks: bool = True
-    ) -> bool | None:
-        """Return whether the records count as processed at this close.
+        self, closer: ExecutionContext | None, *, failed: bool, may_block: bool = True
+    ) -> CloseOutcome:
+        """Decide whether the records count as processed at this close (rule 3).
 
-        ``None`` means that their owner may still finish them with a later call. ``closer`` is the
-        context that closes, or ``None`` in a signal handler. ``failed`` means that an exception has
-        ended its work. With ``blocks=False``, the caller must have awaited
+        ``closer`` is the context that closes, or ``None`` in a signal handler. ``failed`` means
+        that an exception has ended its work. With ``may_block=False``, the caller must have awaited
         :meth:`wait_for_close_waiters`.
         """
         assert self.owner is not None
-        waits: list[Wait] = []
-        if closer is not None:
-            waits, jobs = self._trace_close(closer)
-            seconds = (
-                _SEARCH_SECONDS if introspection.running_loop() is None else _MAX_LOOP_DELAY_SECONDS
-            )
-            for _ in range(_MAX_CHAIN_LENGTH if blocks else 0):
-                if not (jobs and introspection.block_until_awaited(jobs[-1], seconds)):
-                    break
-                waits, jobs = self._trace_close(closer)
-        owner = self.owner.current_owner()
+        waits = [] if closer is None else self._collect_close_waits(closer, may_block=may_block)
+        owner = self.owner.find_current_owner()
         context = owner.context
         if _has_failed(context):
             self.warn("the task that held them ended with an exception or was cancelled")
-            return False
-        if closer is not None and (context is closer or self.name is not None):
+            return CloseOutcome.NOT_PROCESSED
+        if closer is not None and (context is closer or self.commits_on_close):
             close_waiters = [closer, *(wait.context for wait in waits)]
             if context in close_waiters or owner.is_continued_only_by(close_waiters):
-                if failed and self.earlier_exceptions.includes(sys.exception()):
-                    self.warn("an earlier exception was raised again")
-                elif not failed and any(
-                    self.earlier_exceptions.is_new(error)
-                    for wait in waits
-                    for error in wait.exceptions
-                ):
-                    self.warn("the task or thread that asked for the close has an exception")
-                    return False
-                return not failed
+                return self._decide_close_by_owner(waits, failed=failed)
         self._warn_when_ended(context)
-        return None
+        return CloseOutcome.UNDECIDED
+
+    def _collect_close_waits(self, closer: ExecutionContext, *, may_block: bool) -> list[Wait]:
+        """Return the waits for a close. With ``may_block``, give threads time to begin theirs."""
+        waits, jobs = self._trace_close(closer)
+        if not may_block:
+            return waits
+        is_in_loop = introspection.running_loop() is not None
+        seconds = _MAX_LOOP_DELAY_SECONDS if is_in_loop else _SEARCH_SECONDS
+        for _ in range(_MAX_CHAIN_LENGTH):
+            if not (jobs and introspection.block_until_awaited(jobs[-1], seconds)):
+                break
+            waits, jobs = self._trace_close(closer)
+        return waits
+
+    def _decide_close_by_owner(self, waits: list[Wait], *, failed: bool) -> CloseOutcome:
+        """Decide a close that the owner has asked for. Only an exception prevents the commit."""
+        if failed:
+            if self.earlier_exceptions.includes(sys.exception()):
+                self.warn("an earlier exception was raised again")
+            return CloseOutcome.NOT_PROCESSED
+        for wait in waits:
+            if any(map(self.earlier_exceptions.is_new, wait.exceptions)):
+                self.warn("the task or thread that asked for the close has an exception")
+                return CloseOutcome.NOT_PROCESSED
+        return CloseOutcome.PROCESSED
 
     def _warn_when_ended(self, context: ExecutionContext) -> None:
         """Warn about uncommitted records once ``context`` has ended.
@@ -482,7 +509,7 @@ class CommitTracker:
 
     def _on_owner_ended(self, _context: object) -> None:
         assert self.owner is not None
-        context = self.owner.current_owner().context
+        context = self.owner.find_current_owner().context
         if isinstance(context, Thread):
             self.warn()
         else:
@@ -493,9 +520,9 @@ class CommitTracker:
 
         That request marks the records of the failed owner as processed.
         """
-        if self.name is None or self.owner is None:
+        if not self.commits_on_close or self.owner is None:
             return
-        owner = self.owner.current_owner()
+        owner = self.owner.find_current_owner()
         if _has_failed(owner.context) or (owner.is_abandoned and _has_ended(owner.context)):
             log.warning(
                 "%s: the task that held the last records, or the wait for it, failed or was "
@@ -506,7 +533,7 @@ class CommitTracker:
 
     def warn(self, reason: str = "the close did not come from their reader") -> None:
         """Warn once that the unprocessed records were not committed."""
-        if self.name is not None and self._has_unprocessed() and not self._warned:
+        if self.commits_on_close and self._has_unprocessed() and not self._warned:
             self._warned = True
             log.warning(
                 "%s: the close did not commit the last received records, because %s. The group "

@@ -14,9 +14,9 @@ The membership has its own connection, so a heartbeat never waits for a fetch.
 After a restart of the broker, a consumer continues at the next offset. It stops when it is closed
 or when an error occurs. With ``until="end"``, it also stops at the end of the log.
 
-In each partition, ``processed <= position <= fetched``: the offsets up to which the application has
-processed and received records, and the consumer has fetched them. *Markers* are the control records
-that end transactions. ``_affinity`` refuses calls from another event loop or process.
+In each partition, ``processed <= position <= fetch_offset``: the offsets up to which the
+application has processed and received records, and the consumer has fetched them. ``_affinity``
+refuses calls from another event loop or process.
 
 Source: docs/spec/wire-v2.md, sections 8.4 and 8.5; docs/spec/README.md, decisions 70 and 82.
 """
@@ -149,16 +149,22 @@ class Consumer:
         self._until_end = until == "end"
         self._auto_commit_seconds = commit if group is not None else None
         self._on_rebalance = on_rebalance
-        self._membership = (
-            Membership(client, topic, group, heartbeat, self._check_logs, self._assign, self._fail)
-            if group is not None
-            else None
-        )
+        self._membership: Membership | None = None
+        if group is not None:
+            self._membership = Membership(
+                client,
+                topic,
+                group,
+                heartbeat,
+                before_join=self._check_logs_not_replaced,
+                on_assignment=self._apply_assignment,
+                on_failure=self._fail,
+            )
         self._partition_states: dict[int, PartitionState] = {}
         self._fetchers: dict[int, asyncio.Task[None]] = {}
         #: For the classes that wrap this one; see :meth:`ready`.
         self.cursor = Cursor(
-            None if self._auto_commit_seconds is None else f"group {group} of {topic}"
+            f"group {group} of {topic}", commits_on_close=self._auto_commit_seconds is not None
         )
         #: True if a wrapper, not this class, reports the closing thread to the cursor.
         self.wrapped = False
@@ -200,7 +206,8 @@ class Consumer:
         """Adapt to a new event loop, or to a forked process."""
         # A started consumer changes its loop only to close.
         if migration.new_loop and self._started:
-            self._loop, self._closing = self._affinity.loop, asyncio.Lock()
+            self._loop = self._affinity.loop
+            self._closing = asyncio.Lock()
             self._state_changed = asyncio.Event()
         if migration.new_process and not self._started and self._membership is not None:
             self._membership.rename()
@@ -208,11 +215,11 @@ class Consumer:
     @property
     def _topic_name(self) -> str:
         """The name at the broker, for messages. It differs from the text of an enum member."""
-        return self.client.shared.name("topic", self.topic)
+        return self.client.shared.get_sent_name("topic", self.topic)
 
     @property
     def _group_name(self) -> str | None:
-        return self.group and self.client.shared.name("group", self.group)
+        return self.group and self.client.shared.get_sent_name("group", self.group)
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -296,7 +303,7 @@ class Consumer:
         """
         if not (self.wrapped or self._affinity.is_inherited):
             self.cursor.resolve_at_close(
-                introspection.current_context(), failed=failed, blocks=False
+                introspection.current_context(), failed=failed, may_block=False
             )
 
     async def _shut_down(self, timeout: float) -> Mapping[int, int]:
@@ -313,29 +320,34 @@ class Consumer:
             deadline = asyncio.get_running_loop().time() + timeout
             await cancel_and_wait([task for task in tasks if not task.done()])
             for state in self._partition_states.values():
-                state.drop()
+                state.discard_buffered()
             await self._fetcher.close()
-            # Repeat if the reader finishes a record meanwhile, but never retry the same offsets.
-            while (pending := self._auto_commit_offsets()) and pending != self._failed_commits:
-                try:
-                    if timeout:
-                        async with asyncio.timeout_at(deadline):
-                            await self._commit_last(pending, timeout)
-                except (CursusError, TimeoutError) as error:
-                    log.warning(
-                        "%s: offsets %s were not committed: %s", self._group_name, pending, error
-                    )
-                self._failed_commits = {
-                    partition: offset
-                    for partition, offset in self._auto_commit_offsets().items()
-                    if pending.get(partition) == offset
-                }
+            uncommitted = await self._commit_until_deadline(timeout, deadline)
             if membership is not None:
                 await membership.leave(deadline)
             # Stay registered while records are unprocessed: closing the client may still commit
             # them.
             if not self.cursor.has_unprocessed:
                 self.client.leave(self)
+        return uncommitted
+
+    async def _commit_until_deadline(self, timeout: float, deadline: float) -> dict[int, int]:
+        """Commit the processed offsets during a close, and return those that have failed."""
+        # Repeat if the reader finishes a record meanwhile, but never retry the same offsets.
+        while (pending := self._auto_commit_offsets()) and pending != self._failed_commits:
+            try:
+                if timeout:
+                    async with asyncio.timeout_at(deadline):
+                        await self._commit_last(pending, timeout)
+            except (CursusError, TimeoutError) as error:
+                log.warning(
+                    "%s: offsets %s were not committed: %s", self._group_name, pending, error
+                )
+            self._failed_commits = {
+                partition: offset
+                for partition, offset in self._auto_commit_offsets().items()
+                if pending.get(partition) == offset
+            }
         return pending
 
     def abandon(self) -> None:
@@ -354,10 +366,10 @@ class Consumer:
 
     def _spawn_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.ensure_future(work)
-        task.add_done_callback(self._task_ended)
+        task.add_done_callback(self._on_task_ended)
         return task
 
-    def _task_ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_ended(self, task: asyncio.Task[None]) -> None:
         """Report the error of a task, unless this consumer has cancelled it."""
         if self._closed or task not in {*self._tasks, *self._fetchers.values()}:
             if not task.cancelled():
@@ -402,13 +414,13 @@ class Consumer:
             await self._start_without_group(None, "earliest")
         self._topic_partition_count = count
 
-    async def _check_logs(self) -> None:
+    async def _check_logs_not_replaced(self) -> None:
         """Raise an error if the topic was truncated or recreated. Called before each join.
 
         Otherwise the join would create a new group, which would get the offsets of the deleted log.
         """
         uncommitted = [
-            item for item in self._partition_states.values() if item.fetched > item.committed
+            item for item in self._partition_states.values() if item.fetch_offset > item.committed
         ]
         await run_pipelined(self._fetcher.truncation_check.check, uncommitted)
 
@@ -417,16 +429,44 @@ class Consumer:
         fetch_committed = partial(self.client.committed, self.group, self.topic)
         return dict(zip(partitions, await run_pipelined(fetch_committed, partitions), strict=True))
 
-    async def _assign(self, partitions: Sequence[int], is_new: bool) -> None:
-        """Read the partitions that the group has assigned. ``is_new`` is True for a new group."""
+    async def _apply_assignment(self, partitions: Sequence[int], is_new_group: bool) -> None:
+        """Read the partitions that the group has assigned."""
         if self._closed:
             return
         revoked = [partition for partition in self._partition_states if partition not in partitions]
+        await self._revoke_partitions(revoked)
+        gained = [partition for partition in partitions if partition not in self._partition_states]
+        # Read the committed offsets first. Otherwise a new commit could seem beyond the log end.
+        commits = await self._fetch_committed(partitions)
+        all_log_offsets = await self.client.offsets(self.topic) if gained else []
+        for partition, committed in commits.items():
+            state = self._partition_states.get(partition)
+            if state is None:
+                if partition < len(all_log_offsets):
+                    log_offsets = all_log_offsets[partition]
+                else:  # a group on a pattern can have more partitions than one of its topics
+                    log_offsets = PartitionOffsets(partition, earliest=0, latest=0, leo=0, hwm=0)
+                if is_new_group and not committed:
+                    committed = self._choose_first_offset(log_offsets)
+                    self._initial_offsets[partition] = committed
+                self._begin_partition(log_offsets, committed)
+            elif committed > max(state.position, state.committed):
+                state.seek(committed)  # another member has read records in the meantime
+        await self._commit_first_offsets(commits)
+        if self._on_rebalance is not None and (revoked or gained):
+            result = self._on_rebalance(revoked, gained)
+            if isinstance(result, Coroutine):
+                result.close()
+                log.warning("on_rebalance was not run: it must be a plain function, not async def")
+        self._state_changed.set()
+
+    async def _revoke_partitions(self, revoked: Sequence[int]) -> None:
+        """Stop reading partitions, and warn about their uncommitted records."""
         await cancel_and_wait([self._fetchers.pop(partition) for partition in revoked])
         redelivered = []
         for partition in revoked:
             revoked_state = self._partition_states.pop(partition)
-            revoked_state.drop()
+            revoked_state.discard_buffered()
             if revoked_state.position > revoked_state.committed:
                 redelivered.append(partition)
         if redelivered:
@@ -438,34 +478,6 @@ class Consumer:
                 self._topic_name,
                 redelivered,
             )
-        gained = [partition for partition in partitions if partition not in self._partition_states]
-        # Read the committed offsets first. Otherwise a new commit could seem beyond the log end.
-        commits = await self._fetch_committed(partitions)
-        all_log_offsets = await self.client.offsets(self.topic) if gained else []
-        for partition, committed in commits.items():
-            state = self._partition_states.get(partition)
-            if state is None:
-                # A group on a pattern can have more partitions than one of its topics.
-                missing = partition >= len(all_log_offsets)
-                log_offsets = (
-                    PartitionOffsets(partition, 0, 0, 0, 0)
-                    if missing
-                    else all_log_offsets[partition]
-                )
-                if is_new and not committed:
-                    committed = self._initial_offsets[partition] = self._choose_first_offset(
-                        log_offsets
-                    )
-                self._begin_partition(log_offsets, committed)
-            elif committed > max(state.position, state.committed):
-                state.seek(committed)  # another member has read records in the meantime
-        await self._commit_first_offsets(commits)
-        if self._on_rebalance is not None and (revoked or gained):
-            result = self._on_rebalance(revoked, gained)
-            if isinstance(result, Coroutine):
-                result.close()
-                log.warning("on_rebalance was not run: it must be a plain function, not async def")
-        self._state_changed.set()
 
     def _choose_first_offset(self, log_offsets: PartitionOffsets) -> int:
         """Return the offset at which a new group begins in a partition."""
@@ -519,12 +531,12 @@ class Consumer:
         # current_task() for each record would make the loop a fifth slower.
         cursor = self.cursor
         state = cursor.unprocessed_partition
-        loop_coroutine = cursor.loop_coroutine
+        iterating_coroutine = cursor.iterating_coroutine
         if (
             state is cursor.partition_state
             and state
-            and loop_coroutine is not None
-            and loop_coroutine.cr_running
+            and iterating_coroutine is not None
+            and iterating_coroutine.cr_running
         ):
             if exception() is not None:
                 cursor.commit_tracker.earlier_exceptions.note_reader()
@@ -538,7 +550,7 @@ class Consumer:
             if not await self.ready():
                 raise StopAsyncIteration
         if task is not None and isinstance(coroutine := task.get_coro(), CoroutineType):
-            cursor.loop_coroutine = coroutine
+            cursor.iterating_coroutine = coroutine
         return record
 
     @introspection.read_method
@@ -651,7 +663,9 @@ class Consumer:
         now = (self._loop or asyncio.get_running_loop()).time()
         return {
             partition: PartitionStatus(
-                state.past_markers(state.position), state.committed, now - state.last_response_time
+                state.skip_trailing_markers(state.position),
+                state.committed,
+                now - state.last_response_time,
             )
             for partition, state in sorted(self._partition_states.items())
         }
@@ -674,7 +688,7 @@ class Consumer:
         if self._membership is None:
             raise ClientClosed("a consumer without a group commits nothing", code="no_group")
         if offsets is None:
-            self.cursor.finish()
+            self.cursor.mark_processed()
             offsets = self._processed_offsets()
         if offsets:
             await self._commit_owned(offsets, self.client.timeout if timeout is None else timeout)
@@ -722,7 +736,8 @@ class Consumer:
 
     def stop_committing(self) -> None:
         """Commit no more offsets automatically, as with ``commit=None``."""
-        self._auto_commit_seconds = self.cursor.commit_tracker.name = None
+        self._auto_commit_seconds = None
+        self.cursor.commit_tracker.commits_on_close = False
 
     def _auto_commit_offsets(self) -> dict[int, int]:
         return {} if self._auto_commit_seconds is None else self._processed_offsets()
@@ -732,7 +747,7 @@ class Consumer:
         return {
             partition: offset
             for partition, state in self._partition_states.items()
-            if (offset := state.past_markers(state.processed)) > state.committed
+            if (offset := state.skip_trailing_markers(state.processed)) > state.committed
         }
 
     async def _commit(self, offsets: Mapping[int, int], timeout: float | None) -> None:
@@ -820,9 +835,13 @@ class Consumer:
         assert self.group is not None
         self._affinity.check_call()
         assignment = self.assignment
-        ends = {item: item.past_markers(item.position) for item in self._partition_states.values()}
-        states = [item for item, end in ends.items() if end > item.committed]
-        offsets = {item.partition: ends[item] for item in states}
+        states = []
+        offsets = {}
+        for state in self._partition_states.values():
+            next_offset = state.skip_trailing_markers(state.position)
+            if next_offset > state.committed:
+                states.append(state)
+                offsets[state.partition] = next_offset
         may_be_duplicated = self._has_revoked_records
         for state in states:
             committed = await self.client.committed(self.group, self.topic, state.partition)
@@ -853,10 +872,10 @@ class Consumer:
             state = self._partition_states[partition]
             if state.position == state.committed:
                 continue
-            state.drop()
+            state.discard_buffered()
             replaced.append(task)
-            self._start_fetcher(partition, state.committed, state.end)
-            self._partition_states[partition].last_record = state.last_record
+            self._start_fetcher(partition, state.committed, state.stop_offset)
+            self._partition_states[partition].last_fingerprint = state.last_fingerprint
         await cancel_and_wait(replaced)
 
     def rejoin(self) -> None:

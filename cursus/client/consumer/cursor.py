@@ -29,7 +29,7 @@ from typing import Any
 
 from cursus.client import introspection
 from cursus.client.batches import Record
-from cursus.client.consumer.commit_on_close import CommitTracker, RecordOwner
+from cursus.client.consumer.commit_on_close import CloseOutcome, CommitTracker, RecordOwner
 from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.introspection import ExecutionContext
 
@@ -37,25 +37,27 @@ from cursus.client.introspection import ExecutionContext
 class Cursor:
     """Hands out the records of one page after another.
 
-    ``name`` identifies the consumer in warnings. It is ``None`` if a close does not commit.
+    ``name`` identifies the consumer in warnings.
     """
 
     __slots__ = (
         "_reader",
         "commit_tracker",
-        "loop_coroutine",
+        "iterating_coroutine",
         "partition_state",
         "unprocessed_partition",
     )
 
-    def __init__(self, name: str | None) -> None:
+    def __init__(self, name: str, *, commits_on_close: bool) -> None:
         #: The partition whose page is being read.
         self.partition_state: PartitionState | None = None
         #: The partition of the unprocessed records, or ``None`` if there are none.
         self.unprocessed_partition: PartitionState | None = None
         #: The coroutine of the reader, while ``async for`` is the only way of reading.
-        self.loop_coroutine: CoroutineType[Any, Any, Any] | None = None
-        self.commit_tracker = CommitTracker(name, lambda: self.has_unprocessed)
+        self.iterating_coroutine: CoroutineType[Any, Any, Any] | None = None
+        self.commit_tracker = CommitTracker(
+            name, lambda: self.has_unprocessed, commits_on_close=commits_on_close
+        )
         self._reader: ExecutionContext | RecordOwner | None = None
 
     @property
@@ -76,23 +78,25 @@ class Cursor:
             # wait_for() may create a task for each read. Count the task that awaits it as the
             # reader.
             if introspection.is_read_task(reader):
-                reader = introspection.sole_waiting_task(reader) or reader
-                if errors := introspection.active_exceptions(reader):
+                reader = introspection.find_sole_waiting_task(reader) or reader
+                if errors := introspection.find_active_exceptions(reader):
                     self.commit_tracker.earlier_exceptions.note_waiters(errors)
             if reader is not self._reader:
-                record = self.take(reader) if self._change_reader(reader) else None
+                if not self._change_reader(reader):
+                    return None
+                record = self.take(reader)
                 # If the reader returns the record as its result, whoever uses it first becomes
                 # responsible for it.
                 return record and self.commit_tracker.watch_first_use(record)
         if exception() is not None:
             self.commit_tracker.earlier_exceptions.note_reader()
-        # This method runs for every record, so it repeats finish() instead of calling it.
+        # This method runs for every record, so it repeats mark_processed() instead of calling it.
         state = self.unprocessed_partition
         if state is not None:
             state.processed = state.position
         state = self.partition_state
         if state is not None:
-            for record in state.undelivered:
+            for record in state.undelivered:  # a faster next()
                 self.unprocessed_partition = state
                 state.position = record.offset + 1
                 return record
@@ -104,34 +108,33 @@ class Cursor:
     ) -> list[Record] | None:
         """Like :meth:`take`, but return the rest of the page, or at most ``limit`` records."""
         if reader is not self._reader:
-            records = self.take_many(reader, limit) if self._change_reader(reader) else None
+            if not self._change_reader(reader):
+                return None
+            records = self.take_many(reader, limit)
             return records and self.commit_tracker.watch_first_use(records)
-        self.finish()
+        self.mark_processed()
         if exception() is not None:
             self.commit_tracker.earlier_exceptions.note_reader()
         state = self.partition_state
         if state is None:
             return None
         undelivered = state.undelivered
-        records = list(
-            undelivered
-            if limit is None or limit >= length_hint(undelivered)
-            else islice(undelivered, limit)
-        )
+        takes_all = limit is None or limit >= length_hint(undelivered)
+        records = list(undelivered if takes_all else islice(undelivered, limit))
         if records:
             self.unprocessed_partition = state
             state.position = records[-1].offset + 1
         return records or None
 
     def _change_reader(self, reader: ExecutionContext | RecordOwner) -> bool:
-        """Change the reader, if the page has records for it.
+        """Change the reader. Return False if it has to wait, for records or for the commit tracker.
 
         This may wait for another thread, so it comes before a record is taken.
         """
         self.request_more(reader)
         if not (self.has_records and self.commit_tracker.set_reader(reader)):
             return False
-        self.loop_coroutine = None
+        self.iterating_coroutine = None
         self._reader = reader
         return True
 
@@ -139,9 +142,9 @@ class Cursor:
         """Mark the previous records as processed, because ``reader`` asks for more."""
         if reader is not self._reader and self.unprocessed_partition is not None:
             self.commit_tracker.warn_if_owner_failed()
-        self.finish()
+        self.mark_processed()
 
-    def finish(self) -> None:
+    def mark_processed(self) -> None:
         """Mark the records of the last read as processed."""
         state, self.unprocessed_partition, self.commit_tracker.watch = (
             self.unprocessed_partition,
@@ -163,15 +166,15 @@ class Cursor:
         return self.commit_tracker.earlier_exceptions.is_new(exception())
 
     def resolve_at_close(
-        self, closer: ExecutionContext | None, *, failed: bool, blocks: bool = True
+        self, closer: ExecutionContext | None, *, failed: bool, may_block: bool = True
     ) -> None:
         """Finish or abandon the unprocessed records, as the commit tracker decides."""
         if not self.has_unprocessed:
             return
-        processed = self.commit_tracker.decide(closer, failed=failed, blocks=blocks)
-        if processed:
-            self.finish()
-        elif processed is not None:
+        outcome = self.commit_tracker.decide(closer, failed=failed, may_block=may_block)
+        if outcome is CloseOutcome.PROCESSED:
+            self.mark_processed()
+        elif outcome is CloseOutcome.NOT_PROCESSED:
             self.abandon()
 
 
@@ -185,7 +188,7 @@ class Page:
         assert cursor.partition_state is not None
         self.partition_state = cursor.partition_state
         self._cursor = cursor
-        self._reader = cursor.commit_tracker.owner_for(reader)
+        self._reader = cursor.commit_tracker.get_or_create_owner(reader)
         self._records = list(self.partition_state.undelivered)
         self._remaining = self.partition_state.undelivered = iter(self._records)
         #: Replaces the partition's iterator after :attr:`records` has handed out the whole page.
@@ -194,9 +197,8 @@ class Page:
     @property
     def records(self) -> Sequence[Record]:
         """All records. Unless a loop over the page follows, the consumer continues after them."""
-        if self.partition_state.undelivered is self._remaining and length_hint(
-            self._remaining
-        ) == len(self._records):
+        is_unread = length_hint(self._remaining) == len(self._records)
+        if is_unread and self.partition_state.undelivered is self._remaining:
             self.partition_state.undelivered = self._empty
         return self._records
 
@@ -211,8 +213,10 @@ class Page:
 
     def _resolve_owner(self) -> RecordOwner:
         """Return the owner of the records. If a task returned this page, the caller takes over."""
-        if (owner := self._reader.current_owner()).has_returned(self):
-            owner.pass_to(self._cursor.commit_tracker.owner_for(introspection.current_context()))
+        if (owner := self._reader.find_current_owner()).has_returned(self):
+            owner.pass_to(
+                self._cursor.commit_tracker.get_or_create_owner(introspection.current_context())
+            )
         return self._reader
 
     def __iter__(self) -> Iterator[Record]:

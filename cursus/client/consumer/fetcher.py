@@ -12,10 +12,7 @@ after the broker has restarted. On one connection, it notices that the topic was
 created again. After a new connection, :mod:`cursus.client.consumer.truncation_check` checks
 for that.
 
-In a partition's ``state``, ``fetched`` is the next offset to request, ``scanned`` is that offset
-after skipping transaction markers, and ``end`` is the offset at which to stop, if any. A ``page``
-has the offsets ``start`` (of its first record), ``first`` (of its first record that is not a
-marker) and ``next`` (after its last record). An error is ``passing`` if it is transient.
+A partition's ``scanned_offset`` is its ``fetch_offset`` after skipping transaction markers.
 
 Source: docs/spec/wire-v2.md, sections 8.3 and 9; docs/spec/broker.md, section 8.4;
 docs/spec/README.md, decisions 74, 79 and 85.
@@ -26,9 +23,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
-from typing import Final, Literal, Protocol, cast
+from typing import Final, Literal, NamedTuple, Protocol, cast
 
-from cursus.client.batches import Fetched
+from cursus.client.batches import FetchedPage
 from cursus.client.client import Client
 from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.consumer.shared_fetch import SharedFetcher
@@ -61,17 +58,24 @@ class Source(Protocol):
     #: Set when the source opens a connection, and cleared when the fetcher has checked the log.
     reconnected: bool
 
-    async def page(self, offset: int, deadline: float) -> Fetched | None:
+    async def read_page(self, offset: int, deadline: float) -> FetchedPage | None:
         """Return the next records, starting at ``offset``, or ``None`` if there are none yet."""
 
     async def close(self) -> None:
         """Close the connection."""
 
 
+class _BrokerCursor(NamedTuple):
+    """The offset at which the broker continues the fetches of a connection."""
+
+    connection: BrokerConnection
+    next_offset: int
+
+
 class PollSource:
     """Fetches records with long polls.
 
-    If ``waits`` is False, the broker responds immediately, even without records.
+    If ``long_poll`` is False, the broker responds immediately, even without records.
 
     Only the first request on a connection names an offset. The others ask for offset 0, and the
     broker continues at its cursor for this connection. The broker discards the cursor when it
@@ -79,28 +83,25 @@ class PollSource:
     new log. A request with an explicit offset would silently skip its first records.
     """
 
-    def __init__(self, client: Client, fields: Mapping[str, object], waits: bool) -> None:
+    def __init__(self, client: Client, fields: Mapping[str, object], long_poll: bool) -> None:
         self._client = client
         self._fields = fields
         self._topic = cast(str, fields["topic"])
-        wait_ms = int(_LONG_POLL_SECONDS * 1000) if waits else None
+        wait_ms = int(_LONG_POLL_SECONDS * 1000) if long_poll else None
         self._continuation_fields = {"offset": 0, "wait_ms": wait_ms}
         self._lazy_connection = LazyConnection(client)
-        #: The connection that has a cursor, and the next offset that it will return.
-        self._cursor: tuple[BrokerConnection, int] | None = None
+        self._cursor: _BrokerCursor | None = None
         self.reconnected = False
 
-    async def page(self, offset: int, deadline: float) -> Fetched | None:
+    async def read_page(self, offset: int, deadline: float) -> FetchedPage | None:
         """Send one fetch request, and return its records."""
-        if self._cursor is None or self._cursor[1] != offset:
+        if self._cursor is None or self._cursor.next_offset != offset:
             await self._forget_cursor()  # the broker's cursor cannot move backwards
         connection = await self._lazy_connection.get_connection(deadline)
         continues = self._cursor == (connection, offset)
         self.reconnected |= not continues
-        fields = {
-            **self._fields,
-            **(self._continuation_fields if continues else {"offset": offset}),
-        }
+        position_fields = self._continuation_fields if continues else {"offset": offset}
+        fields = {**self._fields, **position_fields}
         try:
             payload = await self._client.shared.resolve_names(
                 encode_command(Command.CONSUME, fields), deadline
@@ -114,10 +115,10 @@ class PollSource:
             if int(error.fields.get("requested", offset)) < offset:
                 raise log_replaced_error(self._client, self._topic) from error
             raise
-        page = Fetched(response, self._lazy_connection.name("topic", self._topic))
-        if page.start is not None and page.start < offset:
+        page = FetchedPage(response, self._lazy_connection.get_sent_name("topic", self._topic))
+        if page.first_offset is not None and page.first_offset < offset:
             raise log_replaced_error(self._client, self._topic)
-        self._cursor = connection, page.next or offset
+        self._cursor = _BrokerCursor(connection, page.next_offset or offset)
         return page
 
     async def _forget_cursor(self) -> None:
@@ -139,7 +140,7 @@ class SharedPollSource(PollSource):
         shared_fetcher: SharedFetcher,
         state: PartitionState,
     ) -> None:
-        super().__init__(client, fields, waits=False)
+        super().__init__(client, fields, long_poll=False)
         self._lazy_connection = shared_fetcher.connection
         self._shared_fetcher = shared_fetcher
         self._state = state
@@ -151,22 +152,21 @@ class SharedPollSource(PollSource):
         """Wait for new records and a free fetch slot. Return False if no records arrive in time."""
         state, shared_fetcher = self._state, self._shared_fetcher
         await self.close()
-        partition, scanned = state.partition, state.scanned
-        # The last fetch made progress, and the log is known to have more records.
-        behind = scanned != self._last_fetch_offset and scanned < shared_fetcher.end_offsets.get(
-            partition, 0
+        partition, scanned = state.partition, state.scanned_offset
+        is_first_fetch = self._last_fetch_offset is None
+        made_progress = scanned != self._last_fetch_offset
+        has_backlog = scanned < shared_fetcher.end_offsets.get(partition, 0)
+        fetch_now = (
+            is_first_fetch or (made_progress and has_backlog) or state.stop_offset is not None
         )
-        fetch_now = behind or self._last_fetch_offset is None or state.end is not None
         if not (
             fetch_now
             or await shared_fetcher.wait_for_records(partition, scanned, _LONG_POLL_SECONDS)
         ):
             state.last_response_time = asyncio.get_running_loop().time()
             return False
-        self._has_slot, self._last_fetch_offset = (
-            await shared_fetcher.fetch_slots.acquire(),
-            scanned,
-        )
+        self._has_slot = await shared_fetcher.fetch_slots.acquire()
+        self._last_fetch_offset = scanned
         return True
 
     async def _forget_cursor(self) -> None:
@@ -193,7 +193,7 @@ class StreamSource:
         self._next_offset: int | None = None
         self.reconnected = False
 
-    async def page(self, offset: int, deadline: float) -> Fetched | None:
+    async def read_page(self, offset: int, deadline: float) -> FetchedPage | None:
         """Return the records in the next frame of the stream. Opens a new stream if necessary."""
         if self._connection is not None and self._next_offset == offset:
             try:
@@ -202,23 +202,25 @@ class StreamSource:
                 )
             except CursusError as error:
                 # The broker also ends a stream if the application reads no records for 10 s.
-                if not error.passing:
+                is_transient = error.passing
+                if not is_transient:
                     raise
         await self.close()
         payload = encode_command(Command.STREAM, {**self._fields, "offset": offset})
         payload = await self._client.shared.resolve_names(payload, deadline)
-        self._connection, self.reconnected = await self._client.connect(deadline), True
+        self._connection = await self._client.connect(deadline)
+        self.reconnected = True
         return self._decode_frame(
             await self._connection.ask(Command.STREAM, payload, deadline), offset
         )
 
-    def _decode_frame(self, frame: bytes, offset: int) -> Fetched | None:
+    def _decode_frame(self, frame: bytes, offset: int) -> FetchedPage | None:
         self._next_offset = None
         if frame.startswith(STREAM_CONTROL):
             raise responses.stream_end_error(frame, str(self._client.address))
-        topic = self._client.shared.name("topic", cast(str, self._fields["topic"]))
-        page = Fetched(frame, topic) if frame else None
-        self._next_offset = offset if page is None else page.next
+        topic = self._client.shared.get_sent_name("topic", cast(str, self._fields["topic"]))
+        page = FetchedPage(frame, topic) if frame else None
+        self._next_offset = offset if page is None else page.next_offset
         return page
 
     async def close(self) -> None:
@@ -243,7 +245,7 @@ class Fetcher:
     ) -> None:
         self._client = client
         self._topic = topic
-        self._isolation = None if committed_only else "read_uncommitted"
+        self._committed_only = committed_only
         self._push = push
         self._reset = reset
         self._on_progress = on_progress
@@ -256,14 +258,14 @@ class Fetcher:
     async def fetch(self, state: PartitionState) -> None:
         """Fetch the records of a partition.
 
-        If ``state.end`` is set, stop at this offset. Raises a :class:`CursusError`.
+        If ``state.stop_offset`` is set, stop at this offset. Raises a :class:`CursusError`.
         """
         fields: dict[str, object] = {
             "topic": self._topic,
             "partition": state.partition,
             "group": self._group_name,
             "member": self._group_name,
-            "isolation": self._isolation,
+            "isolation": None if self._committed_only else "read_uncommitted",
         }
         if self._connection_count >= _MAX_CONNECTIONS:
             await self._fetch_shared(
@@ -271,11 +273,11 @@ class Fetcher:
             )
         if state.at_end:
             return
-        waits = state.end is None
+        long_poll = state.stop_offset is None
         source = (
             StreamSource(self._client, fields)
             if self._push
-            else PollSource(self._client, fields, waits)
+            else PollSource(self._client, fields, long_poll)
         )
         self._connection_count += 1
         try:
@@ -296,7 +298,7 @@ class Fetcher:
         """
         try:
             while not state.at_end:
-                if state.end is None and self._connection_count < _MAX_CONNECTIONS:
+                if state.stop_offset is None and self._connection_count < _MAX_CONNECTIONS:
                     return
                 if await source.acquire_slot():
                     await self._fetch_page(source, state)
@@ -308,9 +310,9 @@ class Fetcher:
         """Close the shared connection. End the calls of :meth:`fetch` first."""
         await self._shared_fetcher.close()
 
-    async def _fetch_page(self, source: Source, state: PartitionState) -> Fetched | None:
+    async def _fetch_page(self, source: Source, state: PartitionState) -> FetchedPage | None:
         """Add the next page to ``state``. Apply the reset policy if its offset is out of range."""
-        offset = state.fetched
+        offset = state.fetch_offset
         try:
             page, scanned = await self._request_page(source, state, offset)
         except Conflict as error:
@@ -318,8 +320,8 @@ class Fetcher:
                 await self.truncation_check.check_topic()
             elif error.code != "OFFSET_OUT_OF_RANGE":
                 raise
-            elif offset < state.scanned:  # only markers are known to be gone
-                state.skip_to(state.scanned)
+            elif offset < state.scanned_offset:  # only markers are known to be gone
+                state.skip_to(state.scanned_offset)
             elif self._reset == "error":
                 raise
             else:
@@ -331,25 +333,28 @@ class Fetcher:
             await self.truncation_check.check_end(state)
             raise
         state.last_response_time = asyncio.get_running_loop().time()
-        if state.fetched == offset:  # otherwise seek() was called in the meantime
+        if state.fetch_offset == offset:  # otherwise seek() was called in the meantime
             if page is not None:
-                state.add(page)
+                state.add_page(page)
             state.mark_scanned(scanned)
             self._on_progress()
         return page
 
     async def _request_page(
         self, source: Source, state: PartitionState, offset: int
-    ) -> tuple[Fetched | None, int]:
+    ) -> tuple[FetchedPage | None, int]:
         """Return the next records and the offset after the markers that follow them.
 
         If the broker is unreachable, try again.
         """
-        client, loop = self._client, asyncio.get_running_loop()
+        client = self._client
+        loop = asyncio.get_running_loop()
         started_at = loop.time()
         while True:
             try:
-                page = await source.page(offset, loop.time() + _LONG_POLL_SECONDS + client.timeout)
+                page = await source.read_page(
+                    offset, loop.time() + _LONG_POLL_SECONDS + client.timeout
+                )
                 client.backoff.record_success()
                 await self._check_same_log(source, state, offset, page)
                 return page, await self._skip_markers(state, page)
@@ -357,45 +362,47 @@ class Fetcher:
                 host = str(client.address)
                 raise BrokerFailed(error.message, code=error.code, host=host) from error
             except CursusError as error:
-                if not error.passing or loop.time() - started_at > client.reconnect_timeout:
+                is_transient = error.passing
+                if not is_transient or loop.time() - started_at > client.reconnect_timeout:
                     raise
-                pause = client.backoff.wait(error)
+                pause = client.backoff.next_delay_after(error)
             await asyncio.sleep(pause)
 
-    async def _skip_markers(self, state: PartitionState, page: Fetched | None) -> int:
+    async def _skip_markers(self, state: PartitionState, page: FetchedPage | None) -> int:
         """Return the offset after the transaction markers that follow a page.
 
         The broker hides markers from a read-committed fetch. They are skipped before the
         application gets the page, so that its first commit includes them. Once retention has
         deleted them, nothing would show that they were not records.
         """
-        if page is None or page.next is None:
-            offset, may_have_markers = state.scanned, state.scanned > 0
+        if page is None or page.next_offset is None:
+            offset = state.scanned_offset
+            may_have_markers = state.scanned_offset > 0
         else:
-            offset, may_have_markers = page.next, page.transactional
-        while may_have_markers and self._isolation is None:
-            ahead = await self.truncation_check.peek(state.partition, offset, 2)
-            if ahead is None or ahead.next is None:
+            offset, may_have_markers = page.next_offset, page.ends_in_transaction
+        while may_have_markers and self._committed_only:
+            ahead = await self.truncation_check.peek(state.partition, offset, count=2)
+            if ahead is None or ahead.next_offset is None:
                 break
-            if ahead.first is not None:
-                return ahead.first
+            if ahead.first_data_offset is not None:
+                return ahead.first_data_offset
             # Only markers were found. If it was just one of the two requested, the log ends here.
-            offset, may_have_markers = ahead.next, ahead.next != offset + 1
+            offset, may_have_markers = ahead.next_offset, ahead.next_offset != offset + 1
         return offset
 
     async def _check_same_log(
-        self, source: Source, state: PartitionState, offset: int, page: Fetched | None
+        self, source: Source, state: PartitionState, offset: int, page: FetchedPage | None
     ) -> None:
         """Raise an error if the log was replaced since the previous response."""
-        empty = page is None or page.next is None
+        is_empty = page is None or page.next_offset is None
         if source.reconnected:
             await self.truncation_check.check(state)
-            if state.last_record is None and empty and offset:
-                state.last_record = await self.truncation_check.read_fingerprint(
+            if state.last_fingerprint is None and is_empty and offset:
+                state.last_fingerprint = await self.truncation_check.read_fingerprint(
                     state.partition, offset - 1
                 )
             source.reconnected = False
-        elif empty and not isinstance(source, StreamSource):
+        elif is_empty and not isinstance(source, StreamSource):
             await self.truncation_check.check_end(state)
 
     def _reset_to(self, state: PartitionState, error: Conflict) -> None:
@@ -403,12 +410,12 @@ class Fetcher:
         offset = int(error.fields.get(self._reset, "0"))
         log.warning(
             "%s partition %d: offset %d does not exist any more; continuing at %d",
-            self._client.shared.name("topic", self._topic),
+            self._client.shared.get_sent_name("topic", self._topic),
             state.partition,
-            state.fetched,
+            state.fetch_offset,
             offset,
         )
-        if offset > state.fetched:
+        if offset > state.fetch_offset:
             state.skip_to(offset)
         else:
             state.seek(offset)

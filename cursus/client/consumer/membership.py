@@ -36,6 +36,10 @@ _BLOCKED_SECONDS: Final = 2.0
 _OLD_GENERATION: Final = "GEN_MISMATCH"
 
 
+def _needs_rejoin(error: CursusError) -> bool:
+    return isinstance(error, Fenced) or error.code == "group_not_found"
+
+
 class Membership:
     """The membership of one consumer in a group.
 
@@ -88,9 +92,9 @@ class Membership:
     async def start(self) -> None:
         """Join the group and start to send heartbeats."""
         group = await resolve_name(self._client, "group", self._group_fields["group"], None)
-        is_new = group not in await self._client.groups()
+        is_new_group = group not in await self._client.groups()
         self._start_task(self._heartbeat_loop())
-        await self.join(is_new)
+        await self.join(is_new_group)
         self._start_task(self._rejoin_loop())
 
     def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
@@ -123,13 +127,13 @@ class Membership:
             "generation": assignment.generation,
         }
 
-    async def join(self, is_new: bool = False) -> None:
+    async def join(self, is_new_group: bool = False) -> None:
         """Join the group, or join it again. Raises a :class:`CursusError`."""
         self._joining = True
         try:
             await self._before_join()
             self._assignment = await self._register()
-            await self._on_assignment(self._assignment.partitions, is_new)
+            await self._on_assignment(self._assignment.partitions, is_new_group)
         finally:
             self._joining = False
 
@@ -159,7 +163,7 @@ class Membership:
             except CursusError as error:
                 self._raise_if_fatal(error)
                 self._rejoin_requested.set()
-                await asyncio.sleep(self._client.backoff.wait(error))
+                await asyncio.sleep(self._client.backoff.next_delay_after(error))
             else:
                 for _ in range(waiter_count):
                     self._waiters.pop(0).set_result(None)
@@ -183,7 +187,8 @@ class Membership:
                     Command.HEARTBEAT, self._member_fields(assignment), shared=self._lazy_connection
                 )
             except CursusError as error:
-                if self._raise_if_fatal(error) and assignment is self._newest_assignment:
+                self._raise_if_fatal(error)
+                if _needs_rejoin(error) and assignment is self._newest_assignment:
                     await self._rejoin_after_refusal(error)
 
     async def _rejoin_after_refusal(self, refusal: CursusError) -> None:
@@ -199,16 +204,12 @@ class Membership:
                 self._raise_if_fatal(error)
         self._rejoin_requested.set()
 
-    def _raise_if_fatal(self, error: CursusError) -> bool:
-        """Count an error, and raise it unless it is transient (``passing``) or a rejoin solves it.
-
-        Return True if a rejoin is needed, because the member is fenced or the group is gone.
-        """
+    def _raise_if_fatal(self, error: CursusError) -> None:
+        """Count an error, and raise it unless a retry or a rejoin can solve it."""
         self._client.counters["cursus.consumer.heartbeat.failed"] += 1
-        fenced = isinstance(error, Fenced) or error.code == "group_not_found"
-        if not (fenced or error.passing or isinstance(error, OutcomeUnknown)):
+        is_transient = error.passing or isinstance(error, OutcomeUnknown)
+        if not (is_transient or _needs_rejoin(error)):
             raise error
-        return fenced
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         """End the membership if one of its tasks has ended before the close."""

@@ -3,13 +3,13 @@
 The fetcher adds *pages*, each with the records of one fetch response. The consumer opens them in
 order, and its cursor hands their records to the application. The offsets are::
 
-    processed <= position <= fetched <= scanned
+    processed <= position <= fetch_offset <= scanned_offset
 
-    processed    the application has processed all records before this offset
-    position     the application has received all records before this offset
-    fetched      the next fetch begins at this offset
-    scanned      there are only transaction markers from ``fetched`` up to this offset
-    committed    the offset that was committed to the broker
+    processed       the application has processed all records before this offset
+    position        the application has received all records before this offset
+    fetch_offset    the next fetch begins at this offset
+    scanned_offset  there are only transaction markers from ``fetch_offset`` up to this offset
+    committed       the offset that was committed to the broker
 
 :mod:`cursus.client.consumer.cursor` moves ``processed`` and ``position``.
 """
@@ -20,57 +20,57 @@ import asyncio
 from collections import deque
 from collections.abc import Iterator
 
-from cursus.client.batches import Fetched, Fingerprint, Record
+from cursus.client.batches import FetchedPage, Fingerprint, Record
 
 
 class PartitionState:
     """The progress in one partition. The docstring of the module explains the offsets."""
 
-    def __init__(self, partition: int, position: int, end: int | None = None) -> None:
+    def __init__(self, partition: int, position: int, stop_offset: int | None = None) -> None:
         self.partition = partition
-        self.processed = self.position = self.fetched = self.scanned = self.committed = position
-        #: Offset at which to stop, or ``None``.
-        self.end = end
-        self.at_end = end is not None and position >= end
+        self.processed = self.position = self.committed = position
+        self.fetch_offset = self.scanned_offset = position
+        self.stop_offset = stop_offset
+        self.at_end = stop_offset is not None and position >= stop_offset
         self.last_response_time = 0.0
         #: Identifies the last fetched record, so that a truncated or recreated log is noticed.
-        self.last_record: Fingerprint | None = None
+        self.last_fingerprint: Fingerprint | None = None
         #: The records of the open page that the application has not received.
         self.undelivered: Iterator[Record] = iter(())
         #: The offset after the last fetched record that is meant for the application.
         self._records_end = position
-        self._pages: deque[Fetched] = deque()
+        self._pages: deque[FetchedPage] = deque()
         self._page_taken = asyncio.Event()
 
-    def past_markers(self, offset: int) -> int:
+    def skip_trailing_markers(self, offset: int) -> int:
         """Return ``offset``, or skip past the transaction markers if only markers follow it."""
         if offset < self._records_end:
             return offset
-        return max(offset, self.scanned if self.end is None else min(self.scanned, self.end))
+        markers_end = self.scanned_offset
+        if self.stop_offset is not None:
+            markers_end = min(markers_end, self.stop_offset)
+        return max(offset, markers_end)
 
-    def add(self, page: Fetched) -> None:
-        """Add fetched records. An empty response means that the log has no more records.
-
-        ``page.next`` is the offset after the page, or ``None`` if the response was empty.
-        """
-        if page.next is None:
-            self.at_end = self.end is not None
+    def add_page(self, page: FetchedPage) -> None:
+        """Add fetched records. An empty response means that the log has no more records."""
+        if page.next_offset is None:  # the response was empty
+            self.at_end = self.stop_offset is not None
             return
-        if (records_end := page.after_records(self.end)) is not None:
+        if (records_end := page.find_records_end(self.stop_offset)) is not None:
             self._records_end = records_end
             self._pages.append(page)
-        self.last_record = page.last
-        self.skip_to(page.next)
+        self.last_fingerprint = page.last_fingerprint
+        self.skip_to(page.next_offset)
 
     def skip_to(self, offset: int) -> None:
         """Fetch from a later offset. The application still gets the fetched records."""
-        self.fetched = offset
+        self.fetch_offset = offset
         self.mark_scanned(offset)
 
     def mark_scanned(self, offset: int) -> None:
         """Note that nothing is left to fetch below ``offset``."""
-        self.scanned = max(self.scanned, offset)
-        self.at_end |= self.end is not None and self.scanned >= self.end
+        self.scanned_offset = max(self.scanned_offset, offset)
+        self.at_end |= self.stop_offset is not None and self.scanned_offset >= self.stop_offset
 
     async def wait_for_capacity(self, pages: int) -> None:
         """Wait until fewer than ``pages`` pages are waiting."""
@@ -86,15 +86,16 @@ class PartitionState:
     def open_page(self) -> None:
         """Put the records of the first waiting page into ``undelivered``."""
         self._page_taken.set()
-        self.undelivered = iter(self._pages.popleft().records(self.end))
+        self.undelivered = iter(self._pages.popleft().records(self.stop_offset))
 
     def seek(self, offset: int) -> None:
         """Continue at another offset, and discard the fetched records."""
-        self.drop()
-        self.processed = self.position = self.fetched = self.scanned = self._records_end = offset
-        self.at_end = self.end is not None and offset >= self.end
+        self.discard_buffered()
+        self.processed = self.position = self._records_end = offset
+        self.fetch_offset = self.scanned_offset = offset
+        self.at_end = self.stop_offset is not None and offset >= self.stop_offset
 
-    def drop(self) -> None:
+    def discard_buffered(self) -> None:
         """Discard the fetched records."""
         self.undelivered = iter(())
         self._pages.clear()

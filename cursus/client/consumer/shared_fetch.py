@@ -69,10 +69,10 @@ class SharedFetcher:
                     del self._waiters[wakeup]
                     wakeup.set_result(None)
             shortest = max(_MIN_PAUSE_SECONDS, len(self.end_offsets) * _SECONDS_PER_PARTITION)
-            pause = max(
-                shortest,
-                min(2 * pause, _MAX_PAUSE_SECONDS) if self.end_offsets == previous_ends else 0,
-            )
+            if self.end_offsets == previous_ends:
+                pause = max(shortest, min(2 * pause, _MAX_PAUSE_SECONDS))
+            else:
+                pause = shortest
             await asyncio.sleep(pause)
 
     async def _list_end_offsets(self) -> dict[int, int]:

@@ -9,8 +9,7 @@ first response on each connection, and the consumer runs them before it rejoins 
 - The lifecycle epoch of the topic, which counts its truncations, is the same.
 - The last record that was read is the same, unless retention or compaction has removed it.
 
-A *fingerprint* is the offset of a record and a hash of its contents. ``state.last_record`` is that
-of the last fetched record.
+A *fingerprint* is the offset of a record and a hash of its contents.
 
 Source: docs/spec/broker.md, section 8.4; docs/spec/README.md, decisions 71 and 85.
 """
@@ -20,7 +19,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from cursus.client.batches import Fetched, Fingerprint
+from cursus.client.batches import FetchedPage, Fingerprint
 from cursus.client.client import Client
 from cursus.client.consumer.partition_state import PartitionState
 from cursus.client.errors import Conflict, NotFound
@@ -34,7 +33,7 @@ _RETRY_SECONDS: Final = 0.05
 
 def log_replaced_error(client: Client, topic: str) -> NotFound:
     """Return the error for a log that is not the one that the consumer was reading."""
-    topic = client.shared.name("topic", topic)
+    topic = client.shared.get_sent_name("topic", topic)
     text = f"topic {topic} was deleted or truncated while it was read; start a new consumer"
     return NotFound(text, code="removed", host=str(client.address))
 
@@ -42,19 +41,19 @@ def log_replaced_error(client: Client, topic: str) -> NotFound:
 class TruncationCheck:
     """Checks that the logs of a topic were not replaced.
 
-    ``reader`` is the group name for its fetch requests. That group has no committed offsets.
+    ``group_name`` is used in its fetch requests. That group has no committed offsets.
     """
 
-    def __init__(self, client: Client, topic: str, reader: str) -> None:
+    def __init__(self, client: Client, topic: str, group_name: str) -> None:
         #: The lifecycle epoch of the topic when the consumer started.
         self.epoch: int | None = None
         self._client = client
         self._topic = topic
-        self._reader = reader
+        self._group_name = group_name
 
     async def check(self, state: PartitionState) -> None:
         """Raise :class:`NotFound` if the partition's log is not the one that was read so far."""
-        last = state.last_record
+        last = state.last_fingerprint
         if last is None:
             return
         await self.check_end(state)
@@ -68,7 +67,8 @@ class TruncationCheck:
 
         Waits for a deletion or truncation that has begun, because it can still fail.
         """
-        loop, epoch = asyncio.get_running_loop(), None
+        loop = asyncio.get_running_loop()
+        epoch = None
         deadline = loop.time() + self._client.timeout
         while epoch is None:
             try:
@@ -84,7 +84,7 @@ class TruncationCheck:
 
     async def check_end(self, state: PartitionState) -> None:
         """Check only the end of the log, which reads no record."""
-        last = state.last_record
+        last = state.last_fingerprint
         if last is not None:
             fields = {"topic": self._topic, "partition": state.partition}
             offsets = responses.parse_offsets(await self._client.ask(Command.LIST_OFFSETS, fields))
@@ -93,17 +93,17 @@ class TruncationCheck:
 
     async def read_fingerprint(self, partition: int, offset: int) -> Fingerprint | None:
         """Return the fingerprint of the record at an offset, or ``None`` if there is none."""
-        page = await self.peek(partition, offset, 1)
-        last = None if page is None else page.last
+        page = await self.peek(partition, offset, count=1)
+        last = None if page is None else page.last_fingerprint
         return last if last is not None and last.offset == offset else None
 
-    async def peek(self, partition: int, offset: int, count: int) -> Fetched | None:
+    async def peek(self, partition: int, offset: int, count: int) -> FetchedPage | None:
         """Return up to ``count`` records, also markers, or ``None`` if the offset is gone."""
         fields: dict[str, object] = {"topic": self._topic, "partition": partition, "offset": offset}
-        fields |= {"group": self._reader, "member": self._reader, "generation": 0}
+        fields |= {"group": self._group_name, "member": self._group_name, "generation": 0}
         fields |= {"isolation": "read_uncommitted", "batch": count}
         try:
-            return Fetched(await self._client.ask(Command.CONSUME, fields), self._topic)
+            return FetchedPage(await self._client.ask(Command.CONSUME, fields), self._topic)
         except Conflict as error:
             if error.code != "OFFSET_OUT_OF_RANGE":
                 raise

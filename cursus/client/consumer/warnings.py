@@ -13,7 +13,8 @@ from cursus.console.shell import quote
 
 def unread_partitions_warning(group: GroupStatus, topic: str, partitions: int) -> str:
     """Name the partitions of a topic that a group does not read, and say how to fix that."""
-    first, last = group.partition_count, partitions - 1
+    first = group.partition_count
+    last = partitions - 1
     partition_text = f"partition {last}" if first == last else f"partitions {first} to {last}"
     return (
         f"group {group.group_name} does not read {partition_text} of {topic}, "

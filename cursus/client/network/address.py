@@ -36,6 +36,7 @@ _PROBE_FRACTION: Final = 0.1
 _EXPIRED, _WRONG_HOST = {9, 10}, {62, 63, 64}
 # The first bytes that a TLS server and an HTTP server send in response to our protocol.
 _TLS_ALERT, _HTTP = b"\x15\x03", b"HTTP/"
+_TLS_REQUIRED_MESSAGE: Final = "the broker expects TLS on this port, and the client does not use it"
 _RESET_ERRORS: Final = (ConnectionResetError, BrokenPipeError)
 
 
@@ -60,7 +61,8 @@ def parse_address(text: str) -> tuple[str, int]:
     """Parse ``host``, ``host:port`` or ``[::1]:port``. Raises ``ValueError``."""
     host, colon, port = text.rpartition(":")
     if not colon or (":" in host and not host.startswith("[")):
-        host, port = text, str(DEFAULT_PORT)
+        host = text
+        port = str(DEFAULT_PORT)
     host = host.strip("[]")
     if not host or not port.isascii() or not port.isdigit() or not 0 < int(port) < 65536:
         raise ValueError(f"{text!r} is not an address such as localhost:9000")
@@ -160,26 +162,39 @@ async def connect(
         if connected and isinstance(error, TimeoutError) and not connection.first_bytes:
             await connection.probe(seconds * _PROBE_FRACTION)
         connection.abort()
-        closed_silently = (
-            connected and not connection.first_bytes and isinstance(error, ConnectionError)
-        )
-        if (
-            closed_silently
-            and address.tls is None
-            and dial_function is dial
-            and await _speaks_tls(address, deadline)
-        ):
-            # The server sent no alert. Pretend that it did, so that _diagnose() names TLS.
-            connection.first_bytes = _TLS_ALERT
-        was_reset = address.tls is not None and not connected and isinstance(error, _RESET_ERRORS)
-        if was_reset and dial_function is dial and await _speaks_without_tls(address, deadline):
-            text = "the broker does not use TLS on this port, and the client does"
-            raise ConnectionFailed(text, code="tls_not_expected", host=str(address)) from error
-        raise _connection_error(address, connection, error, connected, seconds) from error
+        diagnosis = None
+        if dial_function is dial:
+            diagnosis = await _probe_tls_mismatch(address, connection, error, connected, deadline)
+        code, text = diagnosis or _diagnose(address, connection, error, connected, seconds)
+        raise ConnectionFailed(text, code=code, host=str(address)) from error
     except BaseException:
         connection.abort()
         raise
     return connection
+
+
+async def _probe_tls_mismatch(
+    address: Address,
+    connection: BrokerConnection,
+    error: Exception,
+    connected: bool,
+    deadline: float,
+) -> tuple[str, str] | None:
+    """Return an error code and message if a second connection shows that only one side uses TLS."""
+    if address.tls is None:
+        closed_silently = (
+            connected and not connection.first_bytes and isinstance(error, ConnectionError)
+        )
+        if closed_silently and await _speaks_tls(address, deadline):
+            return "tls_required", _TLS_REQUIRED_MESSAGE
+    else:
+        reset_in_handshake = not connected and isinstance(error, _RESET_ERRORS)
+        if reset_in_handshake and await _speaks_without_tls(address, deadline):
+            return (
+                "tls_not_expected",
+                "the broker does not use TLS on this port, and the client does",
+            )
+    return None
 
 
 async def _speaks_tls(address: Address, deadline: float) -> bool:
@@ -188,7 +203,8 @@ async def _speaks_tls(address: Address, deadline: float) -> bool:
     Call this after the server has closed a connection without TLS.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout_at(min(deadline, loop.time() + 1)):
@@ -222,18 +238,6 @@ async def _speaks_without_tls(address: Address, deadline: float) -> bool:
     return True
 
 
-def _connection_error(
-    address: Address,
-    connection: BrokerConnection,
-    error: Exception,
-    connected: bool,
-    seconds: float,
-) -> ConnectionFailed:
-    """Return an error that names the cause of the failed connection."""
-    code, text = _diagnose(address, connection, error, connected, seconds)
-    return ConnectionFailed(text, code=code, host=str(address))
-
-
 def _diagnose(
     address: Address,
     connection: BrokerConnection,
@@ -248,7 +252,7 @@ def _diagnose(
     if isinstance(error, ConnectionFailed):
         return error.code, error.message
     if connection.first_bytes.startswith(_TLS_ALERT):
-        return "tls_required", "the broker expects TLS on this port, and the client does not use it"
+        return "tls_required", _TLS_REQUIRED_MESSAGE
     if connection.first_bytes.startswith(_HTTP):
         return "not_a_broker", "an HTTP server responds on this port, not a Cursus broker"
     if isinstance(error, ssl.SSLCertVerificationError):

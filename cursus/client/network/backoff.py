@@ -44,11 +44,12 @@ class Backoff:
             log.info("the broker responds again after %.1f s", self._clock() - self._outage_start)
             self._outage_start = None
 
-    def wait(self, error: BaseException) -> float:
+    def next_delay_after(self, error: BaseException) -> float:
         """Return the delay before the next attempt, in seconds, and log the error."""
         now = self._clock()
         if self._outage_start is None:
-            self._outage_start, self._last_warning = now, now - _BETWEEN_WARNINGS
+            self._outage_start = now
+            self._last_warning = now - _BETWEEN_WARNINGS
         if now - self._last_warning >= _BETWEEN_WARNINGS:
             self._last_warning = now
             log.warning("%s; trying again", error)

@@ -84,7 +84,7 @@ _CLOSE_ON_TIMEOUT: Final = frozenset(
 )
 #: Separates the two frames in the response to ``READ_STREAM``. The first frame is JSON, so it
 #: cannot contain this byte.
-SEPARATOR: Final = b"\0"
+FRAME_SEPARATOR: Final = b"\0"
 #: How many bytes are needed to recognise a TLS or HTTP server.
 _FIRST_BYTES: Final = 16
 #: From this size on, header and payload are written separately, to avoid a copy.
@@ -110,7 +110,7 @@ def _has_second_frame(frame: bytes) -> bool:
 class _Request:
     """A request that is waiting for its response."""
 
-    __slots__ = ("command", "expects_response", "head", "response", "sent")
+    __slots__ = ("command", "expects_response", "first_frame", "response", "sent")
 
     def __init__(
         self, command: Command, response: asyncio.Future[bytes], expects_response: bool
@@ -121,7 +121,7 @@ class _Request:
         #: Can the whole request have reached the broker?
         self.sent = False
         #: The first of the two frames of the response to ``READ_STREAM``.
-        self.head = b""
+        self.first_frame = b""
 
 
 class BrokerConnection(asyncio.BufferedProtocol):
@@ -153,18 +153,19 @@ class BrokerConnection(asyncio.BufferedProtocol):
         #: Pushed frames that arrived before :meth:`next_stream_frame` was called.
         self._buffered_frames: deque[Reply] = deque()
         #: The error that ended the connection, or ``None`` while it is alive.
-        self._reason: BaseException | None = None
+        self._close_reason: BaseException | None = None
         self._receive_buffer = memoryview(b"")
-        #: ``None`` unless a request has timed out since the last response. Then it has the futures
-        #: of the *writes* (commands not in ``READ_COMMANDS``) that were pending at that moment.
-        self._writes_at_timeout: list[asyncio.Future[bytes]] | None = None
-        # Set by retire() and drop(), respectively.
-        self._retired = self._is_dropped = False
+        #: Has a request timed out since the last response?
+        self._has_timed_out = False
+        #: The futures of the commands that change data and were pending at that timeout.
+        self._writes_at_timeout: list[asyncio.Future[bytes]] = []
+        self._closes_when_idle = False
+        self._is_dropped = False
 
     @property
-    def usable(self) -> bool:
+    def is_usable(self) -> bool:
         """Is the connection open and negotiated?"""
-        return self._wire.state is State.OPEN and self._reason is None
+        return self._wire.state is State.OPEN and self._close_reason is None
 
     @property
     def busy(self) -> bool:
@@ -179,8 +180,7 @@ class BrokerConnection(asyncio.BufferedProtocol):
         still pending from before the timeout, the result is False, so that later commands cannot
         overtake it on another connection.
         """
-        writes = self._writes_at_timeout
-        return writes is not None and all(response.done() for response in writes)
+        return self._has_timed_out and all(write.done() for write in self._writes_at_timeout)
 
     def _pending_requests(self) -> Iterator[_Request]:
         """Yield the requests whose callers still wait, beginning with the newest."""
@@ -265,8 +265,8 @@ class BrokerConnection(asyncio.BufferedProtocol):
         self, command: Command, payload: CommandPayload | Payload, expects_response: bool
     ) -> _Request:
         """Queue a request, write as much as possible, and return the request."""
-        if not self.usable:
-            raise self._no_response_error(False, command, self._reason)
+        if not self.is_usable:
+            raise self._no_response_error(command, self._close_reason, sent=False)
         request = _Request(command, self._loop.create_future(), expects_response)
         self._send_queue.append((request, payload))
         self._write()
@@ -291,20 +291,20 @@ class BrokerConnection(asyncio.BufferedProtocol):
             return await request.response
         finally:
             timer.cancel()
-            if self._retired:
+            if self._closes_when_idle:
                 self.retire()
 
     async def wait_for_response(self, response: asyncio.Future[bytes], deadline: float) -> bytes:
         """Wait for a response from :meth:`send`. Close the connection if it is not in time."""
-        timer = self._loop.call_at(deadline, self._expire, response)
+        timer = self._loop.call_at(deadline, self._abort_if_pending, response)
         try:
             return await response
         finally:
             timer.cancel()
-            if self._retired:
+            if self._closes_when_idle:
                 self.retire()
 
-    def _expire(self, response: asyncio.Future[bytes]) -> None:
+    def _abort_if_pending(self, response: asyncio.Future[bytes]) -> None:
         """Close the connection at a deadline, unless the response has arrived."""
         if not response.done():
             self.abort(TimeoutError(_TIMEOUT_MESSAGE))
@@ -312,14 +312,15 @@ class BrokerConnection(asyncio.BufferedProtocol):
     def _expire_request(self, request: _Request) -> None:
         """Fail a request that has timed out. Close the connection if no other one is waiting."""
         if request.response.done() or all(item is request for item in self._pending_requests()):
-            self._expire(request.response)
+            self._abort_if_pending(request.response)
             return
         # The transport goes on sending a frame that it has begun.
         sent = request.sent or request is self._partly_sent
         request.response.set_exception(
-            self._no_response_error(sent, request.command, TimeoutError(_TIMEOUT_MESSAGE))
+            self._no_response_error(request.command, TimeoutError(_TIMEOUT_MESSAGE), sent=sent)
         )
-        if self._writes_at_timeout is None:
+        if not self._has_timed_out:
+            self._has_timed_out = True
             writes = (
                 item for item in self._pending_requests() if item.command not in READ_COMMANDS
             )
@@ -336,17 +337,17 @@ class BrokerConnection(asyncio.BufferedProtocol):
             if request.response.done():
                 continue  # the request was cancelled or has expired
             try:
-                header_and_payload = self._wire.request(request.command, payload)[1]
+                _request_id, (header, body) = self._wire.request(request.command, payload)
             except WireError as error:
                 request.response.set_exception(encoding_error(error))
                 continue
             if request.expects_response:
                 self._in_flight.append(request)
-            if len(header_and_payload[1]) < _LARGE_PAYLOAD_BYTES:
-                transport.write(b"".join(header_and_payload))
+            if len(body) < _LARGE_PAYLOAD_BYTES:
+                transport.write(b"".join((header, body)))
             else:
-                transport.write(header_and_payload[0])
-                transport.write(header_and_payload[1])
+                transport.write(header)
+                transport.write(body)
             if not (self._paused or transport.is_closing()):
                 self._mark_sent(request)
             else:
@@ -364,31 +365,35 @@ class BrokerConnection(asyncio.BufferedProtocol):
     def _dispatch_reply(self, reply: Reply) -> None:
         """Pass a reply to the oldest request, or buffer it if it is an unrequested stream frame."""
         self.last_response_time = self._loop.time()
-        self._writes_at_timeout = None
+        if self._has_timed_out:
+            self._has_timed_out = False
+            self._writes_at_timeout = []
         if self._in_flight:
             request = self._in_flight[0]
-            is_first_frame = request.command == Command.READ_STREAM and not request.head
+            is_first_frame = request.command == Command.READ_STREAM and not request.first_frame
             if (
                 is_first_frame
                 and isinstance(reply.payload, bytes)
                 and _has_second_frame(reply.payload)
             ):
-                request.head = reply.payload + SEPARATOR
+                request.first_frame = reply.payload + FRAME_SEPARATOR
                 return
             self._in_flight.popleft()
-            self._resolve(request.response, reply, request.head)
+            self._resolve(request.response, reply, request.first_frame)
         elif self._transport is not None:  # a stream frame that nobody has requested yet
             self._buffered_frames.append(reply)
             self._transport.pause_reading()
 
-    def _resolve(self, response: asyncio.Future[bytes], reply: Reply, head: bytes = b"") -> None:
-        """Complete a future with the broker's error, or with ``head`` and the reply's payload."""
+    def _resolve(
+        self, response: asyncio.Future[bytes], reply: Reply, first_frame: bytes = b""
+    ) -> None:
+        """Complete a future with the reply's error, or with ``first_frame`` and its payload."""
         if response.done():
             return
         if isinstance(reply.payload, ErrorReply):
             response.set_exception(error_from_reply(reply.payload, self.host))
         else:
-            response.set_result(head + reply.payload)
+            response.set_result(first_frame + reply.payload)
 
     async def next_stream_frame(self, deadline: float) -> bytes:
         """Return the next frame of a stream. The response to ``STREAM`` was the first frame.
@@ -401,10 +406,10 @@ class BrokerConnection(asyncio.BufferedProtocol):
             self._resolve(response, self._buffered_frames.popleft())
             if not self._buffered_frames and self._transport is not None:
                 self._transport.resume_reading()
-        elif self._reason is not None:
-            raise self._no_response_error(False, Command.STREAM, self._reason)
+        elif self._close_reason is not None:
+            raise self._no_response_error(Command.STREAM, self._close_reason, sent=False)
         else:
-            self._in_flight.append(_Request(Command.STREAM, response, True))
+            self._in_flight.append(_Request(Command.STREAM, response, expects_response=True))
         return await self.wait_for_response(response, deadline)
 
     async def probe(self, seconds: float) -> None:
@@ -428,7 +433,7 @@ class BrokerConnection(asyncio.BufferedProtocol):
 
     def retire(self) -> None:
         """Close the connection as soon as no caller waits for a response."""
-        self._retired = True
+        self._closes_when_idle = True
         if next(self._pending_requests(), None) is None:
             self.abort()
 
@@ -457,27 +462,29 @@ class BrokerConnection(asyncio.BufferedProtocol):
 
     def drop(self) -> None:
         """Forget a connection after :meth:`detach_socket`, because its loop will not run again."""
-        self._reason = self._reason or ConnectionResetError("the event loop has ended")
+        self._close_reason = self._close_reason or ConnectionResetError("the event loop has ended")
         self._transport, self._is_dropped = None, True
 
     def _fail(self, reason: BaseException) -> None:
         """Remember why the connection has ended, and fail all pending requests."""
-        if self._reason is None:
-            self._reason = reason
+        if self._close_reason is None:
+            self._close_reason = reason
         if not self.opened.done():
-            self.opened.set_exception(self._reason)
+            self.opened.set_exception(self._close_reason)
             self.opened.exception()  # otherwise asyncio logs a warning if nobody awaits the future
         pending = [*self._pending_requests()]
         self._in_flight.clear()
         self._send_queue.clear()
         for request in reversed(pending):  # so the callers send them again in the same order
             if not request.response.done():
-                error = self._no_response_error(request.sent, request.command, self._reason)
+                error = self._no_response_error(
+                    request.command, self._close_reason, sent=request.sent
+                )
                 request.response.set_exception(error)
                 request.response.exception()
 
     def _no_response_error(
-        self, sent: bool, command: Command, reason: BaseException | None
+        self, command: Command, reason: BaseException | None, *, sent: bool
     ) -> CursusError:
         """Return the error for a request that has no response."""
         error: CursusError

@@ -43,14 +43,15 @@ _AGGREGATE_COMMANDS: Final = frozenset(
 Ask = Callable[[Command, Mapping[str, object]], Awaitable[bytes]]
 
 
-def is_name(command: Command, field: str) -> bool:
+def is_name_field(command: Command, field: str) -> bool:
     """Does the field name something that the broker may know under an old name?"""
     return command in _AGGREGATE_COMMANDS if field == "key" else field in _NAME_FIELDS
 
 
-def text_to_send(field: str, member: str) -> str:
+def choose_encodable_text(field: str, member: str) -> str:
     """Return the value of a member, or its old name if the protocol cannot carry the value."""
-    old, value = old_name(member), enum_text(member)
+    old = old_name(member)
+    value = enum_text(member)
     return value if old is None else _value_if_encodable(field, old, value)
 
 
@@ -83,12 +84,13 @@ class EnumNameResolver:
         #: The name to send, by field, topic (empty except for a key), old name and value.
         self._chosen: dict[tuple[str, ...], str] = {}
 
-    def recall(self, field: str, member: str) -> str:
+    def get_chosen_name(self, field: str, member: str) -> str:
         """Return the name that is sent for a topic, group or ID, for results and messages."""
-        old, value = old_name(member), str(enum_text(member))
+        old = old_name(member)
+        value = str(enum_text(member))
         if old is None:
             return value
-        value = text_to_send(field, member)
+        value = choose_encodable_text(field, member)
         return self._chosen.get((field, "", old, value), value)
 
     async def choose(self, fields: Mapping[str, str], ask: Ask) -> dict[str, str]:
@@ -101,14 +103,15 @@ class EnumNameResolver:
         return resolved
 
     async def _choose_name(self, field: str, member: str, topic: str, ask: Ask) -> str:
-        old, value = old_name(member), text_to_send(field, member)
+        old = old_name(member)
+        value = choose_encodable_text(field, member)
         if old is None or old == value:
             return value
         cache_key = field, topic, old, value
         if cache_key not in self._chosen:
             warning = old_name_warning(_NAME_FIELDS[field], member)
             try:
-                name = old if await _is_in_use(field, old, value, topic, ask) else value
+                name = old if await _should_send_old_name(field, old, value, topic, ask) else value
             except PermissionDenied:
                 if field == "key":  # earlier releases sent the value
                     return value
@@ -124,24 +127,20 @@ class EnumNameResolver:
         return self._chosen[cache_key]
 
 
-async def _is_in_use(field: str, old: str, value: str, topic: str, ask: Ask) -> bool:
+async def _should_send_old_name(field: str, old: str, value: str, topic: str, ask: Ask) -> bool:
     """Should the old name be sent? See the table above."""
     if field == "group":
-        return old in responses.split_names(
-            responses.parse_fields(await ask(Command.LIST_GROUPS, {})).get("groups", "")
-        )
+        response = await ask(Command.LIST_GROUPS, {})
+        return old in responses.split_names(responses.parse_fields(response).get("groups", ""))
     if field == "key":
         return not await _has_events(topic, value, ask) and await _has_events(topic, old, ask)
     if field == "transactional_id":
         return await _response_or_none(ask(Command.TXN_STATUS, {field: old})) is not None
-    described = await _response_or_none(ask(Command.DESCRIBE, {field: old}))
-    if described is None:
+    description = await _response_or_none(ask(Command.DESCRIBE, {field: old}))
+    if description is None:
         return False
-    # A log end offset (``leo``) above 0 shows that the topic with the old name was written to.
-    if any(
-        partition.leo
-        for partition in responses.parse_json(described, responses.Description).partitions
-    ):
+    partitions = responses.parse_json(description, responses.Description).partitions
+    if any(partition.leo > 0 for partition in partitions):  # the old topic was written to
         return True
     return await _response_or_none(ask(Command.DESCRIBE, {field: value})) is None
 

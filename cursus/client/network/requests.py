@@ -30,9 +30,9 @@ from cursus.client.network.backoff import Backoff
 from cursus.client.network.connection import BrokerConnection
 from cursus.client.network.enum_names import (
     EnumNameResolver,
+    choose_encodable_text,
     has_enum_members,
-    is_name,
-    text_to_send,
+    is_name_field,
 )
 from cursus.formats.enum_names import enum_text, old_name
 from cursus.wire.arguments import command_payload
@@ -102,9 +102,10 @@ class LazyConnection:
         """
         self._client._affinity.check_call()
         connection = self._connection
-        if connection is not None and connection.usable:
-            idle = asyncio.get_running_loop().time() - connection.last_response_time
-            if (connection.busy or idle < _IDLE_SECONDS) and not connection.may_be_dead:
+        if connection is not None and connection.is_usable:
+            idle_seconds = asyncio.get_running_loop().time() - connection.last_response_time
+            is_recently_used = connection.busy or idle_seconds < _IDLE_SECONDS
+            if is_recently_used and not connection.may_be_dead:
                 return connection
             self._retire(connection)
         if (
@@ -147,13 +148,11 @@ class LazyConnection:
 
         return CommandPayload(await self._client.shared._names.choose(payload.fields, ask))
 
-    def name(self, field: str, fields: str) -> str:
-        """Return the name that :meth:`resolve_names` has chosen for a topic, a group or an ID.
-
-        ``field`` is the kind of name, such as ``"topic"``. Despite its name, ``fields`` is one
-        value: the string or enum member that the application passed.
-        """
-        return fields if type(fields) is str else self._client.shared._names.recall(field, fields)
+    def get_sent_name(self, field: str, name: str) -> str:
+        """Return what :meth:`resolve_names` has chosen for a ``field`` such as ``"topic"``."""
+        if type(name) is str:
+            return name
+        return self._client.shared._names.get_chosen_name(field, name)
 
     def _retire(self, connection: BrokerConnection) -> None:
         """Stop using a connection, and let it close when its pending requests have ended."""
@@ -196,19 +195,19 @@ class Attempts:
             self.unknown_outcome = error
         elif not error.passing:  # the error is not transient
             return False
-        pause = self._backoff.wait(error)
+        pause = self._backoff.next_delay_after(error)
         if self._loop.time() + pause >= self.deadline:
             return False
         await asyncio.sleep(pause)
         return True
 
-    async def repeat(
-        self, shared: LazyConnection, command: Command, payload: CommandPayload
+    async def send_with_retries(
+        self, connection: LazyConnection, command: Command, payload: CommandPayload
     ) -> bytes:
         """Send a request that is safe to repeat, until the broker responds or time runs out."""
         while True:
             try:
-                return await shared.ask(command, payload, self.deadline)
+                return await connection.ask(command, payload, self.deadline)
             except CursusError as error:
                 if not await self.wait_to_retry(error):
                     raise
@@ -229,14 +228,14 @@ async def resolve_name(client: ClientProtocol, field: str, name: str, timeout: f
             return payload.fields[field]
 
 
-async def topic_to_publish(client: ClientProtocol, topic: str, timeout: float | None) -> str:
+async def resolve_publish_topic(client: ClientProtocol, topic: str, timeout: float | None) -> str:
     """Return the name under which a producer sends to a topic."""
     if old_name(topic) is None:
         return topic
     value = enum_text(topic)
     try:
         payload = encode_command(Command.DESCRIBE, {"topic": value})
-        await Attempts(client, timeout).repeat(client.shared, Command.DESCRIBE, payload)
+        await Attempts(client, timeout).send_with_retries(client.shared, Command.DESCRIBE, payload)
     except (NotFound, InvalidRequest):
         return await resolve_name(client, "topic", topic, timeout)
     return value
@@ -310,9 +309,9 @@ def _format_field(command: Command, field: str, value: object) -> str:
     if type(value) is str:
         return value
     if isinstance(value, str) and old_name(value):
-        text = text_to_send(field, value)
+        text = choose_encodable_text(field, value)
         # Keep the enum member itself if resolve_names() still has to choose its name.
-        return value if is_name(command, field) and text == value else text
+        return value if is_name_field(command, field) and text == value else text
     if isinstance(value, bytes):
         return value.decode("utf-8", "surrogateescape")
     if isinstance(value, bool):

@@ -6,8 +6,6 @@ or more *contexts*: asyncio tasks, jobs in a thread pool, or threads. There can 
 call. Such a *wrapper* acts for the task that awaits it, so the call belongs to both.
 
 A context variable could not tell a wrapper from a task with its own work, because both inherit it.
-
-An *eager* task runs its first step inside ``create_task()``, which needs a task factory.
 """
 
 from __future__ import annotations
@@ -64,7 +62,15 @@ class Caller(msgspec.Struct, gc=False):
 CachedCaller: TypeAlias = tuple[Callable[[], object], object, Caller]
 
 
-def contexts_of(caller: object) -> list[object]:
+def _always_false() -> bool:
+    return False
+
+
+#: A cache entry that is never valid.
+NO_CACHED_CALLER: Final[CachedCaller] = (_always_false, True, Caller(()))
+
+
+def list_live_contexts(caller: object) -> list[object]:
     """Return the contexts of a caller (a :class:`Caller`, a task or ``None``) that still exist."""
     contexts = (
         [context() for context in caller.contexts] if isinstance(caller, Caller) else [caller]
@@ -89,8 +95,8 @@ class CallerResolver:
         self._last_ordinary_code: CodeType | None = None
         #: The callback of the last ``gather()`` of ``put()`` calls, and the caller that they share.
         #: Those tasks cannot flush, so they are not part of the caller.
-        self._gather_callback: Callable[[], object] = object
-        self._caller: Caller | None = None
+        self._gather_callback: Callable[[], object] = lambda: None  # later a weak reference
+        self._gather_caller: Caller | None = None
 
     def find(self, task: asyncio.Task[Any] | None) -> object:
         """Return the caller of a record that ``task`` puts."""
@@ -101,17 +107,15 @@ class CallerResolver:
             return task
         if (
             code is self._put_code
-            and (callback := introspection.sole_function_callback(task)) is not None
+            and (callback := introspection.find_sole_function_callback(task)) is not None
         ):
             if callback is not self._gather_callback():
-                self._gather_callback, self._caller = (
-                    ref(callback),
-                    # Leave out the put() task itself.
-                    _make_caller(_with_waiting_tasks(task)[1:]),
-                )
-            return self._caller
+                _put_task, *waiting_tasks = _list_task_and_waiters(task)
+                self._gather_callback = ref(callback)
+                self._gather_caller = _make_caller(waiting_tasks)
+            return self._gather_caller
         if is_wrapper(coroutine):
-            return _make_caller(_with_waiting_tasks(task))
+            return _make_caller(_list_task_and_waiters(task))
         self._last_ordinary_code = code
         return task
 
@@ -120,44 +124,56 @@ def _make_caller(contexts: list[object]) -> Caller:
     return Caller(tuple(ref(context) for context in contexts if context is not None))
 
 
-def _with_waiting_tasks(task: asyncio.Task[Any] | None) -> list[object]:
+def _list_task_and_waiters(task: asyncio.Task[Any] | None) -> list[object]:
     """Return the task and, while it is a wrapper, the tasks that await it."""
     tasks: list[object] = []
     while task is not None and len(tasks) < _MAX_CHAIN_LENGTH:
         tasks.append(task)
-        task = introspection.find_waiting_task(task)[0] if is_wrapper(task.get_coro()) else None
+        if not is_wrapper(task.get_coro()):
+            break
+        task, _waits_alone = introspection.find_waiting_task(task)
     return tasks
 
 
 def find_caller(local: threading.local) -> Caller:
     """Return the caller of the blocking producer, and cache it in ``local.cached_caller``."""
     # setdefault() is atomic, so a signal handler that interrupts this call gets the same key.
-    thread, loop = local.__dict__.setdefault("thread", ContextKey()), running_loop()
+    thread = local.__dict__.setdefault("thread", ContextKey())
     contexts: list[object]
-    probe: Callable[[], object]
-    if loop is not None:
+    if (loop := running_loop()) is not None:
+        # Valid while this task is running.
         task = asyncio.current_task(loop)
-        coroutine = None if task is None else task.get_coro()
-        # bool() is never True, so this caller is not reused unless a better probe follows.
-        contexts, probe, expected = [task, thread], bool, True
-        # An eager task begins while the one that creates it is still running.
-        if type(coroutine) is CoroutineType and loop.get_task_factory() is None:
-            # A fast form of ``lambda: coroutine.cr_running``.
-            probe = MethodType(attrgetter("cr_running"), coroutine)
+        contexts = [task, thread]
+        probe = _make_running_probe(task, loop)
+        expected = True
     elif (job := _find_loop_job(local)) is not None:
-        waiting_tasks = _with_waiting_tasks(introspection.find_waiting_task(job)[0]) or [thread]
-        if getattr(local, "job", thread).job is not job:
-            local.job = ContextKey(job)
-        contexts, probe, expected = (
-            [local.job, *waiting_tasks],
-            partial(introspection.is_running_without_loop, job),
-            True,
-        )
+        # Valid until this job ends.
+        waiting_task, _waits_alone = introspection.find_waiting_task(job)
+        waiters = _list_task_and_waiters(waiting_task) or [thread]
+        if not hasattr(local, "job_key") or local.job_key.job is not job:
+            local.job_key = ContextKey(job)
+        contexts = [local.job_key, *waiters]
+        probe = partial(introspection.is_running_without_loop, job)
+        expected = True
     else:
-        contexts, probe, expected = [thread], running_loop, None
+        # Valid until this thread runs an event loop.
+        contexts = [thread]
+        probe = running_loop
+        expected = None
     caller = _make_caller(contexts)
     local.cached_caller = probe, expected, caller
     return caller
+
+
+def _make_running_probe(
+    task: asyncio.Task[Any] | None, loop: asyncio.AbstractEventLoop
+) -> Callable[[], object]:
+    """Return a fast function that returns True only if ``task`` is certainly the current task."""
+    coroutine = None if task is None else task.get_coro()
+    # With a task factory, an eager task can begin while the one that creates it is still running.
+    if type(coroutine) is not CoroutineType or loop.get_task_factory() is not None:
+        return _always_false
+    return MethodType(attrgetter("cr_running"), coroutine)  # ``lambda: coroutine.cr_running``
 
 
 def _find_loop_job(local: threading.local) -> Job[Any] | None:
@@ -165,8 +181,9 @@ def _find_loop_job(local: threading.local) -> Job[Any] | None:
 
     Jobs of other thread pools are ignored, because looking up each of them would be slow.
     """
-    is_named = threading.current_thread().name.startswith("asyncio_")
-    may_be_loop_thread = is_named or "uvloop" in sys.modules  # which does not name its threads
+    has_asyncio_name = threading.current_thread().name.startswith("asyncio_")
+    # uvloop does not name its threads.
+    may_be_loop_thread = has_asyncio_name or "uvloop" in sys.modules
     if may_be_loop_thread and not hasattr(local, "is_ordinary_thread"):
         job = introspection.current_context()
         if isinstance(job, Job) and introspection.block_until_chained(job, _CALLBACK_WAIT_SECONDS):
@@ -175,23 +192,26 @@ def _find_loop_job(local: threading.local) -> Job[Any] | None:
     return None
 
 
-def contexts_of_flush(caller: object) -> tuple[list[object], list[object]]:
+def find_error_receivers(caller: object) -> tuple[list[object], list[object]]:
     """Return the contexts that receive the error of a flush, and those that only may receive it.
 
     A task that awaits the flush alone receives its error. A task that awaits several things at once
     may never see it.
     """
-    notified = contexts_of(caller)
+    notified = list_live_contexts(caller)
     maybe_notified: list[object] = []
     context = notified[0] if notified else None
     context = context.job if isinstance(context, ContextKey) else context
     for _ in range(_MAX_CHAIN_LENGTH):
         if not isinstance(context, asyncio.Task | Job):
             break
-        waiting_task, is_alone = introspection.find_waiting_task(context)
+        waiting_task, waits_alone = introspection.find_waiting_task(context)
         if waiting_task is None:
             break
-        propagates = is_alone or isinstance(context, Job) or is_wrapper(context.get_coro())
-        (notified if propagates and not maybe_notified else maybe_notified).append(waiting_task)
+        propagates = waits_alone or isinstance(context, Job) or is_wrapper(context.get_coro())
+        if propagates and not maybe_notified:
+            notified.append(waiting_task)
+        else:
+            maybe_notified.append(waiting_task)
         context = waiting_task
     return notified, maybe_notified

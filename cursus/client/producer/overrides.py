@@ -18,7 +18,7 @@ from cursus.client import introspection
 
 _DEADLOCK_CHECK_SECONDS: Final = 0.05
 #: The stack of overrides that this module is calling, to detect recursion.
-_calls: Final[ContextVar[list[object]]] = ContextVar("cursus_overrides")
+_running_overrides: Final[ContextVar[list[object]]] = ContextVar("cursus_overrides")
 
 
 async def call_override(method: Callable[[], Awaitable[object]], base: object) -> bool:
@@ -26,23 +26,24 @@ async def call_override(method: Callable[[], Awaitable[object]], base: object) -
     task = asyncio.current_task() if introspection.running_loop() else None
     if getattr(method, "__func__", None) is base or task is None:
         return False
-    calls = _calls.get(None) or []
-    if method in calls or _needs_arguments(method):
+    running_overrides = _running_overrides.get(None) or []
+    if method in running_overrides or _needs_arguments(method):
         return False
     # The timeout has no deadline until check_deadlock() sets one, to interrupt the call.
-    loop, interrupter = task.get_loop(), asyncio.timeout(None)
+    loop = task.get_loop()
+    interrupter = asyncio.timeout(None)
     timer: asyncio.Handle
 
     def check_deadlock() -> None:
         nonlocal timer
         # Interrupt only the innermost call.
-        if calls[-1] is method and introspection.waits_for_own_lock(task):
+        if running_overrides[-1] is method and introspection.waits_for_own_lock(task):
             interrupter.reschedule(loop.time())
         else:
             timer = loop.call_later(_DEADLOCK_CHECK_SECONDS, check_deadlock)
 
-    calls.append(method)
-    _calls.set(calls)
+    running_overrides.append(method)
+    _running_overrides.set(running_overrides)
     timer = loop.call_soon(check_deadlock)
     try:
         async with interrupter:
@@ -52,7 +53,7 @@ async def call_override(method: Callable[[], Awaitable[object]], base: object) -
             raise
     finally:
         timer.cancel()
-        calls.remove(method)
+        running_overrides.remove(method)
     return not interrupter.expired()
 
 

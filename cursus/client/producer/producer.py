@@ -43,7 +43,7 @@ from cursus.client.loop_affinity import (
     mark_current_thread,
 )
 from cursus.client.network.backoff import log
-from cursus.client.network.requests import to_bytes, topic_to_publish
+from cursus.client.network.requests import resolve_publish_topic, to_bytes
 from cursus.client.producer.callers import CallerResolver
 from cursus.client.producer.delivery_failures import Flush, LossTracker
 from cursus.client.producer.overrides import call_override
@@ -70,6 +70,7 @@ from cursus.console.terminal import counted
 from cursus.formats.fnv1a import fnv1a64
 from cursus.formats.record import MAX_TEXT
 from cursus.system import SAME_PROCESS
+from cursus.wire.batch import MAX_RECORDS
 
 #: After this many bytes, :meth:`Producer.put` lets other tasks run, so that senders can send.
 _YIELD_BYTES: Final = 1 << 17
@@ -94,7 +95,7 @@ class Producer:
     """
 
     #: The process that has to warn about unsent records. A forked one has only a copy of them.
-    _process: int | None = None
+    _owner_pid: int | None = None
 
     def __init__(
         self,
@@ -116,7 +117,7 @@ class Producer:
         self.on_answer: OnAnswer | None = None
         self.acknowledged = 0
         self._losses = LossTracker(str(client.address))
-        self._caller_resolver = CallerResolver(_PUT)
+        self._caller_resolver = CallerResolver(_BASE_PUT_CODE)
         self._lazy_connection = LazyConnection(client)
         self._affinity = LoopAffinity(
             "producer",
@@ -137,7 +138,7 @@ class Producer:
             affinity=self._affinity,
             on_batch_done=self._on_batch_done,
         )
-        self._batch_records = min(batch_records, 100_000)
+        self._batch_records = min(batch_records, MAX_RECORDS)
         self._batch_bytes = min(batch_bytes, MAX_RECORD_SIZE)
         self._partitioner = partitioner
         self._free_buffer_bytes = buffer_bytes
@@ -157,7 +158,7 @@ class Producer:
     def _new_record_queue(self) -> RecordQueue:
         return RecordQueue(
             self._add_to_batch,
-            self._look_up,
+            self._fetch_partition_count,
             self._partition_counts,
             self._losses,
             self._sender_context.timeout,
@@ -174,8 +175,8 @@ class Producer:
     ) -> None:
         try:
             # If the block has closed the producer, a subclass's close() has done its work.
-            if self._record_queue.closed or not await self._call_override(self.close, _CLOSE):
-                await _CLOSE(self)
+            if self._record_queue.closed or not await self._call_override(self.close, _BASE_CLOSE):
+                await _BASE_CLOSE(self)
         except RecordsLost as lost:
             if error is None:
                 raise
@@ -184,8 +185,8 @@ class Producer:
     # -- event loops and processes ---------------------------------------------------------
 
     def _uses_loop(self) -> bool:
-        refreshes = self._refresh_task is not None and not self._refresh_task.done()
-        return refreshes or bool(self._record_queue.bytes)
+        is_refreshing = self._refresh_task is not None and not self._refresh_task.done()
+        return is_refreshing or bool(self._record_queue.queued_bytes)
 
     def _close_batches(self) -> None:
         """Keep the records of a forked child out of the batches of its parent."""
@@ -207,10 +208,12 @@ class Producer:
             if was_closed:
                 self._record_queue.close()
             self._keyless_batches.clear()
-            self._refresh_task, self._closing = None, asyncio.Lock()
+            self._refresh_task = None
+            self._closing = asyncio.Lock()
             self._losses.stop()
             while self._partition_senders:
-                self._partition_senders.popitem()[1].abandon(error)
+                _, sender = self._partition_senders.popitem()
+                sender.abandon(error)
             if migration.new_process:
                 self._losses.forget()
         self._register_exit_warning()
@@ -231,7 +234,7 @@ class Producer:
         if type(delivery) is not Delivery:  # from the put() of a subclass
             return await delivery
         batch = delivery._batch  # this saves a second check of the event loop
-        return await batch.sender.receipt(batch, delivery._number - 1)
+        return await batch.sender.wait_for_receipt(batch, delivery._number - 1)
 
     async def put(
         self,
@@ -257,14 +260,14 @@ class Producer:
             if type(key) is not bytes:
                 key = key.encode() if isinstance(key, str) else to_bytes(key or b"")
             size += len(key)
-            batch = self._newest_batch(topic, key, partition)
+            batch = self._find_newest_batch(topic, key, partition)
         else:
             batch = self._keyless_batches.get(topic)
         # Fast path: the batch has space, no record is queued, and the same task added the last one.
         if (
             batch is not None
             and (free_bytes := batch.free_bytes - size) >= 0
-            and not self._record_queue.bytes
+            and not self._record_queue.queued_bytes
             and batch.coroutine.cr_running  # quicker than asyncio.current_task()
             # This is true only in the thread that added the last record.
             and batch.thread._is_owned()
@@ -273,7 +276,7 @@ class Producer:
             batch.free_bytes = free_bytes
         elif (batch := self._reserve_directly(batch, topic, key or b"", partition, size)) is None:
             return await self._enqueue(
-                make_entry(topic, value, key, partition, extras, WAIT_BATCH, None)
+                make_entry(topic, value, key, partition, extras, WAIT_BATCH, caller=None)
             )
         values = batch.values
         values.append(value)
@@ -289,31 +292,25 @@ class Producer:
         Bypassing the queue keeps :meth:`send` fast.
         """
         task = None
-        if batch is not None and batch.open and batch.thread._is_owned() and SAME_PROCESS:
+        if batch is not None and batch.is_open and batch.thread._is_owned() and SAME_PROCESS:
             task = asyncio.current_task(batch.sender.loop)
         if task is None:
             self._affinity.check_call()
             task = asyncio.current_task(self._affinity.loop)
         queue = self._record_queue
-        if queue.bytes:
+        if queue.queued_bytes:
             return None
         if batch is None or batch.free_bytes < size:
-            count = self._partition_counts.get(topic)
-            if (
-                queue.closed
-                or self._free_buffer_bytes <= 0
-                or self._bytes_since_yield >= _YIELD_BYTES
-            ):
+            must_wait = self._free_buffer_bytes <= 0 or self._bytes_since_yield >= _YIELD_BYTES
+            if queue.closed or must_wait:
                 return None
-            if (
-                not count
-                or (partition or 0) >= count
-                or size > MAX_RECORD_SIZE
-                or len(key) > MAX_TEXT
-            ):
+            partition_count = self._partition_counts.get(topic, 0)
+            needs_look_up = not partition_count or (partition or 0) >= partition_count
+            is_too_large = size > MAX_RECORD_SIZE or len(key) > MAX_TEXT
+            if needs_look_up or is_too_large:
                 return None
             if partition is None and key:
-                partition = index(self._partitioner(key, count))
+                partition = index(self._partitioner(key, partition_count))
             batch = self._reserve_space(topic, partition, size)
         batch.free_bytes -= size
         _note_task(batch, task, self._caller_resolver)
@@ -337,18 +334,21 @@ class Producer:
             queue.withdraw(entry)
             if entry.batch is not None:
                 # The record is in a batch already. Have it removed before the batch is sent.
-                entry.batch.withdrawn += (entry.number - 1,)
+                entry.batch.withdrawn += (entry.position,)
             raise
         finally:
             if entry.batch is not None:
                 entry.batch.pending_puts -= 1
         if entry.batch is None:
             raise entry.error or producer_closed_error()
-        return Delivery(entry.batch, entry.number)
+        return Delivery(entry.batch, entry.position + 1)
 
     def _add_to_batch(self, entry: Entry) -> bool:
         """Add a record from the queue to a batch. Returns False if the buffer is full."""
-        topic, key, partition, size = entry.topic, entry.key, entry.partition, entry.size
+        topic = entry.topic
+        key = entry.key
+        partition = entry.partition
+        size = entry.size
         if key or partition is not None:
             if partition is None:
                 partition = index(self._partitioner(key, self._partition_counts[topic]))
@@ -361,8 +361,9 @@ class Producer:
                 return False
             batch = self._reserve_space(topic, partition, size)
         if entry.caller is not batch.caller:
-            batch.caller, batch.coroutine = entry.caller, UNKNOWN_TASK
-            batch.callers.append((len(batch.values), entry.caller))
+            batch.caller = entry.caller
+            batch.coroutine = UNKNOWN_TASK
+            batch.caller_starts.append((len(batch.values), entry.caller))
         if entry.generation < batch.generation:  # noqa: PLR1730 - min() is slower
             batch.generation = entry.generation
         batch.free_bytes -= size
@@ -371,14 +372,15 @@ class Producer:
             batch.add_optional_fields(key, entry.extras)
         # An asyncio put() waits for the batch, and a blocking send() for the receipt.
         if entry.wait_for >= WAIT_BATCH:
-            entry.batch, entry.number = batch, len(batch.values)
+            entry.batch = batch
+            entry.position = len(batch.values) - 1
             if entry.wait_for == WAIT_BATCH:
                 batch.pending_puts += 1
             else:
-                entry.receipt = batch.sender.add_waiter(batch, entry.number - 1)
+                entry.receipt = batch.sender.add_waiter(batch, entry.position)
         return True
 
-    def _newest_batch(self, topic: str, key: bytes, partition: int | None) -> Batch | None:
+    def _find_newest_batch(self, topic: str, key: bytes, partition: int | None) -> Batch | None:
         """Return the newest batch for the given partition or key, or ``None``."""
         count = self._partition_counts.get(topic)
         if count is None or len(key) > MAX_TEXT:
@@ -391,7 +393,7 @@ class Producer:
     def _reserve_space(self, topic: str, partition: int | None, size: int) -> Batch:
         """Find or create a batch for a record, and reserve buffer space for the batch."""
         if self._refresh_task is None or self._refresh_task.done():
-            self._refresh_task = asyncio.ensure_future(self._refresh())
+            self._refresh_task = asyncio.ensure_future(self._refresh_partition_counts())
         keyless = partition is None
         batch = self._keyless_batches.get(topic) if keyless else None
         if batch is None or not self._can_accept(batch, size):
@@ -409,39 +411,39 @@ class Producer:
             size,
             min(
                 _YIELD_BYTES,
-                self._free_buffer_bytes >> 4,
+                self._free_buffer_bytes // 16,
                 records_left * RECORD_OVERHEAD,
                 bytes_left,
             ),
         )
-        added = free_bytes - batch.free_bytes
-        self._free_buffer_bytes -= added
-        self._bytes_since_yield += added
-        batch.reserved_bytes += added
+        added_bytes = free_bytes - batch.free_bytes
+        self._free_buffer_bytes -= added_bytes
+        self._bytes_since_yield += added_bytes
+        batch.reserved_bytes += added_bytes
         batch.free_bytes = free_bytes
         return batch
 
-    async def _look_up(self, topic: str) -> None:
+    async def _fetch_partition_count(self, topic: str) -> None:
         """Ask the broker for the partition count of a topic, and store it."""
         names, timeout = self._sender_context.names, self._sender_context.timeout
-        name = names.get(topic) or await topic_to_publish(self.client, topic, timeout)
+        name = names.get(topic) or await resolve_publish_topic(self.client, topic, timeout)
         definition = await self.client.topic(name, timeout=timeout)
         names[topic] = name
         self._partition_counts[topic] = definition.partitions
 
-    async def _refresh(self) -> None:
+    async def _refresh_partition_counts(self) -> None:
         """Notice new partitions, so that all producers send a key to the same partition."""
         while True:
             await asyncio.sleep(self.client.refresh)
             for topic in list(self._partition_counts):
                 with suppress(CursusError):  # the next record of the topic reports the problem
-                    await self._look_up(topic)
+                    await self._fetch_partition_count(topic)
 
     def _can_accept(self, batch: Batch, size: int) -> bool:
         """Can the batch accept one more record of this size?"""
         used = batch.reserved_bytes - batch.free_bytes
         return (
-            batch.open
+            batch.is_open
             and len(batch.values) < self._batch_records
             and used + size <= self._batch_bytes
         )
@@ -470,7 +472,7 @@ class Producer:
         """Release the buffer space of a batch that was acknowledged or has failed."""
         self._free_buffer_bytes += batch.reserved_bytes
         self._bytes_since_yield = 0
-        if self._record_queue.bytes:
+        if self._record_queue.queued_bytes:
             asyncio.get_running_loop().call_soon(self._record_queue.drain)
         count = len(batch.values)
         if batch.error is None:
@@ -490,25 +492,27 @@ class Producer:
         flush = Flush()
         await self._wait_for_flush(flush, timeout)
         self._losses.note_caller(flush, asyncio.current_task)
-        self._losses.report(flush)
+        self._losses.raise_losses(flush)
 
     async def _wait_for_flush(self, flush: Flush, timeout: float | None) -> None:
         """Wait until the records before a flush are acknowledged or have failed. Raise no loss."""
         self._affinity.check_call()
-        self._losses.begin(flush)
+        self._losses.begin_flush(flush)
         try:
             async with asyncio.timeout(timeout):
                 self._record_queue.drain()
-                while (progress := self._record_queue.next_progress(flush.generation)) is not None:
+                while (
+                    progress := self._record_queue.get_progress_future(flush.generation)
+                ) is not None:
                     # Later records may occupy the buffer space.
                     self._expedite_batches(self._losses.generation)
                     await asyncio.wait([progress])
-                for done in [
-                    batch.completion_future() for batch in self._expedite_batches(flush.generation)
-                ]:
-                    await done
+                last_batches = self._expedite_batches(flush.generation)
+                waiters = [batch.add_flush_waiter() for batch in last_batches]
+                for waiter in waiters:
+                    await waiter
         finally:
-            self._losses.end(flush)
+            self._losses.end_flush(flush)
 
     def _expedite_batches(self, generation: int) -> list[Batch]:
         """Stop lingering for the batches up to a generation. Return each partition's last one."""
@@ -525,8 +529,8 @@ class Producer:
         """
         if not self._affinity.check_close():
             return
-        await self._call_override(self.flush, _FLUSH)  # it may still put records
-        await self._shut_down_producer(partial(_FLUSH, self))
+        await self._call_override(self.flush, _BASE_FLUSH)  # it may still put records
+        await self._shut_down_producer(partial(_BASE_FLUSH, self))
 
     async def _call_override(self, method: Callable[[], Awaitable[object]], base: object) -> bool:
         """Call a method of a subclass, if there is one. If it fails, send the rest and close."""
@@ -539,7 +543,7 @@ class Producer:
             if self._affinity.check_close():
                 try:  # after a cancellation, the program wants to wait no longer
                     await self._shut_down_producer(
-                        partial(_FLUSH, self) if isinstance(error, Exception) else None
+                        partial(_BASE_FLUSH, self) if isinstance(error, Exception) else None
                     )
                 except RecordsLost as lost:
                     _attach_losses(error, lost)
@@ -564,29 +568,29 @@ class Producer:
     def _report_at_end(self, flush: Flush, error: BaseException | None) -> None:
         """Raise the losses, or add them to the ``error`` that ends the ``with`` block."""
         losses = self._losses
-        if error is None or losses.has_unbatched(flush):
+        if error is None or losses.has_loss_before_batching(flush):
             try:
-                losses.report(flush)
+                losses.raise_losses(flush)
             finally:
                 # After a `TypeError`, this is the last chance to raise the rest.
-                losses.report(flush)
+                losses.raise_losses(flush)
             return
         try:
-            losses.report(flush)
+            losses.raise_losses(flush)
         except RecordsLost as lost:
             _attach_losses(error, lost)
 
     def _register_exit_warning(self) -> None:
-        self._process = os.getpid()
+        self._owner_pid = os.getpid()
         _producers.add(self)
         _register_worker_exit()
 
     def _warn_unsent(self) -> None:
         """Log the number of unacknowledged records when a producer is dropped without a close."""
-        if self._process is None or self._process != os.getpid():
+        if self._owner_pid is None or self._owner_pid != os.getpid():
             return
-        self._process = None
-        unsent = self._losses.count + len(self._record_queue.pending_entries())
+        self._owner_pid = None
+        unsent = self._losses.unreported_count + len(self._record_queue.list_pending_entries())
         unsent += sum(sender.unacknowledged for sender in list(self._partition_senders.values()))
         if unsent:
             log.warning(
@@ -601,9 +605,9 @@ class Producer:
 
 
 #: The implementations of the base class, which a subclass may have overridden.
-_PUT: Final = Producer.put.__code__
-_CLOSE: Final = Producer.close
-_FLUSH: Final = Producer.flush
+_BASE_PUT_CODE: Final = Producer.put.__code__
+_BASE_CLOSE: Final = Producer.close
+_BASE_FLUSH: Final = Producer.flush
 _producers: Final[WeakSet[Producer]] = WeakSet()
 
 
@@ -622,7 +626,7 @@ def _note_task(batch: Batch, task: asyncio.Task[Any] | None, resolver: CallerRes
     batch.coroutine = coroutine if type(coroutine) is CoroutineType else UNKNOWN_TASK
     if (caller := resolver.find(task)) is not batch.caller:
         batch.caller = caller
-        batch.callers.append((len(batch.values), caller))
+        batch.caller_starts.append((len(batch.values), caller))
 
 
 def _attach_losses(error: BaseException, lost: RecordsLost) -> None:
@@ -640,7 +644,7 @@ def _register_worker_exit() -> None:
 
 
 @cache
-def _register_with_multiprocessing(util: ModuleType, _process: int, is_worker: bool) -> None:
+def _register_with_multiprocessing(util: ModuleType, _owner_pid: int, is_worker: bool) -> None:
     """Register the exit hook with ``multiprocessing``. The cache makes it once per process."""
     if not is_worker:  # a worker imports the program before it knows that it is one
         util.register_after_fork(_producers, lambda _: _register_worker_exit())

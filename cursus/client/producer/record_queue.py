@@ -35,7 +35,8 @@ from cursus.formats.record import MAX_RECORD_BYTES, MAX_TEXT
 RECORD_OVERHEAD: Final = 64
 MAX_RECORD_SIZE: Final = MAX_RECORD_BYTES - 4 * MAX_TEXT
 #: After this many records, :meth:`RecordQueue.drain` yields to the tasks that send batches.
-_DRAIN_STEP: Final = 8192
+_MAX_RECORDS_PER_DRAIN: Final = 8192
+_NO_TOPIC: Final = object()
 
 #: What the caller of a record waits for: nothing, buffer space, the record's position in a batch,
 #: or the broker's response. In the first two cases, the next flush reports a failure.
@@ -62,13 +63,14 @@ class Entry(msgspec.Struct, eq=False):
     #: Has the record failed, been withdrawn, or been added to a batch while its caller waits?
     done: bool = False
     error: Exception | None = None
-    #: The batch and the position in it, starting at 1. Set only if the caller waits for them.
+    #: The batch and the position in it. Set only if the caller waits for them.
     batch: Batch | None = None
-    number: int = 0
+    position: int = 0
     receipt: asyncio.Future[Receipt] | None = None
     waiter: asyncio.Future[None] | None = None
-    #: When the wait for the look-up of the topic ends, on the event loop's clock.
-    deadline: float = 0.0
+    #: When the wait for the look-up of the topic ends, on the event loop's clock. 0 if it has never
+    #: waited.
+    look_up_deadline: float = 0.0
 
     @property
     def has_result(self) -> bool:
@@ -105,7 +107,17 @@ def make_entry(
 
 def make_invalid_entry(error: Exception, wait_for: int, caller: object) -> Entry:
     """Return an entry that takes the error of an invalid record to the next flush."""
-    return Entry("", b"", b"", None, None, RECORD_OVERHEAD, wait_for, caller, error=error)
+    return Entry(
+        topic="",
+        value=b"",
+        key=b"",
+        partition=None,
+        extras=None,
+        size=RECORD_OVERHEAD,
+        wait_for=wait_for,
+        caller=caller,
+        error=error,
+    )
 
 
 def producer_closed_error() -> ClientClosed:
@@ -114,7 +126,15 @@ def producer_closed_error() -> ClientClosed:
 
 
 #: Sentinel that :meth:`RecordQueue.close` appends. Records behind it are never sent.
-_CLOSE_SENTINEL: Final = Entry("", b"", b"", None, None, 0, WAIT_NONE, done=True)
+_CLOSE_SENTINEL: Final = Entry(
+    topic="", value=b"", key=b"", partition=None, extras=None, size=0, wait_for=WAIT_NONE, done=True
+)
+
+
+def _has_waiting_entry(entries: list[Entry], generation: int) -> bool:
+    """Is a record from before the close still waiting, up to this flush generation?"""
+    before_close = takewhile(lambda entry: entry is not _CLOSE_SENTINEL, entries)
+    return any(not entry.done and entry.generation <= generation for entry in before_close)
 
 
 class _SideQueue(deque[Entry]):
@@ -126,31 +146,29 @@ class _SideQueue(deque[Entry]):
 class RecordQueue:
     """Passes records in order to ``add_to_batch``, which returns False if the buffer is full.
 
-    ``look_up`` stores the partition count of a topic in ``counts``. A record waits at most
-    ``timeout`` seconds for the look-up, and a caller waits as long for buffer space.
+    ``look_up`` stores the partition count of a topic in ``partition_counts``. A record waits at
+    most ``timeout`` seconds for the look-up, and a caller waits as long for buffer space.
     """
 
     def __init__(
         self,
         add_to_batch: Callable[[Entry], bool],
         look_up: Callable[[str], Awaitable[None]],
-        counts: dict[str, int],
+        partition_counts: dict[str, int],
         losses: LossTracker,
         timeout: float,
     ) -> None:
-        #: The size of all waiting records.
-        self.bytes = 0
+        self.queued_bytes = 0
         #: Has a thread asked the event loop to run :meth:`drain`?
         self.is_drain_scheduled = False
         self.closed = False
-        #: The running look-ups.
-        self.tasks: set[asyncio.Task[None]] = set()
+        self._look_up_tasks: set[asyncio.Task[None]] = set()
         self._entries: deque[Entry] = deque()
         self._side_queues: dict[str, _SideQueue] = {}
         self._progress: asyncio.Future[None] | None = None
         self._add_to_batch = add_to_batch
         self._look_up = look_up
-        self._partition_counts = counts
+        self._partition_counts = partition_counts
         self._losses = losses
         self._timeout = timeout
 
@@ -159,19 +177,19 @@ class RecordQueue:
     def append(self, entry: Entry) -> None:
         """Add a record to the end of the queue."""
         entry.generation = self._losses.generation
-        self.bytes += entry.size
+        self.queued_bytes += entry.size
         self._entries.append(entry)
 
     def has_at_least(self, records: int) -> bool:
         """Are at least this many records in the queue?"""
         return len(self._entries) + sum(map(len, list(self._side_queues.values()))) >= records
 
-    def is_late(self, entry: Entry) -> bool:
+    def is_queued_after_close(self, entry: Entry) -> bool:
         """Was the record queued after the close, so that it is never sent?"""
         entries = list(self._entries)
         return _CLOSE_SENTINEL in entries and entry in entries[entries.index(_CLOSE_SENTINEL) :]
 
-    def pending_entries(self) -> list[Entry]:
+    def list_pending_entries(self) -> list[Entry]:
         """Return the records that were queued before the close and are still waiting."""
         entries = list(self._entries)
         if _CLOSE_SENTINEL in entries:
@@ -182,7 +200,7 @@ class RecordQueue:
 
     # -- leaving the queue ------------------------------------------------------------------
 
-    def next_progress(self, generation: int) -> asyncio.Future[None] | None:
+    def get_progress_future(self, generation: int) -> asyncio.Future[None] | None:
         """Return a future that is done when records may have left the queue.
 
         Return ``None`` if no record up to this flush generation is waiting.
@@ -190,12 +208,7 @@ class RecordQueue:
         if not (self._entries or self._side_queues):
             return None
         queues = [list(queue) for queue in (self._entries, *self._side_queues.values())]
-        before_close = (
-            takewhile(lambda entry: entry is not _CLOSE_SENTINEL, queue) for queue in queues
-        )
-        if all(
-            entry.done or entry.generation > generation for queue in before_close for entry in queue
-        ):
+        if not any(_has_waiting_entry(queue, generation) for queue in queues):
             return None
         if self._progress is None:
             self._progress = asyncio.get_running_loop().create_future()
@@ -210,16 +223,18 @@ class RecordQueue:
         """Move records from the front of the queue into batches, until the buffer is full."""
         self.is_drain_scheduled = False
         self._notify_progress()
-        entries, add_to_batch, loop = self._entries, self._add_to_batch, asyncio.get_running_loop()
+        entries = self._entries
+        add_to_batch = self._add_to_batch
+        loop = asyncio.get_running_loop()
         deadline = loop.time() + self._timeout
-        # Consecutive records usually have the same topic, so its look-ups are cached.
-        # The sentinel only serves as a value that equals no topic.
-        topic: object = _CLOSE_SENTINEL
-        count, side_queue = 0, None
-        for _ in range(_DRAIN_STEP):
+        # Consecutive records usually have the same topic, so these three values are reused.
+        topic = _NO_TOPIC
+        partition_count = 0
+        side_queue = None
+        for _ in range(_MAX_RECORDS_PER_DRAIN):
             if not entries or (entry := entries[0]) is _CLOSE_SENTINEL:
                 if not self._side_queues:  # Ctrl-C in `append` can leave the sum too high
-                    self.bytes = 0
+                    self.queued_bytes = 0
                 return
             try:
                 if entry.error is not None and not entry.done:
@@ -228,23 +243,22 @@ class RecordQueue:
                     entries.popleft()
                     continue
                 if entry.topic is not topic:
-                    count, side_queue = (
-                        self._partition_counts.get(entry.topic, 0),
-                        self._side_queues.get(entry.topic),
-                    )
+                    partition_count = self._partition_counts.get(entry.topic, 0)
+                    side_queue = self._side_queues.get(entry.topic)
                     topic = entry.topic
                 # The topic is unknown, or may have gained this partition since its look-up.
-                if ((entry.partition or 0) >= count or not count) and side_queue is None:
+                needs_look_up = (entry.partition or 0) >= partition_count or not partition_count
+                if needs_look_up and side_queue is None:
                     side_queue = self._start_look_up(entry.topic)
                 if side_queue is not None:
-                    entry.deadline = deadline
+                    entry.look_up_deadline = deadline
                     side_queue.append(entry)
                 elif not add_to_batch(entry):
                     return
-                elif entry.wait_for:
+                elif entry.wait_for != WAIT_NONE:
                     self._mark_done(entry)
                 else:
-                    self.bytes -= entry.size
+                    self.queued_bytes -= entry.size
             except Exception as error:  # for example, from the application's partitioner
                 self._fail(entry, error)
             entries.popleft()
@@ -252,7 +266,7 @@ class RecordQueue:
 
     def _mark_done(self, entry: Entry) -> None:
         entry.done = True
-        self.bytes -= entry.size
+        self.queued_bytes -= entry.size
         if entry.waiter is not None and not entry.waiter.done():
             entry.waiter.set_result(None)
 
@@ -262,13 +276,13 @@ class RecordQueue:
             entry.error = error
             self.withdraw(entry)
             if entry.wait_for < WAIT_BATCH:
-                self._count_lost(entry, error, unbatched=True)
+                self._count_lost(entry, error, before_batching=True)
 
-    def _count_lost(self, entry: Entry, error: Exception, *, unbatched: bool) -> None:
-        """Leave the error to a flush. ``unbatched`` means that ``put()`` accepted the record."""
-        accounts = self._losses.accounts_of(entry.caller)
+    def _count_lost(self, entry: Entry, error: Exception, *, before_batching: bool) -> None:
+        """Leave the error to a flush."""
+        counters = self._losses.get_counters(entry.caller)
         entry.caller = None  # the traceback of the error would keep the caller alive
-        self._losses.add(1, error, entry.generation, accounts, unbatched=unbatched)
+        self._losses.add(1, error, entry.generation, counters, before_batching=before_batching)
 
     def withdraw(self, entry: Entry) -> None:
         """Take a record out of the queue, if it is still there."""
@@ -277,7 +291,10 @@ class RecordQueue:
         entry.value = b""
         self._mark_done(entry)
         self._notify_progress()
-        if entry.deadline and (side_queue := self._side_queues.get(entry.topic)) is not None:
+        if (
+            entry.look_up_deadline
+            and (side_queue := self._side_queues.get(entry.topic)) is not None
+        ):
             while side_queue and side_queue[0].done:
                 side_queue.popleft()
             if not side_queue:  # a flush must not wait for a look-up that no record needs
@@ -305,16 +322,16 @@ class RecordQueue:
     def abandon(self, entry: Entry) -> None:
         """Withdraw the record of an interrupted thread, or else let a flush report its error."""
         if entry.batch is not None and entry.receipt is not None:
-            entry.batch.sender.cancel_waiter(entry.batch, entry.number - 1, entry.receipt)
+            entry.batch.sender.cancel_waiter(entry.batch, entry.position, entry.receipt)
         elif entry.error is not None and entry.wait_for == WAIT_RECEIPT:
-            self._count_lost(entry, entry.error, unbatched=False)
+            self._count_lost(entry, entry.error, before_batching=False)
         self.withdraw(entry)
 
     def _expire(self, entry: Entry) -> None:
         """Fail a record that has waited too long for buffer space."""
         if entry.waiter is None or entry.waiter.done():
             return
-        if entry.deadline and entry.topic in self._side_queues:
+        if entry.look_up_deadline and entry.topic in self._side_queues:
             entry.waiter.set_result(None)  # the look-up has its own limit and a more precise error
         else:
             text = f"no room for another record within {self._timeout:g} s"
@@ -328,7 +345,7 @@ class RecordQueue:
         side_queue = self._side_queues[topic] = _SideQueue()
         side_queue.task = asyncio.create_task(self._run_look_up(topic, side_queue))
         side_queue.task.add_done_callback(partial(self._on_look_up_done, topic, side_queue))
-        self.tasks.add(side_queue.task)
+        self._look_up_tasks.add(side_queue.task)
         return side_queue
 
     async def _run_look_up(self, topic: str, side_queue: _SideQueue) -> None:
@@ -341,7 +358,9 @@ class RecordQueue:
         while side_queue:
             entries = list(side_queue)
             # After a failed look-up, the records time out with its error during the next one.
-            expiry_task = failure and asyncio.ensure_future(self._expire_entries(entries, failure))
+            expiry_task = None
+            if failure:
+                expiry_task = asyncio.ensure_future(self._expire_entries(entries, failure))
             try:
                 await self._look_up(topic)
             except Exception as error:
@@ -363,7 +382,7 @@ class RecordQueue:
         """Give up each record at its deadline, with the error of the previous look-up."""
         loop = asyncio.get_running_loop()
         for entry in entries:
-            if (seconds := entry.deadline - loop.time()) > 0:
+            if (seconds := entry.look_up_deadline - loop.time()) > 0:
                 await asyncio.sleep(seconds)
             self._fail(entry, error)
 
@@ -371,7 +390,7 @@ class RecordQueue:
         self, topic: str, side_queue: _SideQueue, task: asyncio.Task[None]
     ) -> None:
         """Return the records of a topic to the front of the queue."""
-        self.tasks.discard(task)
+        self._look_up_tasks.discard(task)
         if self._side_queues.get(topic) is not side_queue:
             return
         del self._side_queues[topic]
@@ -388,16 +407,16 @@ class RecordQueue:
         if not self.closed:
             self.closed = True
             self._entries.append(_CLOSE_SENTINEL)
-        for entry in self.pending_entries():
+        for entry in self.list_pending_entries():
             if entry.wait_for == WAIT_BATCH:
                 self._fail(entry, producer_closed_error())
 
     async def stop(self) -> None:
         """Give up the remaining records and end the look-ups."""
-        for entry in self.pending_entries():
+        for entry in self.list_pending_entries():
             self._fail(entry, cancelled_error(NotAccepted))
-        if self.tasks:
-            await asyncio.wait(self.tasks)
+        if self._look_up_tasks:
+            await asyncio.wait(self._look_up_tasks)
 
 
 def no_partition_error(topic: str, partition: int, count: int) -> InvalidRequest:

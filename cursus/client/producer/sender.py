@@ -9,9 +9,8 @@ sender sends the batch again, and the broker does not store it twice. Without id
 fails with :class:`OutcomeUnknown`. After a failed batch, the sender begins a new epoch, so that the
 broker refuses records of the old epoch that are still in transit.
 
-A ``Loss`` groups records that failed in the same way, and ``Accounts`` count them for each task or
-thread that sent some. The flush *generation* is the number of flushes that have begun. An error is
-``passing`` if it is transient.
+A ``Loss`` groups records that failed in the same way, and ``CallerCounters`` count them for each
+task or thread that sent some. The flush *generation* is the number of flushes that have begun.
 
 Source: docs/spec/wire-v2.md, section 8.2; docs/spec/broker.md, section 8.2.
 """
@@ -23,7 +22,7 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Generator
 from functools import partial
-from operator import itemgetter
+from operator import attrgetter
 from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
@@ -33,7 +32,12 @@ from cursus.client.client import Client, LazyConnection
 from cursus.client.errors import CursusError, NotAccepted, OutcomeUnknown, encoding_error
 from cursus.client.loop_affinity import NO_THREAD, LoopAffinity, cancel_and_wait
 from cursus.client.network import responses
-from cursus.client.producer.delivery_failures import Accounts, Loss, LossTracker, uncount_record
+from cursus.client.producer.delivery_failures import (
+    CallerCounters,
+    Loss,
+    LossTracker,
+    uncount_record,
+)
 from cursus.wire.batch import BatchHead
 from cursus.wire.errors import WireError
 from cursus.wire.frame import Command, Payload
@@ -78,6 +82,14 @@ class Receipt(NamedTuple):
     offset: int | None
 
 
+class _CallerLoss(NamedTuple):
+    """Where the consecutive records of one caller in a failed batch are counted as lost."""
+
+    first_position: int
+    loss: Loss
+    counters: CallerCounters
+
+
 class Batch(Outgoing):
     """Records that are sent together.
 
@@ -88,24 +100,24 @@ class Batch(Outgoing):
     ``pending_puts``: calls whose record is in the batch but which have not returned. If one is
     cancelled, its position is added to ``withdrawn``, and its record is left out.
 
-    ``callers`` lists the position at which the records of each thread or task begin. The last of
-    them is ``caller``. If that is a task, ``coroutine`` and ``thread`` let ``put()`` recognise it
-    quickly.
+    ``caller_starts`` lists the position at which the records of each thread or task begin. The last
+    of them is ``caller``. If that is a task, ``coroutine`` and ``thread`` let ``put()`` recognise
+    it quickly.
     """
 
     __slots__ = (
         "caller",
-        "callers",
+        "caller_starts",
         "closed_at",
         "coroutine",
         "created_at",
         "error",
         "first_offset",
-        "flushes",
+        "flush_waiters",
         "free_bytes",
         "generation",
+        "is_open",
         "losses_by_caller",
-        "open",
         "pending_puts",
         "producer",
         "reported",
@@ -117,8 +129,8 @@ class Batch(Outgoing):
         "waiters",
         "withdrawn",
     )
-    #: After an error: the first position, the loss and the accounts for each entry of ``callers``.
-    losses_by_caller: list[tuple[int, Loss, Accounts]]
+    #: After an error: one item for each entry of ``caller_starts``.
+    losses_by_caller: list[_CallerLoss]
     #: After an error: the positions that do not count as lost, because they were raised or
     #: withdrawn.
     reported: set[int]
@@ -133,7 +145,7 @@ class Batch(Outgoing):
         self.producer = producer
         #: How many flushes had begun before the oldest record. Later flushes wait for the batch.
         self.generation = generation
-        self.open = True
+        self.is_open = True
         self.skip_linger = False
         self.reserved_bytes = self.free_bytes = self.pending_puts = 0
         self.thread = NO_THREAD
@@ -143,35 +155,37 @@ class Batch(Outgoing):
         self.first_offset: int | None = None
         self.error: CursusError | None = None
         self.caller: object = UNKNOWN_TASK
-        self.callers: list[tuple[int, object]] = []
+        self.caller_starts: list[tuple[int, object]] = []
         self.coroutine: TaskCoroutine = UNKNOWN_TASK
         self.timer: asyncio.TimerHandle | None = None
         #: The futures on which flushes wait for this batch.
-        self.flushes: tuple[asyncio.Future[None], ...] = ()
+        self.flush_waiters: tuple[asyncio.Future[None], ...] = ()
 
     def close(self) -> None:
         """Accept no more records."""
-        if self.open:
-            self.open, self.free_bytes, self.closed_at = False, 0, self.sender.loop.time()
+        if self.is_open:
+            self.is_open = False
+            self.free_bytes = 0
+            self.closed_at = self.sender.loop.time()
             if self.timer is not None:
                 self.timer.cancel()
 
-    def completion_future(self) -> asyncio.Future[None]:
+    def add_flush_waiter(self) -> asyncio.Future[None]:
         """Return a future that ends when the batch has been acknowledged or has failed."""
         done: asyncio.Future[None] = self.sender.loop.create_future()
-        self.flushes = (*(flush for flush in self.flushes if not flush.done()), done)
+        self.flush_waiters = (*(flush for flush in self.flush_waiters if not flush.done()), done)
         return done
 
-    def find_loss(self, position: int) -> int:
+    def find_loss_index(self, position: int) -> int:
         """Return the index in ``losses_by_caller`` for a record."""
-        return bisect_right(self.losses_by_caller, position, key=itemgetter(0)) - 1
+        return bisect_right(self.losses_by_caller, position, key=attrgetter("first_position")) - 1
 
     def mark_reported(self, position: int) -> None:
         """Note that the delivery of a record raises the error, so that no flush does."""
         if position not in self.reported:
             self.reported.add(position)
-            _, loss, accounts = self.losses_by_caller[self.find_loss(position)]
-            uncount_record(loss, accounts)
+            _, loss, counters = self.losses_by_caller[self.find_loss_index(position)]
+            uncount_record(loss, counters)
 
 
 class Delivery(msgspec.Struct, frozen=True, gc=False):
@@ -183,9 +197,9 @@ class Delivery(msgspec.Struct, frozen=True, gc=False):
 
     def __await__(self) -> Generator[Any, None, Receipt]:
         batch = self._batch
-        if batch.values:
+        if batch.values:  # a batch is emptied when it has its result
             batch.sender.affinity.check_call()
-        return batch.sender.receipt(batch, self._number - 1).__await__()
+        return batch.sender.wait_for_receipt(batch, self._number - 1).__await__()
 
     @property
     def done(self) -> bool:
@@ -234,7 +248,9 @@ class PartitionSender:
         self._batches: deque[Batch] = deque()
         self._task: asyncio.Task[None] | None = None
         self._linger_done: asyncio.Future[None] | None = None
-        self._producer, self._epoch, self._next_sequence = context.producer, 0, 1
+        self._producer = context.producer
+        self._epoch = 0
+        self._next_sequence = 1
         self.loop = asyncio.get_running_loop()
 
     @property
@@ -250,13 +266,14 @@ class PartitionSender:
     def start_batch(self) -> Batch:
         """Add a new batch to the end of the queue."""
         self.close_batch()
-        context, now = self._sender_context, self.loop.time()
+        context = self._sender_context
+        now = self.loop.time()
         batch = self.batch = Batch(self, now, context.producer, context.losses.generation)
         if self._batches or context.linger:
             batch.timer = self.loop.call_at(now + context.timeout * _OPEN_FRACTION, batch.close)
         self._batches.append(batch)
         if self._task is None:
-            self._task = self.loop.create_task(self._run())
+            self._task = self.loop.create_task(self._send_batches())
             self._task.add_done_callback(self._on_task_done)
         return batch
 
@@ -267,12 +284,12 @@ class PartitionSender:
             self.batch.skip_linger = True
         self._end_linger()
 
-    async def receipt(self, batch: Batch, position: int) -> Receipt:
+    async def wait_for_receipt(self, batch: Batch, position: int) -> Receipt:
         """Wait for the response to one record."""
         if batch.error is not None:
             self.affinity.call_soon(partial(batch.mark_reported, position))
             raise batch.error
-        if not batch.values:
+        if not batch.values:  # _finish() has emptied it
             return self._make_receipt(batch, position)
         waiter = self.add_waiter(batch, position)
         try:
@@ -293,12 +310,10 @@ class PartitionSender:
         # The error arrived, but the caller never saw it. So the record counts as lost after all.
         if not waiter.cancelled() and isinstance(error := waiter.exception(), CursusError):
             batch.reported.discard(position)
-            start, _, accounts = batch.losses_by_caller[index := batch.find_loss(position)]
-            batch.losses_by_caller[index] = (
-                start,
-                self._sender_context.losses.add(1, error, batch.generation, accounts),
-                accounts,
-            )
+            index = batch.find_loss_index(position)
+            caller_loss = batch.losses_by_caller[index]
+            loss = self._sender_context.losses.add(1, error, batch.generation, caller_loss.counters)
+            batch.losses_by_caller[index] = caller_loss._replace(loss=loss)
 
     def _make_receipt(self, batch: Batch, position: int) -> Receipt:
         if batch.withdrawn:
@@ -308,7 +323,7 @@ class PartitionSender:
 
     # -- sending ---------------------------------------------------------------------------
 
-    async def _run(self) -> None:
+    async def _send_batches(self) -> None:
         while self._batches:
             batch = self._batches[0]
             if self._sender_context.linger and not batch.skip_linger:
@@ -322,7 +337,9 @@ class PartitionSender:
             if batch.withdrawn:
                 batch.remove(batch.withdrawn)
             if batch.producer != self._producer:
-                self._producer, self._epoch, self._next_sequence = batch.producer, 0, 1
+                self._producer = batch.producer
+                self._epoch = 0
+                self._next_sequence = 1
             try:
                 if batch.values:
                     batch.first_offset = await self._deliver(batch)
@@ -336,10 +353,10 @@ class PartitionSender:
                 if batch.error is not None:
                     # The broker may have stored the batch. It would then take the next batch with
                     # the same numbers for a repetition, and acknowledge it without storing it.
-                    self._epoch, self._next_sequence = self._epoch + 1, 1
-                awaited = bool(batch.waiters)
+                    self._start_new_epoch()
+                was_awaited = bool(batch.waiters)
                 self._finish(self._batches.popleft())
-            if awaited and not self._batches and not batch.skip_linger:
+            if was_awaited and not self._batches and not batch.skip_linger:
                 # The callers run first. If they send again, this task is cheaper than a new one.
                 await asyncio.sleep(0)
         self._task = None
@@ -386,7 +403,7 @@ class PartitionSender:
             try:
                 connection = await context.connection.get_connection(deadline)
                 response = await connection.ask(
-                    Command.PUBLISH, payload, deadline, context.acks != "0"
+                    Command.PUBLISH, payload, deadline, expects_response=context.acks != "0"
                 )
                 client.backoff.record_success()
                 self._next_sequence += count
@@ -396,15 +413,14 @@ class PartitionSender:
                     raise
                 unknown_outcome = failure = error
             except CursusError as error:
-                if (
-                    not unknown_outcome
-                    and self._next_sequence > 1
-                    and needs_new_epoch(error.message)
-                ):
-                    self._epoch, self._next_sequence = self._epoch + 1, 1
+                # If an earlier attempt may have been stored, a new epoch could duplicate it.
+                may_renumber = not unknown_outcome and self._next_sequence > 1
+                if may_renumber and needs_new_epoch(error.message):
+                    self._start_new_epoch()
                     payload = self._encode(batch)
                     continue
-                if not error.passing:
+                is_transient = error.passing
+                if not is_transient:
                     if unknown_outcome is None:
                         raise
                     raise unknown_outcome from error
@@ -417,12 +433,16 @@ class PartitionSender:
                     if not context.idempotent:
                         raise unknown_outcome from error
             client.counters["cursus.producer.retries"] += 1
-            pause = client.backoff.wait(failure)
+            pause = client.backoff.next_delay_after(failure)
             if (now := self.loop.time()) + pause >= deadline:
                 if now >= retry_until:
                     raise unknown_outcome or failure
                 pause = retry_until - now + 0.001  # a timer may be a little early
             await asyncio.sleep(pause)
+
+    def _start_new_epoch(self) -> None:
+        self._epoch += 1
+        self._next_sequence = 1
 
     def _encode(self, batch: Batch) -> Payload:
         context = self._sender_context
@@ -444,28 +464,32 @@ class PartitionSender:
         if batch.error is not None:
             reported = {position for position, waiter in batch.waiters if not waiter.cancelled()}
             self._count_lost(batch, batch.error, reported)
-        for flush in batch.flushes:
+        for flush in batch.flush_waiters:
             if not flush.done():
                 flush.set_result(None)
         try:
             # This calls the application's ``on_answer``, which may raise any exception.
             self._sender_context.on_batch_done(batch)
         finally:  # a delivery is complete when its batch has no values left
-            batch.values, batch.keys, batch.waiters = [], [], []
-            batch.callers, batch.caller, batch.coroutine = [], UNKNOWN_TASK, UNKNOWN_TASK
+            batch.values = []
+            batch.keys = []
+            batch.waiters = []
+            batch.caller_starts = []
+            batch.caller = UNKNOWN_TASK
+            batch.coroutine = UNKNOWN_TASK
 
     def _count_lost(self, batch: Batch, error: CursusError, reported: set[int]) -> None:
         """Count the records of each caller as lost, unless they are ``reported`` or withdrawn."""
         losses = self._sender_context.losses
-        batch.losses_by_caller, batch.reported = [], reported.union(batch.withdrawn)
-        ends = [start for start, _ in batch.callers[1:]]
+        batch.losses_by_caller = []
+        batch.reported = reported.union(batch.withdrawn)
+        ends = [start for start, _ in batch.caller_starts[1:]]
         ends.append(len(batch.values) + len(batch.withdrawn))
-        for (start, caller), end in zip(batch.callers, ends, strict=False):
+        for (start, caller), end in zip(batch.caller_starts, ends, strict=False):
             records = end - start - len(batch.reported.intersection(range(start, end)))
-            accounts = losses.accounts_of(caller)
-            batch.losses_by_caller.append(
-                (start, losses.add(records, error, batch.generation, accounts), accounts)
-            )
+            counters = losses.get_counters(caller)
+            loss = losses.add(records, error, batch.generation, counters)
+            batch.losses_by_caller.append(_CallerLoss(start, loss, counters))
 
     # -- the end ---------------------------------------------------------------------------
 
@@ -489,7 +513,8 @@ class PartitionSender:
     def abandon(self, error: CursusError) -> None:
         """Fail the remaining batches, because the event loop of this sender will not run again."""
         for batch in self._batches:
-            batch.waiters, batch.flushes = [], ()
+            batch.waiters = []
+            batch.flush_waiters = ()
         self._fail_all(error)
 
     async def close(self) -> None:

@@ -11,7 +11,7 @@ import pytest
 from server.running import RunningBroker
 
 import cursus
-from client.help import Proxy, run, unasked
+from client.help import Proxy, run, run_unawaited
 from cursus.client import Client, Consumer, NotFound, Producer, sync
 
 
@@ -33,7 +33,7 @@ def ten(broker):
         yield client
 
 
-def state(client):
+def read_offset_and_member_count(client):
     return client.committed("g", "t", 0), client.group("g").member_count
 
 
@@ -59,7 +59,7 @@ def test_the_official_consumer_is_closed_during_a_record(broker, ten, elsewhere,
     def work(message):
         if message.offset == 4:
             elsewhere(consumer.close)
-            assert state(ten) == (4, 0)
+            assert read_offset_and_member_count(ten) == (4, 0)
             if fails:
                 raise KeyError
 
@@ -70,7 +70,7 @@ def test_the_official_consumer_is_closed_during_a_record(broker, ten, elsewhere,
     except KeyError:
         assert fails
     consumer.close()
-    assert state(ten) == (committed, 0)
+    assert read_offset_and_member_count(ten) == (committed, 0)
     assert sum(thread.name == "cursus-client" for thread in threading.enumerate()) == 1
 
 
@@ -82,14 +82,14 @@ def test_the_official_asyncio_consumer_is_closed_during_a_record(broker, ten, fa
         try:
             async for message in consumer:
                 if message.offset == 4:
-                    await unasked(consumer.close())
+                    await run_unawaited(consumer.close())
                     if fails:
                         raise KeyError
         except KeyError:
             await consumer.close()
 
     run(main())
-    assert state(ten) == (committed, 0)
+    assert read_offset_and_member_count(ten) == (committed, 0)
 
 
 def test_a_loop_that_another_task_continues_has_a_new_reader(broker, ten):
@@ -104,7 +104,7 @@ def test_a_loop_that_another_task_continues_has_a_new_reader(broker, ten):
                 await asyncio.create_task(fail(records))
 
     run(main())
-    assert state(ten) == (2, 0)
+    assert read_offset_and_member_count(ten) == (2, 0)
 
 
 def test_the_records_of_a_page_keep_their_own_producers(ten):
@@ -132,7 +132,7 @@ for record in consumer:
 """
     ended = subprocess.run([sys.executable, "-c", script], capture_output=True, check=False)
     assert b"AssertionError" in ended.stderr
-    assert state(ten) == (4, 0)
+    assert read_offset_and_member_count(ten) == (4, 0)
 
 
 def test_threads_that_share_a_consumer_get_each_record_once(ten):
@@ -147,7 +147,7 @@ def test_threads_that_share_a_consumer_get_each_record_once(ten):
         for thread in threads:
             thread.join()
     assert sorted(int(record.value) for record in found) == list(range(20_000))
-    assert state(ten) == (20_000, 0)
+    assert read_offset_and_member_count(ten) == (20_000, 0)
 
 
 @pytest.mark.parametrize("most", [0, -1, 1.5, "3"])
@@ -199,7 +199,7 @@ def test_a_commit_passes_the_marker_but_no_later_record(ten, committed_only):
         with sync.Producer(ten) as producer:
             assert producer.send("t", "later").offset == 12
         assert len(list(consumer)) == 11
-    assert state(ten) == (12, 0)
+    assert read_offset_and_member_count(ten) == (12, 0)
 
 
 def test_a_group_that_stopped_at_a_marker_passes_it(ten):
@@ -209,7 +209,7 @@ def test_a_group_that_stopped_at_a_marker_passes_it(ten):
         consumer.commit({0: 11})
     with sync.Consumer(ten, "t", group="g", until="end") as consumer:
         assert not list(consumer)
-    assert state(ten) == (12, 0)
+    assert read_offset_and_member_count(ten) == (12, 0)
 
 
 def test_a_member_names_the_partitions_of_the_others(broker):

@@ -28,7 +28,7 @@ from cursus.client.consumer.fetcher import StreamSource
 RECORDED = session_steps("transcripts/stream.jsonl")
 
 
-async def replayed(connection: str) -> tuple[list[Any], CursusError | None, bool]:
+async def replay_stream(connection: str) -> tuple[list[Any], CursusError | None, bool]:
     """What a stream makes of the recorded answers of one connection.
 
     Gives the records or ``None`` for each frame, the error at the end, and whether the bytes
@@ -54,9 +54,9 @@ async def replayed(connection: str) -> tuple[list[Any], CursusError | None, bool
     stream, offset, found = StreamSource(client, given), 0, []
     try:
         for _ in range(frames):
-            page = await stream.page(offset, asyncio.get_running_loop().time() + 60)
+            page = await stream.read_page(offset, asyncio.get_running_loop().time() + 60)
             found.append(page and [(r.offset, r.value.decode()) for r in page.records()])
-            offset = offset if page is None or page.next is None else page.next
+            offset = offset if page is None or page.next_offset is None else page.next_offset
         error = None
     except CursusError as caught:
         error = caught
@@ -73,12 +73,12 @@ def test_the_recorded_streams_are_understood() -> None:
     async def main() -> None:
         reply = next(step["reply"] for step in RECORDED if step["name"].startswith("stream data"))
         records = [(item["offset"], item["payload"]) for item in reply[0]["batch"]["records"]]
-        found, error, same = await replayed("a")
+        found, error, same = await replay_stream("a")
         assert found == [records, None]
         assert isinstance(error, Fenced)
         assert (error.code, error.fields["offset"]) == ("replaced", "7")
         assert same
-        found, error, same = await replayed("s8")
+        found, error, same = await replay_stream("s8")
         assert found == [[record] for record in records][: len(found)]
         assert found
         assert error is None
@@ -95,7 +95,7 @@ def test_a_stream_that_is_refused_says_why(
     connection: str, kind: type[CursusError], code: str
 ) -> None:
     async def main() -> None:
-        found, error, _ = await replayed(connection)
+        found, error, _ = await replay_stream(connection)
         assert not found
         assert isinstance(error, kind)
         assert error.code == code

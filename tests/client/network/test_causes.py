@@ -31,13 +31,13 @@ def certificate(folder: Path, name: str, days: int = 2) -> tuple[Path, Path]:
     return found, key
 
 
-async def tls_port(files: tuple[Path, Path]) -> asyncio.Server:
+async def start_tls_server(files: tuple[Path, Path]) -> asyncio.Server:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*files)
     return await asyncio.start_server(lambda _r, w: w.close(), "127.0.0.1", 0, ssl=context)
 
 
-async def fails(client: Client, code: str) -> ConnectionFailed:
+async def expect_failure(client: Client, code: str) -> ConnectionFailed:
     with pytest.raises(ConnectionFailed) as error:
         await client.topics(timeout=0.6)
     await client.close()
@@ -50,8 +50,8 @@ async def fails(client: Client, code: str) -> ConnectionFailed:
 
 def test_names_and_ports() -> None:
     async def main() -> None:
-        await fails(Client("no-such-host.invalid:9000"), "unknown_host")
-        await fails(Client(f"127.0.0.1:{free_port()}"), "connection_refused")
+        await expect_failure(Client("no-such-host.invalid:9000"), "unknown_host")
+        await expect_failure(Client(f"127.0.0.1:{free_port()}"), "connection_refused")
 
         async def page(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.readline()
@@ -59,7 +59,9 @@ def test_names_and_ports() -> None:
             writer.close()
 
         web = await asyncio.start_server(page, "127.0.0.1", 0)
-        found = await fails(Client(f"127.0.0.1:{web.sockets[0].getsockname()[1]}"), "not_a_broker")
+        found = await expect_failure(
+            Client(f"127.0.0.1:{web.sockets[0].getsockname()[1]}"), "not_a_broker"
+        )
         assert "HTTP" in found.message
         web.close()
 
@@ -86,7 +88,7 @@ def test_a_plain_private_authority_is_accepted_by_every_python(tmp_path, monkeyp
     async def main():
         async with Client(address, tls=client_context(str(tmp_path / "ca.pem"))) as client:
             assert await client.topics()
-        await fails(Client(address, tls=True), "unknown_authority")
+        await expect_failure(Client(address, tls=True), "unknown_authority")
 
     monkeypatch.setattr(ssl, "create_default_context", default)
     files = {"tls_cert_path": str(tmp_path / "pem"), "tls_key_path": str(tmp_path / "key")}
@@ -111,11 +113,11 @@ def test_certificates(tmp_path: Path) -> None:
             (other, other, "wrong_host_name"),
             (old, old, "certificate_expired"),
         ):
-            server = await tls_port(files)
+            server = await start_tls_server(files)
             port = server.sockets[0].getsockname()[1]
             context = ssl.create_default_context(cafile=trusted[0] if trusted else None)
-            await fails(Client(f"localhost:{port}", tls=context), code)
-            await fails(Client(f"localhost:{port}"), "tls_required")
+            await expect_failure(Client(f"localhost:{port}", tls=context), code)
+            await expect_failure(Client(f"localhost:{port}"), "tls_required")
             server.close()
 
     run(main())
@@ -124,7 +126,7 @@ def test_certificates(tmp_path: Path) -> None:
 def test_tls_on_a_plain_port_and_a_wrong_token(tmp_path: Path) -> None:
     async def main() -> None:
         address = f"127.0.0.1:{broker.port}"
-        await fails(Client(address, tls=True), "tls_not_expected")
+        await expect_failure(Client(address, tls=True), "tls_not_expected")
         client = Client(address, principal="me", token="s3cret")
         with pytest.raises(AuthenticationFailed) as error:
             await client.topics()

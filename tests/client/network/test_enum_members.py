@@ -26,7 +26,7 @@ def client(tmp_path):
         yield found
 
 
-def values(client, topic, **options):
+def read_values(client, topic, **options):
     with Consumer(client, topic, until="end", **options) as records:
         return [record.value for record in records]
 
@@ -68,7 +68,7 @@ def test_an_unused_old_topic_gives_way_to_the_value(client):
     client.create_topic("orders", 1)
     with Producer(client) as producer:
         producer.send("orders", "one")
-    assert values(client, Name.TOPIC) == [b"one"]
+    assert read_values(client, Name.TOPIC) == [b"one"]
 
 
 @pytest.mark.parametrize("old", [False, True])
@@ -78,7 +78,7 @@ def test_a_program_continues_where_its_data_is(client, caplog, old):
     client.create_topic(topic, 1)
     with client.transaction(name) as transaction:
         transaction.put(topic, "read")
-    assert values(client, topic, group=group) == [b"read"]
+    assert read_values(client, topic, group=group) == [b"read"]
 
     client.create_topic(Name.TOPIC, 1)
     with Producer(client) as producer:
@@ -94,7 +94,7 @@ def test_a_program_continues_where_its_data_is(client, caplog, old):
         record = records.get(20)
         assert (record.topic, record.value) == (topic, b"read")
 
-    assert values(client, topic, group=group) == [b"committed"]
+    assert read_values(client, topic, group=group) == [b"committed"]
     assert client.transaction_status(name).offsets == 1
     assert client.group(Name.GROUP).partition_count == 1
     assert set(client.groups()) == {group, "default-group"}
@@ -109,4 +109,4 @@ def test_a_producer_keeps_sending_to_the_value(client):
         transaction.put("Name.TOPIC", "old")
     with Producer(client) as producer:
         producer.send(Name.TOPIC, "new")
-    assert values(client, "orders") == [b"new"]
+    assert read_values(client, "orders") == [b"new"]

@@ -37,7 +37,7 @@ def test_an_outage_is_reported_once_and_then_every_ten_seconds(
         while now[0] < 60:
             task = due.index(min(due))
             now[0] = due[task]
-            due[task] += backoff.wait(DOWN)
+            due[task] += backoff.next_delay_after(DOWN)
             attempts += 1
         backoff.record_success()
         backoff.record_success()
@@ -50,11 +50,11 @@ def test_an_outage_is_reported_once_and_then_every_ten_seconds(
 
 def test_only_an_answer_resets_the_delay() -> None:
     backoff = Backoff(lambda: 0.0, random=Random(1))
-    delays = [backoff.wait(DOWN) for _ in range(12)]
+    delays = [backoff.next_delay_after(DOWN) for _ in range(12)]
     assert delays[0] <= 0.05
     assert all(0.5 <= delay <= 1 for delay in delays[5:])
     backoff.record_success()
-    assert backoff.wait(DOWN) <= 0.05
+    assert backoff.next_delay_after(DOWN) <= 0.05
 
 
 @pytest.mark.parametrize(

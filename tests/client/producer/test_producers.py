@@ -46,13 +46,13 @@ def client(served):
         yield client
 
 
-def stored(client, topic="t"):
+def read_records(client, topic="t"):
     with sync.Consumer(client, topic, until="end") as records:
         return list(records)
 
 
 def numbers(client):
-    return [int(record.value) for record in stored(client)]
+    return [int(record.value) for record in read_records(client)]
 
 
 class Awaiting:
@@ -103,7 +103,7 @@ def test_a_mix_of_calls_signals_and_outages_agrees_with_the_log(served, client, 
     calls = {int(number): call for number, call in book["calls"].items()}
     by_key, places = defaultdict(list), {}
     for topic in TOPICS:
-        for record in stored(client, topic):
+        for record in read_records(client, topic):
             by_key[topic, record.key].append(int(record.value))
             places[int(record.value)] = [topic, record.partition, record.offset]
     for found in by_key.values():
@@ -157,7 +157,7 @@ def test_a_put_that_is_cancelled_after_it_got_its_place_sends_nothing(served, cl
             assert (tasks[0].result(), tasks[1].cancelled(), tasks[2].result()) == (0, True, 1)
 
     run(main())
-    found = [(record.value, record.key, record.metadata) for record in stored(client)]
+    found = [(record.value, record.key, record.metadata) for record in read_records(client)]
     assert found == [(b"0", b"k0", b"0"), (b"2", b"k2", b"2")]
 
 
@@ -349,4 +349,4 @@ def test_a_program_that_ends_with_unsent_records_logs_how_many(served, client, k
     done = python("-c", ENDING[kind], served.address, "forget")
     assert done.stderr.count("ends with 7 records") == 1, done.stderr
     assert python("-c", ENDING[kind], served.address, "flush").stderr == ""
-    assert len(stored(client)) == 7
+    assert len(read_records(client)) == 7

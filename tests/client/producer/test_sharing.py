@@ -19,7 +19,7 @@ from support.transports import TCP
 import cursus
 from client.help import Proxy, everything, run
 from client.mixing import disturb
-from client.producer.test_producers import frozen, python, stored
+from client.producer.test_producers import frozen, python, read_records
 from cursus.client import (
     Client,
     ClientClosed,
@@ -47,8 +47,8 @@ def client(served):
         yield client
 
 
-def values(client, topic="t"):
-    return [record.value.decode() for record in stored(client, topic)]
+def read_values(client, topic="t"):
+    return [record.value.decode() for record in read_records(client, topic)]
 
 
 # -- whatever a caller was told is stored is in the log -----------------------------------------
@@ -70,11 +70,11 @@ class Ledger(SimpleNamespace):
         return self.past <= self.outages or not self.failures
 
     def rounds(self, caller):
-        dice, numbers = Random(f"{self.seed} {caller}"), itertools.count()
+        rng, numbers = Random(f"{self.seed} {caller}"), itertools.count()
         # On a loaded machine, no call may succeed between the outages, so go on until one does.
         while self.is_disturbed() or not self.confirmed:
-            records = [f"{caller}-{next(numbers)}" for _ in range(dice.choice([1, 1, 5]))]
-            yield records, dice.choice([0, 0, 0.01, 0.4])  # another flush may see the loss first
+            records = [f"{caller}-{next(numbers)}" for _ in range(rng.choice([1, 1, 5]))]
+            yield records, rng.choice([0, 0, 0.01, 0.4])  # another flush may see the loss first
 
 
 async def disturb_then_heal(proxy, ledger):
@@ -164,7 +164,7 @@ def test_whatever_a_caller_was_told_is_stored_is_in_the_log(served, client, kind
         portal.close()
     assert ledger.confirmed
     assert ledger.failures
-    assert set(ledger.confirmed) - set(values(client)) == set()
+    assert set(ledger.confirmed) - set(read_values(client)) == set()
 
 
 # -- which flush raises a loss ------------------------------------------------------------------
@@ -390,11 +390,12 @@ def test_a_flush_does_not_wait_for_a_later_record(served, client):
             assert not later.done
 
     run(main())
-    assert (values(client), values(client, "later")) == (["x"], ["0", "1"])
+    assert (read_values(client), read_values(client, "later")) == (["x"], ["0", "1"])
 
 
 def test_the_losses_of_ended_threads_and_of_one_that_never_flushes_do_not_pile_up(client):
-    first = delivery_failures.Loss(KeyError(), False).number  # other tests may have left some
+    # Other tests may have left some losses.
+    first = delivery_failures.Loss(KeyError(), False).creation_order
     producer = sync.Producer(client)
     with ThreadPoolExecutor(1) as silent:
         for _ in range(150):
@@ -406,7 +407,7 @@ def test_the_losses_of_ended_threads_and_of_one_that_never_flushes_do_not_pile_u
                 producer.flush()
         gc.collect()
         kept = [item for item in gc.get_objects() if type(item) is delivery_failures.Loss]
-        assert sum(loss.number > first for loss in kept) < 100
+        assert sum(loss.creation_order > first for loss in kept) < 100
 
 
 def test_a_service_that_only_puts_is_warned_at_intervals(client, caplog, monkeypatch):
@@ -471,7 +472,7 @@ def test_the_end_calls_close_and_flush_of_a_subclass(served, client, ending):
                             await producer.close()
 
     run(main())
-    assert values(client) == ["from close", "from flush"]
+    assert read_values(client) == ["from close", "from flush"]
 
 
 class Locked(Producer):
@@ -535,7 +536,7 @@ def test_no_override_keeps_the_end_from_sending_and_closing(served, client, subc
             with pytest.raises(error, match="from the subclass") if error else nullcontext():
                 async with subclass(own, linger=20) as producer:
                     await producer.put("t", "x")
-            assert values(client) == ["x"]
+            assert read_values(client) == ["x"]
             with pytest.raises(ClientClosed):
                 await producer.put("t", "late")
 
@@ -556,7 +557,7 @@ def test_a_close_waits_for_a_lock_of_another_task(served, client):
             asyncio.get_running_loop().call_later(0.25, producer.guard.release)
 
     run(main())
-    assert values(client) == ["from flush"]
+    assert read_values(client) == ["from flush"]
 
 
 def test_the_error_of_an_override_names_the_lost_records(served, client):
@@ -604,7 +605,7 @@ def test_a_worker_of_a_pool_warns_unless_its_jobs_flush(served, client, tmp_path
     said = python(program, served.address, method, "forget").stderr
     assert said.count("a producer ends with 5 records") == 1, said
     assert python(program, served.address, method, "flush").stderr == ""
-    assert values(client) == list("abcde")
+    assert read_values(client) == list("abcde")
 
 
 def test_commit_joins_again_and_commits_what_the_member_still_owns(tmp_path):

@@ -2,11 +2,8 @@
 
 Each step is idempotent, so running the restore again continues an interrupted one.
 
-A restore sends a *salvage* (records saved from damaged storage) to a new broker. For each
-partition, ``log`` is the saved data, and ``held`` says how much of it the broker has: up to
-``held.end``, of which ``held.compared`` records were verified. ``held`` is ``None`` if the topic's
-access policy has prevented that comparison. A topic's ``wanted`` definition is the planned one.
-``plan.whole`` says that nothing is missing from the restore.
+A restore sends a *salvage* (records saved from damaged storage) to a new broker. In the plan of a
+partition, ``log`` is the saved data, and ``on_broker`` says how much of it the broker has.
 """
 
 from __future__ import annotations
@@ -35,11 +32,7 @@ async def execute(client: Client, plan: Plan, progress: Progress = no_progress) 
     Raises :class:`RestoreError` or a ``CursusError``.
     """
     for topic in plan.topics:
-        uncompared = [item for item in topic.partitions if item.held is None]
-        if uncompared and topic.existing is not None:
-            async with temporary_access(client, topic.existing):
-                for item in uncompared:
-                    item.held = await records.compare(client, item.log, topic.existing, no_progress)
+        await _compare_protected_partitions(client, topic)
     async with AsyncExitStack() as stack:
         connections = [LazyConnection(client) for _ in range(_CONNECTIONS)]
         for connection in connections:
@@ -55,6 +48,17 @@ async def execute(client: Client, plan: Plan, progress: Progress = no_progress) 
         await _verify_topic(client, topic)
 
 
+async def _compare_protected_partitions(client: Client, topic: TopicPlan) -> None:
+    """Compare the logs that the planner could not read, because of the topic's access policy."""
+    uncompared = [partition for partition in topic.partitions if partition.on_broker is None]
+    if uncompared and topic.existing is not None:
+        async with temporary_access(client, topic.existing):
+            for partition in uncompared:
+                partition.on_broker = await records.compare(
+                    client, partition.log, topic.existing, no_progress
+                )
+
+
 async def _register_group(client: Client, plan: Plan, group: SavedGroup) -> None:
     """Register a group. If the broker rejects it, record it in the plan as left out."""
     count = group.partitions if is_pattern(group.topic) else None
@@ -67,8 +71,7 @@ async def _register_group(client: Client, plan: Plan, group: SavedGroup) -> None
         plan.left_out.append(f"group {group.group} on {group.topic}: {error.message}")
         plan.groups.remove(group)
         plan.whole = False
-        # Drop the group from the plan's three lists of offsets: from a backup (``dated``), last
-        # readable (``unproven``) and exact (``positions``).
+        # Drop the group from all three lists of committed offsets.
         plan.dated = [item for item in plan.dated if item.group != group.group]
         plan.unproven = [item for item in plan.unproven if item.group != group.group]
         if plan.positions is not None:
@@ -83,21 +86,23 @@ async def _restore_topic(
     progress: Progress,
 ) -> None:
     """Send and verify the records and snapshots of one topic."""
-    were_empty = not any(item.end for item in topic.partitions)
+    were_empty = not any(partition.end for partition in topic.partitions)
 
-    async def send_records(connection: LazyConnection, item: PartitionPlan) -> None:
-        log, held = item.log, item.held
-        assert held is not None
-        if held.end < log.records:
-            sent = await records.send(client, connection, log, held, progress)
-            if await records.reads_back(client, connection, log, sent, progress):
-                held.compared = held.end
+    async def send_records(connection: LazyConnection, partition: PartitionPlan) -> None:
+        log, on_broker = partition.log, partition.on_broker
+        assert on_broker is not None
+        if on_broker.end < log.records:
+            sent_digests = await records.send(client, connection, log, on_broker, progress)
+            if await records.matches_digests(client, connection, log, sent_digests, progress):
+                on_broker.verified_count = on_broker.end
             else:
-                held = item.held = await records.compare(client, log, topic.wanted, no_progress)
-        item.end = held.end
+                on_broker = partition.on_broker = await records.compare(
+                    client, log, topic.wanted, no_progress
+                )
+        partition.end = on_broker.end
 
-    async def send_snapshots(connection: LazyConnection, item: PartitionPlan) -> None:
-        await item.snapshots.send(client, connection, progress, first_time=were_empty)
+    async def send_snapshots(connection: LazyConnection, partition: PartitionPlan) -> None:
+        await partition.snapshots.send(client, connection, progress, first_time=were_empty)
 
     await _for_each_partition(connections, send_records, topic.partitions)
     await _for_each_partition(
@@ -105,7 +110,11 @@ async def _restore_topic(
         send_snapshots,
         [partition for partition in topic.partitions if partition.snapshots.count],
     )
-    removed = sum(item.end - item.held.compared for item in topic.partitions if item.held)
+    removed = sum(
+        partition.end - partition.on_broker.verified_count
+        for partition in topic.partitions
+        if partition.on_broker
+    )
     if removed:
         plan.whole = False
         plan.notes.append(
@@ -123,8 +132,8 @@ async def _for_each_partition(
     remaining = iter(partitions)
 
     async def process_remaining(connection: LazyConnection) -> None:
-        for item in remaining:
-            await work(connection, item)
+        for partition in remaining:
+            await work(connection, partition)
 
     await run_pipelined(process_remaining, connections[: len(partitions)])
 
@@ -135,10 +144,10 @@ async def _verify_topic(client: Client, topic: TopicPlan) -> None:
     description = await client.describe(name)
     if settings_of(description.definition) != settings_of(topic.wanted):
         raise RestoreError(f"{name} does not have the planned settings on the broker")
-    counts = {item.log.partition: item.log.records for item in topic.partitions}
-    for item in description.partitions:
-        if item.hwm != (count := counts.get(item.id, 0)):
+    counts = {partition.log.partition: partition.log.records for partition in topic.partitions}
+    for partition in description.partitions:
+        if partition.hwm != (count := counts.get(partition.id, 0)):
             raise RestoreError(
-                f"{name} partition {item.id} ends at offset {item.hwm}, but the salvage has "
-                f"{counted(count, 'record')}"
+                f"{name} partition {partition.id} ends at offset {partition.hwm}, "
+                f"but the salvage has {counted(count, 'record')}"
             )

@@ -4,7 +4,6 @@
 
 A ``Block`` has consecutive records from the saved JSON lines, and a *page* has those of one fetch
 response. A ``TextColumn`` is a byte buffer with the start and length of each record's value.
-``TEXTS`` and ``NUMBERS`` name the byte fields and the integer fields that a restore carries over.
 """
 
 from __future__ import annotations
@@ -18,31 +17,31 @@ import numpy as np
 from cursus.client.batches import make_text_column
 from cursus.formats.segment.columns import RecordColumns
 from cursus.formats.segment.text_column import TextColumn
-from cursus.restore.source import NUMBERS, TEXTS, Block
+from cursus.restore.source import NUMBER_FIELDS, TEXT_FIELDS, Block
 from cursus.wire.columnar.writer import join_rows
 
 #: Some fields of ``RecordColumns``. The others are zero or empty, and the texts have no gaps.
 Fields = Mapping[str, Any]
-#: The names of ``TEXTS`` in ``RecordColumns``, where ``value`` is called ``payload``.
-_TEXTS: Final = ("payload", *TEXTS[1:])
+#: The names of ``TEXT_FIELDS`` in ``RecordColumns``, where ``value`` is called ``payload``.
+_TEXT_COLUMNS: Final = ("payload", *TEXT_FIELDS[1:])
 
 
-def of_block(block: Block) -> Fields:
+def fields_from_block(block: Block) -> Fields:
     """Return the fields of saved records. The block must not be empty."""
     fields: dict[str, Any] = {}
-    for name, field in zip(TEXTS, _TEXTS, strict=True):
-        if field == "payload" or block.has(name):
-            # A ``plain`` block has only strings. Otherwise raw() must decode Base64.
-            fields[field] = make_text_column(block.column(name) if block.plain else block.raw(name))
-    for name in filter(block.has, NUMBERS):
+    for name, field in zip(TEXT_FIELDS, _TEXT_COLUMNS, strict=True):
+        if field == "payload" or block.has_values(name):
+            values = block.column(name) if block.has_no_base64 else block.byte_column(name)
+            fields[field] = make_text_column(values)
+    for name in filter(block.has_values, NUMBER_FIELDS):
         fields[name] = np.array(block.column(name), np.uint64)
     return fields
 
 
-def of_page(page: RecordColumns) -> Fields:
+def fields_from_page(page: RecordColumns) -> Fields:
     """Return the same fields for records that were fetched from the broker."""
-    fields: dict[str, Any] = {name: getattr(page, name) for name in NUMBERS}
-    for name in _TEXTS:
+    fields: dict[str, Any] = {name: getattr(page, name) for name in NUMBER_FIELDS}
+    for name in _TEXT_COLUMNS:
         column = page.text(name)
         if name == "payload" or not column.all_empty:
             sizes = column.length
@@ -55,8 +54,8 @@ class Digests:
     """SHA-256 digests of each field of a sequence of records, independent of the batch sizes."""
 
     def __init__(self) -> None:
-        self._texts = {name: hashlib.sha256() for name in _TEXTS}
-        self._numbers = {name: hashlib.sha256() for name in (*_TEXTS, *NUMBERS)}
+        self._texts = {name: hashlib.sha256() for name in _TEXT_COLUMNS}
+        self._numbers = {name: hashlib.sha256() for name in (*_TEXT_COLUMNS, *NUMBER_FIELDS)}
         self._count = 0
 
     def add(self, fields: Fields) -> None:
@@ -70,7 +69,8 @@ class Digests:
             rows = np.flatnonzero(numbers)
             # Hash each remaining number together with the index of its record.
             pairs = np.empty((len(rows), 2), np.uint64)
-            pairs[:, 0], pairs[:, 1] = rows + self._count, numbers[rows]
+            pairs[:, 0] = rows + self._count
+            pairs[:, 1] = numbers[rows]
             self._numbers[name].update(pairs.tobytes())
         self._count += len(fields["payload"])
 

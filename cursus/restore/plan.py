@@ -22,7 +22,7 @@ from itertools import islice
 from typing import Any, Final
 
 from cursus import layout
-from cursus.client import Client, Description, InvalidRequest
+from cursus.client import Client, Description, GroupStatus, InvalidRequest
 from cursus.client.client import encode_command
 from cursus.console.terminal import counted
 from cursus.findings import FormatError
@@ -52,14 +52,14 @@ _Committed = dict[tuple[str, int], dict[str, int]]
 class PartitionPlan:
     """The saved records and snapshots of a partition, and how much of them the broker has.
 
-    ``end`` is the end offset on the broker. ``held`` is ``None`` while the broker's log has records
-    that the client has not been allowed to compare yet.
+    ``end`` is the end offset on the broker. ``on_broker`` is ``None`` while the broker's log has
+    records that the client has not been allowed to compare yet.
     """
 
     log: SavedLog
     snapshots: Snapshots
     end: int
-    held: BrokerProgress | None
+    on_broker: BrokerProgress | None
 
 
 @dataclass
@@ -77,7 +77,7 @@ class Plan:
 
     ``left_out`` describes the saved data that cannot be carried over, and ``notes`` everything else
     that the operator must know. ``positions`` is ``None`` if the salvage has no reliable offsets.
-    Otherwise, ``unknown`` maps each group without reliable offsets to the reason.
+    Otherwise, ``unreliable_groups`` maps each group without reliable offsets to the reason.
     """
 
     salvage: Salvage
@@ -85,10 +85,10 @@ class Plan:
     groups: list[SavedGroup] = field(default_factory=list)
     positions: list[Position] | None = None
     unknown: dict[str, str] = field(default_factory=dict)
-    #: Offsets of the ``unknown`` groups from a backup, and the name of the file for them.
+    #: Offsets of the ``unreliable_groups`` from a backup, and the name of the file for them.
     dated: list[Position] = field(default_factory=list)
     dated_name: str = ""
-    #: The last readable offsets of the ``unknown`` groups. They may skip records.
+    #: The last readable offsets of the ``unreliable_groups``. They may skip records.
     unproven: list[Position] = field(default_factory=list)
     #: Topics with a committed offset beyond the log end. It may skip records written after a loss.
     outrun_topics: tuple[str, ...] = ()
@@ -128,10 +128,10 @@ async def plan(
     all reasons against a restore, or a ``CursusError``.
     """
     planner = _Planner(client, salvage, expected or Expectations(), progress)
-    if missing_topics := sorted(set(only) - set(planner.names)):
+    if missing_topics := sorted(set(only) - set(planner.topic_names)):
         raise RestoreError(f"the salvage has no topic {', '.join(missing_topics)}")
     refusals: list[str] = []
-    for name in planner.names:
+    for name in planner.topic_names:
         try:
             if not only or name in only:
                 await planner.add_topic(name, edited)
@@ -141,10 +141,10 @@ async def plan(
         raise RestoreError(*refusals)
     await planner.add_groups(all_topics=not only)
     result = planner.result
-    result.risks = planner.risks()
+    result.risks = planner.find_risks()
     is_from_later_release = salvage.report is not None and salvage.report.later_release
     result.whole = salvage.whole and not (
-        only or planner.changed or result.left_out or is_from_later_release
+        only or planner.has_edited_files or result.left_out or is_from_later_release
     )
     return result
 
@@ -198,7 +198,7 @@ class _Planner:
         self.result = Plan(salvage, notes=[*_salvage_notes(salvage), *salvage.notes])
         self.result.lacks.update(_loss_notes(report) if report else ())
         #: Does a file differ from what the salvage wrote?
-        self.changed = False
+        self.has_edited_files = False
         self._saved_definitions = (
             {item.topic: item.definition for item in report.topics} if report else {}
         )
@@ -210,11 +210,22 @@ class _Planner:
         # Releases before the report could write the topic of a group in place of its pattern.
         self._groups = {
             **{
-                g.group: SavedGroup(g.group, g.topic, {}, g.partitions or 0)
-                for g in expected.groups
+                group.group: SavedGroup(
+                    group.group, group.topic, offsets={}, partitions=group.partitions or 0
+                )
+                for group in expected.groups
             },
             **{item.group: item for item in (report.groups if report else ())},
         }
+        self._load_committed_offsets(report)
+        # The broker registers the default group for the first topic that it creates.
+        default_group = self._groups.get(DEFAULT_GROUP)
+        first_topic = default_group.topic if default_group else None
+        names = {*self._saved_definitions, *self._expected_settings, *self._logs}
+        #: The topics to restore, beginning with that of the default group.
+        self.topic_names = sorted(names, key=lambda name: (name != first_topic, name))
+
+    def _load_committed_offsets(self, report: Report | None) -> None:
         # The offsets of all groups, or at least of some, are exact. ``doubt`` says why those of a
         # group are not.
         if report and (report.offsets_replayed or report.exact_groups):
@@ -223,14 +234,9 @@ class _Planner:
         dated = report.dated_positions if report else None
         self.result.dated_name = dated_name(dated.date) if dated else ""
         self.result.outrun_topics = report.outrun_topics if report else ()
-        self._exact = _offsets_by_partition(report.with_positions if report else ())
-        self._dated = _offsets_by_partition(dated.groups if dated else ())
-        self._unproven = _offsets_by_partition(report.unproven_positions if report else ())
-        # The broker registers the default group for the first topic that it creates.
-        first = getattr(self._groups.get(DEFAULT_GROUP), "topic", None)
-        names = {*self._saved_definitions, *self._expected_settings, *self._logs}
-        #: The topics to restore, beginning with that of the default group.
-        self.names = sorted(names, key=lambda name: (name != first, name))
+        self._exact_offsets = _offsets_by_partition(report.with_positions if report else ())
+        self._dated_offsets = _offsets_by_partition(dated.groups if dated else ())
+        self._unproven_offsets = _offsets_by_partition(report.unproven_positions if report else ())
 
     # -- topics ----------------------------------------------------------------------------
 
@@ -265,7 +271,8 @@ class _Planner:
 
     def _choose_settings(self, name: str, existing: TopicDefinition | None) -> Mapping[str, Any]:
         """Merge the saved settings of a topic with those from ``--expect``."""
-        saved, notes = self._saved_definitions.get(name), self.result.notes
+        saved = self._saved_definitions.get(name)
+        notes = self.result.notes
         settings = settings_of(saved) if saved else {}
         if not settings.get("replication_factor"):  # older manifests do not have it
             settings.pop("replication_factor", None)
@@ -301,6 +308,10 @@ class _Planner:
             )
         return settings
 
+    def _has_access(self, topic: TopicDefinition) -> bool:
+        """Does the topic's policy let this client read and write?"""
+        return with_access_for(topic, self._client.address.principal) == topic
+
     def _note_missing(self, text: str) -> None:
         self.result.notes.append(text)
         self.result.lacks.add(text)
@@ -310,7 +321,7 @@ class _Planner:
         note_prefix = f"{name}: the salvage lacks its settings"
         if existing is not None:
             # After an interruption, nothing would say which policy the topic must get back.
-            if with_access_for(existing, self._client.address.principal) != existing:
+            if not self._has_access(existing):
                 raise RestoreError(
                     f"{note_prefix}, and this client may not both read and write the topic; "
                     "pass the settings with --expect"
@@ -320,9 +331,10 @@ class _Planner:
         logs = self._logs[name]
         count = max((log.partition + 1 for log in logs), default=1)
         has_events = any(log.begins_with_event() for log in logs)
+        event_sourcing_text = ", event sourcing" if has_events else ""
         self._note_missing(
             f"{note_prefix}, so it gets {counted(count, 'partition')}"
-            f"{', event sourcing' * has_events}, default retention and access for everyone; "
+            f"{event_sourcing_text}, default retention and access for everyone; "
             "--expect gives other settings"
         )
         return {"partitions": count, "event_sourcing": has_events}
@@ -331,10 +343,10 @@ class _Planner:
         """Add notes about changes to an existing topic, and about temporary access to it."""
         wanted, principal = topic.wanted, self._client.address.principal
         if topic.existing and (
-            changes := _describe_changes(*map(settings_of, (topic.existing, wanted)))
+            changes := _describe_changes(settings_of(topic.existing), settings_of(wanted))
         ):
             self.result.notes.append(f"{wanted.name} exists; the restore changes {changes}")
-        if with_access_for(wanted, principal) != wanted:
+        if not self._has_access(wanted):
             self.result.notes.append(
                 f"{wanted.name}: its policy excludes this client, so {principal or 'everyone'} may "
                 "read and write the topic until its records are restored and compared"
@@ -354,8 +366,8 @@ class _Planner:
                 f"{log.topic} holds events, but would not use event sourcing; set event_sourcing "
                 "in the --expect file, and delete the topic if it already exists"
             )
-        log.events = wanted.event_sourcing
-        sources = (self._exact, self._dated, self._unproven)
+        log.is_event_sourced = wanted.event_sourcing
+        sources = (self._exact_offsets, self._dated_offsets, self._unproven_offsets)
         committed = [
             old_offset
             for by_partition in sources
@@ -376,24 +388,22 @@ class _Planner:
         for change in filter(None, (log.file.change, log.snapshot_file.change)):
             if not edited:
                 raise RestoreError(f"{change}; if this is intended, add --edited")
-            self.changed = True
+            self.has_edited_files = True
             self.result.notes.append(change)
         self.result.left_out += _describe_left_out(log, snapshots)
-        # The slice is empty if the broker does not have the partition yet.
-        ends = description.partitions[log.partition : log.partition + 1] if description else ()
-        end = ends[0].hwm if ends else 0
+        end = 0
+        if description and log.partition < len(description.partitions):
+            end = description.partitions[log.partition].hwm
         records.check_length(log, end)
-        # Existing records are compared now if the topic's policy already admits this client.
-        held = None if end else BrokerProgress()
-        if (
-            end
-            and existing
-            and with_access_for(existing, self._client.address.principal) == existing
-        ):
-            held = await records.compare(self._client, log, existing, self._progress)
-        return PartitionPlan(log, snapshots, end, held)
+        if not end:
+            on_broker = BrokerProgress()
+        elif existing and self._has_access(existing):
+            on_broker = await records.compare(self._client, log, existing, self._progress)
+        else:
+            on_broker = None  # the restore compares the records once it has temporary access
+        return PartitionPlan(log, snapshots, end, on_broker)
 
-    def risks(self) -> tuple[access_risks.Risk, ...]:
+    def find_risks(self) -> tuple[access_risks.Risk, ...]:
         """Find the planned topics that would allow more access than a known source does."""
         topics, report = self.result.topics, self.result.salvage.report
 
@@ -402,10 +412,10 @@ class _Planner:
 
             An open topic does not count, because an interrupted restore may have created it.
             """
-            kept = item.wanted == item.existing and not self._saved_definitions.get(
-                item.wanted.name
+            keeps_broker_settings = (
+                item.wanted == item.existing and not self._saved_definitions.get(item.wanted.name)
             )
-            return kept and item.wanted.policy.auth_policy != "open"
+            return keeps_broker_settings and item.wanted.policy.auth_policy != "open"
 
         wanted = access_risks.policies_by_topic(
             item.wanted for item in topics if not was_protected_by_hand(item)
@@ -441,47 +451,61 @@ class _Planner:
                     )
                 continue
             on_broker = await self._client.group(name) if name in existing else None
-            count = max(partition_counts, default=1)
-            if is_pattern(group.topic):
-                count = group.partitions or count
-            if on_broker is not None and on_broker.topic_name != group.topic:
-                reason = f"it reads {on_broker.topic_name} on the broker"
-            elif "," in group.topic:
-                reason = "a group of this broker cannot list several topics"
-            elif not (partition_counts or is_pattern(group.topic)):
-                reason = "the topic is not restored"
-            elif not _is_sendable(group):
-                reason = "the protocol cannot carry its name"
+            if reason := _find_reason_to_omit(group, on_broker, has_topic=bool(partition_counts)):
+                result.left_out.append(f"group {name} on {group.topic}, because {reason}")
             else:
-                count = on_broker.partition_count if on_broker else count
-                if group.partitions not in {0, count}:
-                    result.notes.append(
-                        f"group {name} read {counted(group.partitions, 'partition')} of "
-                        f"{group.topic}, and will read {count}"
-                    )
-                if on_broker is not None and on_broker.members:
-                    result.notes.append(f"group {name} has members, which read the records again")
-                result.groups.append(SavedGroup(name, group.topic, {}, count))
-                continue
-            result.left_out.append(f"group {name} on {group.topic}, because {reason}")
-        result.dated, result.unproven = (
-            self._translate_offsets(self._dated),
-            self._translate_offsets(self._unproven),
-        )
+                self._add_group(group, on_broker, partition_counts)
+        result.dated = self._translate_offsets(self._dated_offsets)
+        result.unproven = self._translate_offsets(self._unproven_offsets)
         if result.positions is not None:
-            result.positions = self._translate_offsets(self._exact)
+            result.positions = self._translate_offsets(self._exact_offsets)
+
+    def _add_group(
+        self, group: SavedGroup, on_broker: GroupStatus | None, partition_counts: list[int]
+    ) -> None:
+        """Plan a group whose restored topics have these numbers of partitions."""
+        name, notes = group.group, self.result.notes
+        if on_broker is not None:
+            count = on_broker.partition_count
+        elif is_pattern(group.topic) and group.partitions:
+            count = group.partitions
+        else:
+            count = max(partition_counts, default=1)
+        if group.partitions not in {0, count}:
+            notes.append(
+                f"group {name} read {counted(group.partitions, 'partition')} of "
+                f"{group.topic}, and will read {count}"
+            )
+        if on_broker is not None and on_broker.members:
+            notes.append(f"group {name} has members, which read the records again")
+        self.result.groups.append(SavedGroup(name, group.topic, offsets={}, partitions=count))
 
     def _translate_offsets(self, committed: _Committed) -> list[Position]:
         """Translate the old offsets of the restored groups."""
         restored_groups = {group.group for group in self.result.groups}
         positions = (
-            Position(group, log.topic, log.partition, log.positions[old_offset], old_offset)
+            Position(group, log.topic, log.partition, log.new_offsets[old_offset], old_offset)
             for topic in self.result.topics
             for log in (item.log for item in topic.partitions)
             for group, old_offset in committed[log.topic, log.partition].items()
             if group in restored_groups
         )
         return sorted(positions, key=lambda item: item.group)
+
+
+def _find_reason_to_omit(
+    group: SavedGroup, on_broker: GroupStatus | None, *, has_topic: bool
+) -> str | None:
+    """Return why a group cannot be restored, or ``None`` if it can."""
+    if on_broker is not None and on_broker.topic_name != group.topic:
+        return f"it reads {on_broker.topic_name} on the broker"
+    if "," in group.topic:
+        return "a group of this broker cannot list several topics"
+    if not (has_topic or is_pattern(group.topic)):
+        return "the topic is not restored"
+    if not _is_sendable(group):
+        return "the protocol cannot carry its name"
+    return None
 
 
 def _offsets_by_partition(groups: Iterable[SavedGroup]) -> _Committed:

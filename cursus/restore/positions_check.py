@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from cursus.client import Client, Consumer, Record
 from cursus.formats.recovery.positions import LastRecord
-from cursus.restore.records import row_of
+from cursus.restore.records import to_row
 from cursus.restore.source import digest_of
 
 
@@ -35,30 +35,29 @@ async def match_last_records(
     client: Client, topics: Iterable[str], expected: Iterable[LastRecord]
 ) -> MatchResult:
     """Look for the ``expected`` records of these topics. Raises a ``CursusError``."""
-    result, offsets_by_topic = (
-        MatchResult(),
-        {topic: await client.offsets(topic) for topic in topics},
-    )
+    result = MatchResult()
+    offsets_by_topic = {topic: await client.offsets(topic) for topic in topics}
     for last in (item for item in expected if item.topic in offsets_by_topic):
         name = f"{last.topic} partition {last.partition}"
+        offsets = offsets_by_topic[last.topic]
         # The slice is empty if the topic has no such partition.
-        partition_offsets = offsets_by_topic[last.topic][last.partition : last.partition + 1]
-        if (end := partition_offsets[0].latest if partition_offsets else 0) <= last.offset:
+        partition_offsets = next(iter(offsets[last.partition : last.partition + 1]), None)
+        earliest = partition_offsets.earliest if partition_offsets else 0
+        end = partition_offsets.latest if partition_offsets else 0
+        if end <= last.offset:
             result.differences.append(
                 f"{name} ends at offset {end}, but the file expects a record at {last.offset}"
             )
             continue
-        record = (
-            await _record_at(client, last) if partition_offsets[0].earliest <= last.offset else None
-        )
+        record = await _fetch_record(client, last) if earliest <= last.offset else None
         if record is None and await _may_be_removed(client, last):
             result.unchecked.append(name)
-        elif record is None or digest_of(row_of(record)) != last.sha256:
+        elif record is None or digest_of(to_row(record)) != last.sha256:
             result.differences.append(f"{name} has another record at offset {last.offset}")
     return result
 
 
-async def _record_at(client: Client, last: LastRecord) -> Record | None:
+async def _fetch_record(client: Client, last: LastRecord) -> Record | None:
     reader = Consumer(
         client,
         last.topic,

@@ -7,10 +7,9 @@ Both then give a record the same sequence number, and the broker stores it once.
 What a restore has just sent is read back and compared by its digests, so the lines are not read
 again. In all other cases, and to locate a difference, the log is compared record by record.
 
-The *salvage* is the directory of saved records, and ``log`` is one of its partitions, with
-``log.records`` records. ``held`` is the part of it that the broker has. A ``Row`` is a tuple of the
-restored fields of one record, and ``Fields`` has the same data for a batch, as one array for each
-field.
+The *salvage* is the directory of saved records, and ``log`` is one of its partitions. A ``Row`` is
+a tuple of the restored fields of one record, and ``Fields`` has the same data for a batch, as one
+array for each field.
 
 Source: docs/spec/wire-v2.md, section 8.2.
 """
@@ -44,22 +43,22 @@ from cursus.wire.errors import WireError
 from cursus.wire.frame import Command
 
 #: The fields of a consumer's record that a restore carries over.
-row_of: Final = attrgetter(*Content._fields)
+to_row: Final = attrgetter(*Content._fields)
 
 
 @dataclass
 class BrokerProgress:
     """The part of a saved partition that the broker has.
 
-    ``end`` is the end offset of the broker's log. ``compared`` is the number of records that were
-    verified, which is lower if retention or compaction has removed some.
+    ``end`` is the end offset of the broker's log. ``verified_count`` is the number of records that
+    were verified, which is lower if retention or compaction has removed some.
 
     ``epoch`` is the producer epoch. By convention it equals the offset of the epoch's first record,
     so the record at offset ``n`` has the sequence number ``n - epoch + 1``.
     """
 
     end: int = 0
-    compared: int = 0
+    verified_count: int = 0
     epoch: int = 0
 
 
@@ -79,7 +78,9 @@ async def compare(
             "retention limits from --expect if they must stay"
         )
     compacted = "compact" in topic.policy.cleanup_policy
-    saved, next_offset, compared = chain.from_iterable(block.rows for block in log.contents()), 0, 0
+    saved = chain.from_iterable(block.rows for block in log.read_sendable_blocks())
+    next_offset = 0
+    verified_count = 0
     last: Record | None = None
     reader = Consumer(
         client, log.topic, partitions=[log.partition], until="end", committed_only=False
@@ -95,14 +96,16 @@ async def compare(
                     log, f"the record at offset {offset} is not the saved one"
                 )
             next_offset = last.offset + 1
-            compared += len(page)
+            verified_count += len(page)
             progress("comparing", len(page))
     if last is None or next_offset < end:
         raise _other_records_error(log, f"the record at offset {end - 1} cannot be compared")
     written_by_restore = (
         last.producer_id == RESTORE_PRODUCER.encode() and last.epoch + last.sequence == next_offset
     )
-    return BrokerProgress(next_offset, compared, last.epoch if written_by_restore else next_offset)
+    return BrokerProgress(
+        next_offset, verified_count, last.epoch if written_by_restore else next_offset
+    )
 
 
 def check_length(log: SavedLog, end: int) -> None:
@@ -123,15 +126,16 @@ def _first_difference(page: Sequence[Record], saved: Iterator[Row], next_offset:
     first = page[0].offset
     # Fast path: compare a page without gaps at once. The loop below locates a difference.
     if page[-1].offset - first + 1 == len(page):
-        expected = list(islice(saved, first - next_offset, first - next_offset + len(page)))
-        if list(map(row_of, page)) == expected and not any(
-            map(attrgetter("transactional_id"), page)
-        ):
+        skipped = first - next_offset
+        expected = list(islice(saved, skipped, skipped + len(page)))
+        has_transactions = any(map(attrgetter("transactional_id"), page))
+        if not has_transactions and list(map(to_row, page)) == expected:
             return None
-        saved, next_offset = iter(expected), first
+        saved = iter(expected)
+        next_offset = first
     for record in page:
         row = next(islice(saved, record.offset - next_offset, None), None)
-        if record.transactional_id or row_of(record) != row:
+        if record.transactional_id or to_row(record) != row:
             return record.offset
         next_offset = record.offset + 1
     return None
@@ -141,26 +145,26 @@ async def send(
     client: Client,
     connection: LazyConnection,
     log: SavedLog,
-    held: BrokerProgress,
+    on_broker: BrokerProgress,
     progress: Progress,
 ) -> Digests:
-    """Send the records that the broker is missing, and advance ``held``.
+    """Send the records that the broker is missing, and advance ``on_broker``.
 
     Returns the digests of the whole saved log.
     """
     digests = Digests()
-    batches = _batches_after(log.contents(), held.end, digests)
+    batches = _batches_after(log.read_sendable_blocks(), on_broker.end, digests)
     batch = next(batches, None)
     while batch is not None:
-        storing = asyncio.ensure_future(_store_batch(client, connection, log, held, batch))
+        store_task = asyncio.ensure_future(_store_batch(client, connection, log, on_broker, batch))
         try:
             progress("sending", len(batch["payload"]))
             await asyncio.sleep(0)  # the broker stores this batch while the next one is read
             batch = next(batches, None)
-            await storing
+            await store_task
         finally:
-            storing.cancel()
-            await asyncio.gather(storing, return_exceptions=True)
+            store_task.cancel()
+            await asyncio.gather(store_task, return_exceptions=True)
     return digests
 
 
@@ -168,17 +172,23 @@ def _batches_after(blocks: Iterator[Block], skipped: int, digests: Digests) -> I
     """Yield the batches after the first ``skipped`` records, and add all records to ``digests``."""
     for block in blocks:
         if block.lines:
-            digests.add(fields := columns.of_block(block))
+            digests.add(fields := columns.fields_from_block(block))
             if len(block.lines) > skipped:
-                yield columns.of_block(block.only(block.lines[skipped:])) if skipped else fields
+                yield (
+                    columns.fields_from_block(block.with_lines(block.lines[skipped:]))
+                    if skipped
+                    else fields
+                )
         skipped = max(skipped - len(block.lines), 0)
 
 
-async def reads_back(
-    client: Client, connection: LazyConnection, log: SavedLog, sent: Digests, progress: Progress
+async def matches_digests(
+    client: Client, connection: LazyConnection, log: SavedLog, expected: Digests, progress: Progress
 ) -> bool:
     """Does the broker serve exactly these records? If not, :func:`compare` finds the reason."""
-    name, fetched, next_offset = f"reader-{client.unique_name()}", Digests(), 0
+    name = f"reader-{client.unique_name()}"
+    fetched_digests = Digests()
+    next_offset = 0
     request = {"topic": log.topic, "partition": log.partition, "group": name, "member": name}
     request["isolation"] = "read_uncommitted"
     while next_offset < log.records:
@@ -191,7 +201,7 @@ async def reads_back(
             return False
         if (decoded := read_records(data, position, count, head)) is None:
             return False
-        page = decoded[0]
+        page, _presence_bits = decoded
         has_expected_offsets = np.array_equal(
             page.offset, np.arange(next_offset, next_offset + count, dtype=np.uint64)
         )
@@ -199,42 +209,51 @@ async def reads_back(
             has_expected_offsets and page.transactional_id.all_empty and page.control_type.all_empty
         ):
             return False
-        fetched.add(columns.of_page(page))
+        fetched_digests.add(columns.fields_from_page(page))
         next_offset += count
         progress("comparing", count)
-    return next_offset == log.records and fetched.result() == sent.result()
+    return next_offset == log.records and fetched_digests.result() == expected.result()
 
 
 async def _store_batch(
-    client: Client, connection: LazyConnection, log: SavedLog, held: BrokerProgress, batch: Fields
+    client: Client,
+    connection: LazyConnection,
+    log: SavedLog,
+    on_broker: BrokerProgress,
+    batch: Fields,
 ) -> None:
     """Publish a batch, and check that it landed at the expected offset.
 
     If the broker has forgotten the producer, the sequence numbers start again in a new epoch.
     """
     try:
-        last = await _publish(client, connection, log, held, batch)
+        last_offset = await _publish(client, connection, log, on_broker, batch)
     except CursusError as error:
         if reasons.FIRST_SEQUENCE not in error.message or isinstance(error, OutcomeUnknown):
             raise
-        held.epoch = held.end
-        last = await _publish(client, connection, log, held, batch)
-    held.end += len(batch["payload"])
-    if last != held.end - 1:
+        on_broker.epoch = on_broker.end
+        last_offset = await _publish(client, connection, log, on_broker, batch)
+    on_broker.end += len(batch["payload"])
+    if last_offset != on_broker.end - 1:
         raise _other_records_error(log, "another client is writing to it")
 
 
 async def _publish(
-    client: Client, connection: LazyConnection, log: SavedLog, held: BrokerProgress, batch: Fields
+    client: Client,
+    connection: LazyConnection,
+    log: SavedLog,
+    on_broker: BrokerProgress,
+    batch: Fields,
 ) -> int:
     """Publish a batch, with retries, and return the offset of its last record.
 
     The sequence numbers make every retry safe.
     """
-    head = BatchHead(log.topic.encode(), log.partition, "all", True, 0, 0)
-    numbering = Numbering(RESTORE_PRODUCER, held.epoch, held.end - held.epoch + 1)
+    head = BatchHead(log.topic.encode(), log.partition, acks="all", idempotent=True)
+    numbering = Numbering(RESTORE_PRODUCER, on_broker.epoch, on_broker.end - on_broker.epoch + 1)
     loop = asyncio.get_running_loop()
-    deadline, unknown_outcome = loop.time() + client.timeout, None
+    deadline = loop.time() + client.timeout
+    unknown_outcome = None
     while True:
         try:
             broker_connection = await connection.get_connection(deadline)
@@ -249,7 +268,7 @@ async def _publish(
             is_unknown = isinstance(error, OutcomeUnknown)
             unknown_outcome = error if is_unknown else unknown_outcome
             pause = client.backoff.next_delay_after(error)
-            # ``passing`` means that the error is transient.
-            if not (is_unknown or error.passing) or loop.time() + pause >= deadline:
+            is_transient = is_unknown or error.passing
+            if not is_transient or loop.time() + pause >= deadline:
                 raise (unknown_outcome or error) from None
         await asyncio.sleep(pause)

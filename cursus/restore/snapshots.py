@@ -4,8 +4,8 @@ Unlike a batch of records, the request for a snapshot carries only text, and the
 partition. So some snapshots cannot be sent. Their aggregates are read from the events.
 
 An *aggregate* is the sequence of events with one key, and a *snapshot* is its state at one version.
-The *salvage* is the directory of saved data that is being restored. A snapshot's *number* is its
-index in the saved file of its partition.
+The *salvage* is the directory of saved data that is being restored. A snapshot is identified by
+its index in the saved file of its partition.
 
 Source: docs/spec/wire-v2.md, sections 4.2 and 8.7.
 """
@@ -41,19 +41,19 @@ class Snapshots:
         self._log = log
         self.count = 0
         self.left_out: Counter[str] = Counter()
-        self._omitted: set[int] = set()
-        for number, (_, item) in enumerate(log.snapshot_file.checked()):
-            if not 0 < item.aggregate_version <= versions[log.partition].get(item.key, 0):
+        self._omitted_indexes: set[int] = set()
+        for index, (_, snapshot) in enumerate(log.snapshot_file.read_and_verify()):
+            if not 0 < snapshot.aggregate_version <= versions[log.partition].get(snapshot.key, 0):
                 reason = "the events up to their version are not restored"
-            elif _serving_partition(item.key, versions, partitions) != log.partition:
+            elif _find_serving_partition(snapshot.key, versions, partitions) != log.partition:
                 reason = "the broker serves their key from another partition"
-            elif not _is_text(item):
+            elif not _is_text(snapshot):
                 reason = "the protocol cannot carry their key or value unchanged"
             else:
                 self.count += 1
                 continue
             self.left_out[reason] += 1
-            self._omitted.add(number)
+            self._omitted_indexes.add(index)
 
     async def send(
         self, client: Client, connection: LazyConnection, progress: Progress, *, first_time: bool
@@ -63,90 +63,104 @@ class Snapshots:
         ``first_time`` says that the topic had no events, so that it cannot have had snapshots.
         """
 
-        async def request(command: Command, item: Content, **fields: object) -> bytes:
-            arguments = {"topic": self._log.topic, "key": item.key, **fields}
+        async def request(command: Command, snapshot: Content, **fields: object) -> bytes:
+            arguments = {"topic": self._log.topic, "key": snapshot.key, **fields}
             return await client.ask(command, arguments, shared=connection)
 
-        async def save(item: Content) -> None:
+        async def save(snapshot: Content) -> None:
             await request(
-                Command.SAVE_SNAPSHOT, item, version=item.aggregate_version, message=item.value
+                Command.SAVE_SNAPSHOT,
+                snapshot,
+                version=snapshot.aggregate_version,
+                message=snapshot.value,
             )
 
-        async def read(item: Content) -> int:
-            """Return a hash of the broker's snapshot of this key, or ``hash(None)`` without one."""
+        async def fetch_hash(snapshot: Content) -> int | None:
+            """Return a hash of the broker's snapshot of this key, or ``None`` without one."""
             # Only hashes are kept, because a snapshot can be large.
-            current = parse_snapshot(await request(Command.READ_SNAPSHOT, item))
-            return hash(current and (current.version, current.value))
+            current = parse_snapshot(await request(Command.READ_SNAPSHOT, snapshot))
+            return None if current is None else hash((current.version, current.value))
 
-        already_sent = {} if first_time else await self._find_served_snapshots(read)
-        last_numbers = {}
-        for batch in self._batches():
-            await run_pipelined(
-                save, [item for index, item in batch if index > already_sent.get(item.key, -1)]
-            )
-            last_numbers.update({item.key: number for number, item in batch})
+        served_indexes = {} if first_time else await self._find_served_snapshots(fetch_hash)
+        last_indexes = {}
+        for batch in self._read_batches():
+            unsent = [
+                snapshot
+                for index, snapshot in batch
+                if index > served_indexes.get(snapshot.key, -1)
+            ]
+            await run_pipelined(save, unsent)
+            last_indexes.update({snapshot.key: index for index, snapshot in batch})
             progress("snapshots", len(batch))
-        if await self._find_served_snapshots(read) != last_numbers:
+        if await self._find_served_snapshots(fetch_hash) != last_indexes:
             raise RestoreError(f"{self._log}: the broker does not serve the saved snapshots")
 
-    def _batches(self) -> Iterator[list[tuple[int, Content]]]:
-        """Yield batches of numbered snapshots to send together.
+    def _read_batches(self) -> Iterator[list[tuple[int, Content]]]:
+        """Yield batches of snapshots with their indexes, to send together.
 
         A retry can reorder a batch, so each key occurs only once in it.
         """
         batch: dict[bytes, tuple[int, Content]] = {}
         size = 0
-        for number, (_, item) in enumerate(self._log.snapshot_file):
-            if number in self._omitted:
+        for index, (_, snapshot) in enumerate(self._log.snapshot_file):
+            if index in self._omitted_indexes:
                 continue
-            if item.key in batch or len(batch) == _MAX_BATCH_SNAPSHOTS or size > _MAX_BATCH_BYTES:
+            if (
+                snapshot.key in batch
+                or len(batch) == _MAX_BATCH_SNAPSHOTS
+                or size > _MAX_BATCH_BYTES
+            ):
                 yield list(batch.values())
-                batch, size = {}, 0
-            batch[item.key] = number, item
-            size += len(item.value)
+                batch = {}
+                size = 0
+            batch[snapshot.key] = index, snapshot
+            size += len(snapshot.value)
         yield list(batch.values())
 
     async def _find_served_snapshots(
-        self, read: Callable[[Content], Coroutine[Any, Any, int]]
+        self, fetch_hash: Callable[[Content], Coroutine[Any, Any, int | None]]
     ) -> dict[bytes, int]:
-        """For each key, the number of the saved snapshot that the broker serves.
+        """For each key, the index of the saved snapshot that the broker serves.
 
         Raises :class:`RestoreError` if it serves another one, which sending would replace.
         """
-        served_hashes: dict[bytes, int] = {}
-        numbers = {}
-        for batch in self._batches():
-            new = [item for _, item in batch if item.key not in served_hashes]
-            served_hashes.update(
-                zip((item.key for item in new), await run_pipelined(read, new), strict=True)
-            )
-            for number, item in batch:
-                if served_hashes[item.key] == hash((item.aggregate_version, item.value)):
-                    numbers[item.key] = number
+        served_hashes: dict[bytes, int | None] = {}
+        served_indexes = {}
+        for batch in self._read_batches():
+            unseen = [snapshot for _, snapshot in batch if snapshot.key not in served_hashes]
+            hashes = await run_pipelined(fetch_hash, unseen)
+            for snapshot, served_hash in zip(unseen, hashes, strict=True):
+                served_hashes[snapshot.key] = served_hash
+            for index, snapshot in batch:
+                if served_hashes[snapshot.key] == hash(
+                    (snapshot.aggregate_version, snapshot.value)
+                ):
+                    served_indexes[snapshot.key] = index
         for key, served_hash in served_hashes.items():
-            if key not in numbers and served_hash != hash(None):
+            if key not in served_indexes and served_hash is not None:
                 raise RestoreError(
                     f"{self._log} holds a snapshot of {key.decode()} that is not in the salvage"
                 )
-        return numbers
+        return served_indexes
 
 
-def _serving_partition(key: bytes, versions: _Versions, partitions: int) -> int:
+def _find_serving_partition(key: bytes, versions: _Versions, partitions: int) -> int:
     """Return the partition from which the broker serves an aggregate.
 
     An aggregate stays in its partition when the topic grows, so the broker searches for it.
     """
-    candidates = [number for number, known in versions.items() if key in known]
+    candidates = [partition for partition, keys in versions.items() if key in keys]
     hashed = by_hash(key, partitions)
     return hashed if hashed in candidates else min(candidates)
 
 
-def _is_text(item: Content) -> bool:
+def _is_text(snapshot: Content) -> bool:
     """Can the text protocol carry this snapshot unchanged?"""
     try:
         encode_command(
-            Command.SAVE_SNAPSHOT, {"key": item.key.decode(), "message": item.value.decode()}
+            Command.SAVE_SNAPSHOT,
+            {"key": snapshot.key.decode(), "message": snapshot.value.decode()},
         )
     except (InvalidRequest, UnicodeDecodeError):
         return False
-    return bool(item.value)
+    return bool(snapshot.value)

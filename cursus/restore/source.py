@@ -45,7 +45,7 @@ _BLOCK_BYTES: Final = 1 << 19
 _LONGEST_LINE: Final = 7 * MAX_RECORD_BYTES
 _SNAPSHOTS: Final = "snapshots"
 #: The directories that are never sent, and what they hold.
-_UNSENT: Final = {
+_UNSENT_DIRECTORIES: Final = {
     "undecided": "records of aborted and undecided transactions",
     "conflicting": "records with the offset of another record",
     "doubtful": "records that may be wrong",
@@ -73,8 +73,8 @@ class Content(NamedTuple):
 
 
 #: The fields of :class:`Content` by their kind.
-TEXTS: Final = ("value", "key", "event_type", "metadata")
-NUMBERS: Final = ("schema_version", "aggregate_version")
+TEXT_FIELDS: Final = ("value", "key", "event_type", "metadata")
+NUMBER_FIELDS: Final = ("schema_version", "aggregate_version")
 #: A :class:`Content` as an ordinary tuple, with the event type as the text that a consumer gets.
 Row = tuple[bytes, bytes, str, int, int, bytes]
 
@@ -88,24 +88,21 @@ def digest_of(row: Row) -> str:
 
 
 class Block(NamedTuple):
-    """Consecutive valid records, and their lines as a salvage writes them.
-
-    ``plain`` is true if no field is in Base64.
-    """
+    """Consecutive valid records, and their lines as a salvage writes them."""
 
     lines: list[RecordLine]
     text: bytes
-    plain: bool = False
+    has_no_base64: bool = False
 
     def column(self, name: str) -> list[Any]:
         """One field of all lines."""
         return list(map(attrgetter(name), self.lines))
 
-    def has(self, name: str) -> bool:
+    def has_values(self, name: str) -> bool:
         """Is this field neither zero nor empty in some line?"""
         return any(map(attrgetter(name), self.lines))
 
-    def raw(self, name: str) -> list[bytes]:
+    def byte_column(self, name: str) -> list[bytes]:
         """The bytes of a text field of all lines."""
         column = self.column(name)
         if not any(column):
@@ -123,12 +120,12 @@ class Block(NamedTuple):
     @property
     def rows(self) -> list[Row]:
         """The fields that a restore carries over."""
-        values, keys, metadata = map(self.raw, ("value", "key", "metadata"))
-        types = [item.decode("utf-8", "surrogateescape") for item in self.raw("event_type")]
+        values, keys, metadata = map(self.byte_column, ("value", "key", "metadata"))
+        types = [item.decode("utf-8", "surrogateescape") for item in self.byte_column("event_type")]
         schemas, versions = map(self.column, ("schema_version", "aggregate_version"))
         return list(zip(values, keys, types, schemas, versions, metadata, strict=True))
 
-    def only(self, lines: Iterable[RecordLine]) -> Block:
+    def with_lines(self, lines: Iterable[RecordLine]) -> Block:
         """Return a block with only these records. Its ``text`` is still that of the whole block."""
         return self._replace(lines=list(lines))
 
@@ -144,85 +141,101 @@ class LinesFile:
     def __init__(
         self, path: Path, key: tuple[str, int], count: int | None, sha256: str | None
     ) -> None:
-        self.path, self._key, self.count, self._sha256 = path, key, count, sha256
-        #: How the file differs from the report. :meth:`checked` sets this at the end of the file.
+        self.path = path
+        self._topic_partition = key
+        self.count = count
+        self._sha256 = sha256
+        #: How the file differs from the report. :meth:`read_and_verify` sets this at the end of the
+        #: file.
         self.change: str | None = None
         #: Does it have the bytes that the salvage wrote? This is assumed until a check refutes it.
-        self.verbatim = sha256 is not None
+        self.is_unedited = sha256 is not None
 
     def __iter__(self) -> Iterator[tuple[RecordLine, Content]]:
         if not self.path.exists():
             return
         for number, line in _read_lines(self.path):
             try:
-                if (line.topic, line.partition) != self._key:
-                    raise ValueError("it must name {} and partition {}".format(*self._key))
+                if (line.topic, line.partition) != self._topic_partition:
+                    raise ValueError(
+                        "it must name {} and partition {}".format(*self._topic_partition)
+                    )
                 yield line, _decode_content(line)
             except ValueError as error:
                 raise RestoreError(f"{self.path}: line {number}: {error}") from None
 
-    def checked(self) -> Iterator[tuple[RecordLine, Content]]:
+    def read_and_verify(self) -> Iterator[tuple[RecordLine, Content]]:
         """Iterate, and compare the file with the report."""
         # The lines are encoded again, so that other line ends or encodings are no change.
-        digest, count = hashlib.sha256(), 0
+        digest = hashlib.sha256()
+        count = 0
         for item in self:
             digest.update(jsonl.encode(item[0]))
             count += 1
             yield item
-        self._compare(count, digest.hexdigest())
+        self._compare_with_report(count, digest.hexdigest())
 
-    def blocks(self) -> Iterator[Block]:
+    def read_blocks(self) -> Iterator[Block]:
         """The same records as ``iter(self)``, in blocks."""
-        # ``text`` is empty at the end only if the fast path has read the whole file.
-        count, text = 0, b"?"
+        count = 0
         try:
             if self.path.is_file():
-                plain = jsonl.plain_decoder(*self._key) if self.verbatim else None
+                decode_fast = (
+                    jsonl.plain_decoder(*self._topic_partition) if self.is_unedited else None
+                )
                 with self.path.open("rb") as file:
                     while text := _read_block(file):
-                        lines = plain(text) if plain else None
-                        block = Block(lines, text, True) if lines else self._decode_unedited(text)
-                        if block is None:
+                        block: Block | None
+                        if decode_fast and (lines := decode_fast(text)):
+                            block = Block(lines, text, has_no_base64=True)
+                        elif (block := self._decode_unedited(text)) is None:
                             break
                         count += len(block.lines)
                         yield block
+                    if not text:  # the end of the file
+                        return
         except OSError as error:
             raise RestoreError(f"{self.path}: {error.strerror}") from error
-        if text:
-            yield from _group_into_blocks(line for line, _ in islice(self, count, None))
+        # Read the rest line by line.
+        yield from _group_into_blocks(line for line, _ in islice(self, count, None))
 
-    def checked_blocks(self) -> Iterator[Block]:
-        """Like :meth:`blocks`, and compare the file with the report.
+    def read_and_verify_blocks(self) -> Iterator[Block]:
+        """Like :meth:`read_blocks`, and compare the file with the report.
 
-        If this clears ``verbatim``, the result does not count, and the check must be repeated.
+        If this clears ``is_unedited``, the result does not count, and the check must be repeated.
         """
-        digest, count = hashlib.sha256(), 0
-        for block in self.blocks():
+        digest = hashlib.sha256()
+        count = 0
+        for block in self.read_blocks():
             digest.update(block.text)
             count += len(block.lines)
             yield block
-        if self.verbatim and digest.hexdigest() != self._sha256:
-            self.verbatim = False
+        if self.is_unedited and digest.hexdigest() != self._sha256:
+            self.is_unedited = False
         else:
-            self._compare(count, digest.hexdigest())
+            self._compare_with_report(count, digest.hexdigest())
 
     def _decode_unedited(self, text: bytes) -> Block | None:
         """Decode an unedited block. Return ``None`` if the line-by-line reader must take over."""
         lines = jsonl.as_written(text)
-        if not lines or set(map(attrgetter("topic", "partition"), lines)) != {self._key}:
+        if not lines:
+            return None
+        if set(map(attrgetter("topic", "partition"), lines)) != {self._topic_partition}:
             return None
         block = Block(lines, text)
         try:
-            longest_value, *longest_texts = (max(map(len, block.raw(name))) for name in TEXTS)
+            longest_value, *longest_texts = (
+                max(map(len, block.byte_column(name))) for name in TEXT_FIELDS
+            )
             _require_sizes(max(longest_texts), longest_value)
-            schemas, versions = map(block.column, NUMBERS)
+            schemas, versions = map(block.column, NUMBER_FIELDS)
             for pick in (min, max):
                 _require_versions(pick(schemas), pick(versions))
         except ValueError:
             return None
         return block
 
-    def _compare(self, count: int, sha256: str) -> None:
+    def _compare_with_report(self, count: int, sha256: str) -> None:
         """Set ``change`` if the count or the checksum differs from the report."""
         if self.count is not None and count != self.count:
             state = f"has {counted(count, 'line')}" if self.path.exists() else "is missing"
@@ -247,7 +260,8 @@ def _group_into_blocks(items: Iterable[RecordLine]) -> Iterator[Block]:
         written = jsonl.encode(line)
         if lines and len(text) + len(written) > _BLOCK_BYTES:
             yield Block(lines, bytes(text))
-            lines, text = [], bytearray()
+            lines = []
+            text = bytearray()
         lines.append(line)
         text += written
     if lines:
@@ -298,39 +312,40 @@ def _require_versions(schema: int, aggregate: int) -> None:
 
 @dataclass
 class SavedLog:
-    """One saved partition. :meth:`scan` sets the fields after ``events``."""
+    """One saved partition. :meth:`scan` sets the fields after ``is_event_sourced``."""
 
     topic: str
     partition: int
     file: LinesFile
     snapshot_file: LinesFile
-    #: The partition's entry in the report.
-    saved: Salvaged | None = None
+    report_entry: Salvaged | None = None
     #: Does the topic use event sourcing? The planner sets this before the scan.
-    events: bool = False
+    is_event_sourced: bool = False
     #: The number of records to send.
     records: int = 0
     #: The digest of the last of them.
     last_digest: str = ""
     #: The new offset for each old committed offset.
-    positions: dict[int, int] = field(default_factory=dict)
+    new_offsets: dict[int, int] = field(default_factory=dict)
     #: The number of events that follow a missing version, and that version, by aggregate.
     held_back: dict[bytes, tuple[int, int]] = field(default_factory=dict)
 
     def __str__(self) -> str:
         return f"{self.topic} partition {self.partition}"
 
-    def contents(self) -> Iterator[Block]:
+    def read_sendable_blocks(self) -> Iterator[Block]:
         """The records to send, in batches."""
-        blocks = self.file.blocks()
-        return self._sendable(blocks, EventOrder()) if self.held_back else blocks
+        blocks = self.file.read_blocks()
+        return self._filter_sendable(blocks, EventOrder()) if self.held_back else blocks
 
-    def _sendable(self, blocks: Iterable[Block], order: EventOrder) -> Iterator[Block]:
+    def _filter_sendable(self, blocks: Iterable[Block], order: EventOrder) -> Iterator[Block]:
         """Omit the events after a missing version."""
         for block in blocks:
-            if self.events:
-                kept = map(order.admit, block.raw("key"), block.column("aggregate_version"))
-                block = block.only(compress(block.lines, kept))
+            if self.is_event_sourced:
+                is_sendable = map(
+                    order.admit, block.byte_column("key"), block.column("aggregate_version")
+                )
+                block = block.with_lines(compress(block.lines, is_sendable))
             yield block
 
     async def scan(self, committed: Collection[int], progress: Progress) -> dict[bytes, int]:
@@ -338,33 +353,45 @@ class SavedLog:
 
         Returns the version that each aggregate will have.
         """
-        order, was_verbatim = EventOrder(), self.file.verbatim
-        # The lowest offset comes last. Each maps to the first record at or after it.
-        untranslated, count = sorted(set(committed), reverse=True), 0
-        for block in self._sendable(self.file.checked_blocks(), order):
-            offsets = block.offsets if untranslated else []
-            if offsets and (
-                None in offsets or max(filter(None, offsets), default=0) >= untranslated[-1]
-            ):
-                for new, old in enumerate(offsets, count):
-                    # Nobody knows whether a group has read a record without an offset.
-                    while untranslated and (old is None or old >= untranslated[-1]):
-                        self.positions[untranslated.pop()] = new
+        order = EventOrder()
+        seemed_unedited = self.file.is_unedited
+        untranslated = sorted(set(committed), reverse=True)
+        count = 0
+        for block in self._filter_sendable(self.file.read_and_verify_blocks(), order):
+            if untranslated and block.lines:
+                self._translate_offsets(untranslated, block.offsets, first_new_offset=count)
             count += len(block.lines)
             if block.lines:
-                self.last_digest = digest_of(block.only(block.lines[-1:]).rows[0])
+                self.last_digest = digest_of(block.with_lines(block.lines[-1:]).rows[0])
             progress("checking", len(block.lines))
             await asyncio.sleep(0)
         # The checksum has revealed an edit, so scan again with all checks.
-        if was_verbatim and not self.file.verbatim:
+        if seemed_unedited and not self.file.is_unedited:
             return await self.scan(committed, no_progress)
-        self.records, self.held_back = count, order.held_back
-        self.positions.update(dict.fromkeys(untranslated, count))
-        if self.saved is not None and not self.saved.complete:
+        self.records = count
+        self.held_back = order.held_back
+        self.new_offsets.update(dict.fromkeys(untranslated, count))
+        if self.report_entry is not None and not self.report_entry.complete:
             # If the log has lost its end, records from the journal reuse offsets that were read.
-            readable_end = max(count - self.saved.from_journal, 0)
-            self.positions = {old: min(new, readable_end) for old, new in self.positions.items()}
+            readable_end = max(count - self.report_entry.from_journal, 0)
+            self.new_offsets = {
+                old: min(new, readable_end) for old, new in self.new_offsets.items()
+            }
         return order.versions
+
+    def _translate_offsets(
+        self, untranslated: list[int], old_offsets: list[int | None], first_new_offset: int
+    ) -> None:
+        """Map each committed offset that a block reaches to the first record at or after it.
+
+        Removes these offsets from ``untranslated``, which has the lowest one last.
+        """
+        if None not in old_offsets and max(filter(None, old_offsets), default=0) < untranslated[-1]:
+            return
+        for new, old in enumerate(old_offsets, first_new_offset):
+            # Nobody knows whether a group has read a record without an offset.
+            while untranslated and (old is None or old >= untranslated[-1]):
+                self.new_offsets[untranslated.pop()] = new
 
     def begins_with_event(self) -> bool:
         """Is the first record the first event of an aggregate?"""
@@ -394,7 +421,7 @@ class Salvage:
                 if self.report
                 else self._logs_from_files(sorted(files))
             )
-            for subdirectory, what in _UNSENT.items():
+            for subdirectory, what in _UNSENT_DIRECTORIES.items():
                 if any(self.directory.glob(f"{subdirectory}/*.jsonl")):
                     self.notes.append(f"not sent: {what}, in {self.directory / subdirectory}")
         except OSError as error:
@@ -468,7 +495,7 @@ class Salvage:
                 raise RestoreError(f"{path}: line {number}: it must name its topic and partition")
             key = (line.topic, line.partition)
             records, snapshots = (
-                LinesFile(self.directory / subdirectory / path.name, key, None, None)
+                LinesFile(self.directory / subdirectory / path.name, key, count=None, sha256=None)
                 for subdirectory in ("", _SNAPSHOTS)
             )
             logs.setdefault(path.name, SavedLog(*key, records, snapshots))

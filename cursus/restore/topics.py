@@ -61,7 +61,8 @@ def with_access_for(definition: TopicDefinition, principal: str) -> TopicDefinit
 
 async def _apply_definition(client: Client, definition: TopicDefinition) -> None:
     """Create or alter a topic only if it differs, because that needs the permission ``admin``."""
-    description, wanted = await describe_if_exists(client, definition.name), settings_of(definition)
+    description = await describe_if_exists(client, definition.name)
+    wanted = settings_of(definition)
     if description is None or settings_of(description.definition) != wanted:
         await client.create_topic(definition.name, **wanted)
 
@@ -73,7 +74,8 @@ async def temporary_access(client: Client, definition: TopicDefinition) -> Async
     try:
         try:
             await _apply_definition(client, temporary)
-        except NotAccepted:  # after a cancellation, the broker may have changed the topic
+        except NotAccepted:
+            # Nothing needs undoing. After any other error, the broker may have changed the topic.
             temporary = definition
             raise
         yield

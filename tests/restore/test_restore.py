@@ -68,7 +68,7 @@ def edit(path, change):
     path.write_bytes(b"".join(change(path.read_bytes().splitlines(keepends=True))))
 
 
-def values(client, topic):
+def read_values(client, topic):
     with sync.Consumer(client, topic, until="end") as consumer:
         return [(record.key, record.value) for record in consumer]
 
@@ -96,7 +96,7 @@ def test_everything_arrives_once_and_no_offset_is_set(cursus, client, saved, tmp
         found = cursus("restore", str(saved), "--execute")
         assert found.status == 0, found.err
         assert "complete: restored and compared 3 topics, 4 groups, 11 records and 3" in found.err
-    assert values(client, "orders") == ORDERS
+    assert read_values(client, "orders") == ORDERS
     orders, audit = (client.describe(name).definition for name in ("orders", "audit"))
     assert (orders.partitions, orders.idempotent, orders.policy.min_in_sync_replicas) == (
         2,
@@ -193,7 +193,7 @@ def test_an_existing_topic_gets_the_saved_settings_if_it_can(cursus, client, sav
     client.create_topic("orders", 1, idempotent=True, retention_hours=1)
     found = cursus("restore", str(saved), "--execute")
     assert "changes partitions from 1 to 2, retention_hours from 1 to 0" in found.err
-    assert (client.topic("orders").partitions, values(client, "orders")) == (2, ORDERS)
+    assert (client.topic("orders").partitions, read_values(client, "orders")) == (2, ORDERS)
 
 
 @pytest.mark.parametrize(
@@ -283,8 +283,8 @@ def test_a_late_batch_of_a_killed_restore_is_not_stored_twice(broker, client, sa
             await restore.execute(connection, second)
 
     asyncio.run(overlap())
-    assert values(client, "orders") == ORDERS
-    assert len(values(client, "carts")) == len(EVENTS)
+    assert read_values(client, "orders") == ORDERS
+    assert len(read_values(client, "carts")) == len(EVENTS)
 
 
 def test_what_was_just_sent_is_compared_by_digests(cursus, broker, saved, monkeypatch):
@@ -308,7 +308,8 @@ def test_what_was_just_sent_is_compared_by_digests(cursus, broker, saved, monkey
 )
 def test_a_record_that_is_stored_wrongly_is_found(change, cursus, broker, saved, monkeypatch):
     wrong = {
-        name: (np.array if "version" in name else make_text_column)(it) for name, it in change.items()
+        name: (np.array if "version" in name else make_text_column)(it)
+        for name, it in change.items()
     }
     encode = records.encode_columns
     monkeypatch.setattr(records, "encode_columns", lambda it, *more: encode(it | wrong, *more))
@@ -326,7 +327,7 @@ def test_a_restore_continues_after_the_broker_has_forgotten_its_producer(
     broker.loop.call_soon_threadsafe(producers.forget, {"restore"})
     shutil.copy(original / "saved" / "orders-0.jsonl", saved)
     assert cursus("restore", str(saved), "--execute").status == 0
-    assert values(client, "orders") == ORDERS
+    assert read_values(client, "orders") == ORDERS
     with sync.Consumer(client, "orders", until="end") as consumer:
         assert [record.sequence for record in consumer] == [1, 2, 1, 2, 3]
 

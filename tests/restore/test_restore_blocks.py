@@ -16,7 +16,7 @@ from cursus.wire.batch import Batch, BatchHead, decode_batch, decode_head, encod
 from cursus.wire.columnar.records import read_records
 
 
-def written(seed):
+def make_salvage_lines(seed):
     """The lines of a salvage, written without the project's encoder, and their records."""
     rng, lines, rows = random.Random(seed), [], []
     texts = [b"", b"plain", 'é"\\\n'.encode(), b"x" * 700, b"\xff\x00"][: rng.randint(2, 5)]
@@ -46,13 +46,13 @@ def small_blocks(monkeypatch):
 @pytest.mark.parametrize("edited_from", [0, 77, 200])
 @pytest.mark.parametrize("seed", range(8))
 def test_blocks_have_the_records_of_the_lines(seed, edited_from, tmp_path, monkeypatch):
-    lines, rows = written(seed)
+    lines, rows = make_salvage_lines(seed)
     path = tmp_path / "t-0.jsonl"
     edited = [line[:-1] + b"\r\n" for line in lines[edited_from:]]
     path.write_bytes(b"".join(lines[:edited_from] + edited))
     if not edited:
         monkeypatch.delattr(source, "_group_into_blocks")  # such a file never needs the slow way
-    blocks = list(LinesFile(path, ("t", 0), None, None).blocks())
+    blocks = list(LinesFile(path, ("t", 0), None, None).read_blocks())
     assert list(chain.from_iterable(block.rows for block in blocks)) == rows
     assert list(chain.from_iterable(block.offsets for block in blocks)) == list(range(200))
     assert b"".join(block.text for block in blocks) == b"".join(lines)
@@ -70,27 +70,27 @@ def test_blocks_have_the_records_of_the_lines(seed, edited_from, tmp_path, monke
 )
 @pytest.mark.parametrize("listed", [False, True])
 def test_a_wrong_line_in_a_block_is_named(line, reason, listed, tmp_path):
-    lines, _ = written(1)
+    lines, _ = make_salvage_lines(1)
     lines[150] = f'{{"value":{line}}}\n'.encode()
     (tmp_path / "t-0.jsonl").write_bytes(b"".join(lines))
     digest = sha256(b"".join(lines)).hexdigest() if listed else None
     with pytest.raises(RestoreError, match=f"line 151: .*{reason}"):
-        list(LinesFile(tmp_path / "t-0.jsonl", ("t", 0), None, digest).blocks())
+        list(LinesFile(tmp_path / "t-0.jsonl", ("t", 0), None, digest).read_blocks())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", [b"\n", b"\r\n"])
 @pytest.mark.parametrize("seed", range(8))
 def test_every_field_of_a_listed_file_reaches_its_batch(seed, end, tmp_path):
-    lines, rows = written(seed)
+    lines, rows = make_salvage_lines(seed)
     (path := tmp_path / "t-0.jsonl").write_bytes(b"".join(line[:-1] + end for line in lines))
     file = LinesFile(path, ("t", 0), 200, sha256(b"".join(lines)).hexdigest())
     log = source.SavedLog("t", 0, file, file)
     asyncio.run(log.scan([150], source.no_progress))
-    assert (file.change, log.records, log.positions) == (None, 200, {150: 150})
+    assert (file.change, log.records, log.new_offsets) == (None, 200, {150: 150})
     sent, head, found = columns.Digests(), BatchHead(b"t", 0, "all"), []
-    for block in log.contents():
-        sent.add(fields := columns.of_block(block))
+    for block in log.read_sendable_blocks():
+        sent.add(fields := columns.fields_from_block(block))
         found += decode_batch(bytes(encode_columns(fields, head, Numbering("p", 0, 1)))).records
     assert [
         (
@@ -104,5 +104,5 @@ def test_every_field_of_a_listed_file_reaches_its_batch(seed, end, tmp_path):
         for it in found
     ] == rows
     data, read = encode_batch(Batch(head, found)), columns.Digests()
-    read.add(columns.of_page(read_records(data, decode_head(data)[2], 200, head)[0]))
+    read.add(columns.fields_from_page(read_records(data, decode_head(data)[2], 200, head)[0]))
     assert read.result() == sent.result()

@@ -67,10 +67,10 @@ def _line_parts(payload: CommandPayload, excluded: frozenset[str]) -> list[str]:
 
 def arguments(command: Command, payload: CommandPayload) -> dict[str, str]:
     """Return the arguments of a command by name."""
-    return _simple_arguments(payload) or _parse_as_line(command, payload)
+    return _parse_simple_arguments(payload) or _parse_as_line(command, payload)
 
 
-def _simple_arguments(payload: CommandPayload) -> dict[str, str] | None:
+def _parse_simple_arguments(payload: CommandPayload) -> dict[str, str] | None:
     """Do the same as :func:`_parse_as_line` faster, or return ``None`` for an unusual field."""
     values = dict(payload.fields)
     if payload.positionals or not values:
@@ -161,8 +161,8 @@ def parse_signed(value: str, bits: int = 64) -> int | None:
     if match is None:
         return None
     number = int(match[2]) if match[1] != "-" else -int(match[2])
-    # This is the range of a two's-complement integer with ``bits`` bits.
-    return number if -(1 << bits - 1) <= number < 1 << bits - 1 else None
+    limit = 1 << (bits - 1)
+    return number if -limit <= number < limit else None
 
 
 def parse_unsigned(value: str, bits: int = 64) -> int | None:
@@ -194,7 +194,8 @@ def parse_offsets(value: str) -> dict[int, int]:
         left, colon, right = pair.partition(":")
         if not colon or not left.startswith("P"):
             raise WireError("invalid_offset_pair", f"{pair!r} is not P<n>:<offset>", position)
-        partition, offset = parse_signed(left[1:]), parse_unsigned(right)
+        partition = parse_signed(left[1:])
+        offset = parse_unsigned(right)
         if partition is None or partition < 0:
             raise WireError("invalid_partition", f"partition {left[1:]!r}", position)
         if offset is None:

@@ -92,21 +92,24 @@ def decode_head(data: bytes) -> tuple[BatchHead, int, int]:
 def _decode_head_by_field(data: bytes) -> tuple[BatchHead, int, int]:
     """Decode the head field by field, to find the first error."""
     if data[:4] != MAGIC:
-        raise WireError("bad_batch_magic", f"the payload starts with {data[:4].hex(' ')}", 0)
+        raise WireError(
+            "bad_batch_magic", f"the payload starts with {data[:4].hex(' ')}", position=0
+        )
     reader = Reader(data, 4)
-    version = reader.u16()
+    version = reader.read_u16()
     if version != BATCH_VERSION:
-        raise WireError("unsupported_batch_version", f"batch version {version}", 4)
-    flags = reader.u16()
+        raise WireError("unsupported_batch_version", f"batch version {version}", position=4)
+    flags = reader.read_u16()
     if flags & ~_IDEMPOTENT:
-        raise WireError("unknown_batch_flags", f"batch contains unknown flags {flags}", 6)
-    topic, partition = reader.text(), reader.i32()
+        raise WireError("unknown_batch_flags", f"batch contains unknown flags {flags}", position=6)
+    topic = reader.read_string()
+    partition = reader.read_i32()
     acks_position = reader.position
-    acks = reader.text()
+    acks = reader.read_string()
     if acks not in ACKS:
         raise WireError("invalid_acks", f"acks {acks!r}", acks_position)
-    first, last = reader.u64(), reader.u64()
-    count = reader.u32()
+    first, last = reader.read_u64(), reader.read_u64()
+    count = reader.read_u32()
     if count > MAX_RECORDS:
         message = f"{count} records; the limit is {MAX_RECORDS}"
         raise WireError("too_many_records", message, reader.position - 4)
@@ -125,7 +128,7 @@ def decode_batch(data: bytes) -> Batch:
     reader = Reader(data, position)
     records = []
     for _ in range(count):
-        size = reader.u32()
+        size = reader.read_u32()
         start = reader.position
         if size > reader.end - start:
             message = f"a record of {size} bytes runs past the end"
@@ -136,7 +139,7 @@ def decode_batch(data: bytes) -> Batch:
             message = f"a record for {record.topic!r} {record.partition} in this batch"
             raise WireError("routing_conflict", message, start)
         records.append(record)
-    reader.finish()
+    reader.require_end()
     return Batch(head, records)
 
 

@@ -68,12 +68,14 @@ def decode_command(data: bytes) -> CommandPayload:
     ``duplicate_field``, ``truncated`` or ``trailing_bytes``.
     """
     if data[:4] != MAGIC:
-        raise WireError("bad_command_magic", f"the payload starts with {data[:4].hex(' ')}", 0)
+        raise WireError(
+            "bad_command_magic", f"the payload starts with {data[:4].hex(' ')}", position=0
+        )
     if len(data) < _HEAD.size:
         raise WireError("truncated", "the head of the command is cut short", len(data))
     _, version, count = _HEAD.unpack_from(data)
     if version != SCHEMA_VERSION:
-        raise WireError("unsupported_command_version", f"schema version {version}", 4)
+        raise WireError("unsupported_command_version", f"schema version {version}", position=4)
     positionals, position = _decode_positionals(data, _HEAD.size, _check_count(count, 6))
     if position + 2 > len(data):
         raise WireError("truncated", "the number of fields is missing", position)
@@ -118,7 +120,7 @@ class RequestDecoder:
             if command == Command.PUBLISH:
                 return data
             message = f"a batch with the command {command.name}"
-            raise WireError("batch_requires_publish", message, 0)
+            raise WireError("batch_requires_publish", message, position=0)
         payload = decode_command(data)
         self._cache_prefix(data, payload)
         return payload
@@ -131,8 +133,10 @@ class RequestDecoder:
         last_name, value = fields.popitem()
         size = len(data) - len(_encode_text(value)) - 4
         if size <= _MAX_PREFIX_BYTES:
-            self._prefix, self._last_name = data[:size], last_name
-            self._fields, self._positionals = fields, payload.positionals
+            self._prefix = data[:size]
+            self._last_name = last_name
+            self._fields = fields
+            self._positionals = payload.positionals
 
 
 def _decode_fields_fast(data: bytes, position: int, count: int) -> dict[str, str] | None:
@@ -141,7 +145,9 @@ def _decode_fields_fast(data: bytes, position: int, count: int) -> dict[str, str
     This function does not check each length. It only checks that the last string ends at the end of
     the data, because this fails if any length is wrong.
     """
-    unpack_length, cached_name, fields = _U32.unpack_from, _NAME_CACHE.get, dict[str | None, str]()
+    unpack_length = _U32.unpack_from
+    cached_name = _NAME_CACHE.get
+    fields = dict[str | None, str]()
     try:
         for _ in range(count):
             start = position + 4

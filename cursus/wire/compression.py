@@ -105,7 +105,9 @@ def _decompress_gzip(data: bytes, size: int) -> bytes:
     The data is passed to zlib in small steps, because zlib copies all bytes that follow a member.
     """
     parts: list[bytes] = []
-    capacity, position, members = size + 1, 0, 0
+    capacity = size + 1
+    position = 0
+    members = 0
     while position < len(data) or not members:
         member = zlib.decompressobj(_GZIP)
         while not member.eof:

@@ -24,9 +24,7 @@ allocated. The server calls ``next_event`` again when it has admitted the reques
 must be decompressed, the server makes this call in another thread. While ``receiver.has_room`` is
 False, the server stops reading from the socket.
 
-An *offer* lists the protocol versions and compression methods that a client proposes. The number at
-the end of a ``WireError(...)`` call is the byte position of the offending field in the frame
-header.
+An *offer* lists the protocol versions and compression methods that a client proposes.
 
 Source: docs/spec/wire-v2.md, sections 1, 3, 7.1 and 9.
 """
@@ -48,7 +46,11 @@ from cursus.wire.compression import Compression
 from cursus.wire.error_reply import ErrorReply, decode_error, encode_error, refusal
 from cursus.wire.errors import WireError
 from cursus.wire.frame import (
+    COMMAND_POSITION,
+    ENCODED_LENGTH_POSITION,
     HEADER_BYTES,
+    KIND_POSITION,
+    STATUS_POSITION,
     Command,
     EncodedFrame,
     Header,
@@ -168,7 +170,7 @@ class _Connection(ABC, Generic[_Event]):
         except WireError as error:
             self.state = State.FAILED
             receiver.discard()
-            return Violation(error.shifted(receiver.frame_position))
+            return Violation(error.shift_position(receiver.frame_position))
         self.state = State.CLOSED
         return Ended()
 
@@ -198,13 +200,19 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
         return self._negotiate() if self.state is State.NEGOTIATING else None
 
     def _negotiate(self) -> Negotiated | None:
-        header = self.receiver.header(None)
+        header = self.receiver.read_header(negotiated=None)
         if header is None:
             return None
         if header.kind != Kind.NEGOTIATION_REQUEST:
-            raise WireError("negotiation_required", f"the first frame is a {header.kind.name}", 6)
+            raise WireError(
+                "negotiation_required", f"the first frame is a {header.kind.name}", KIND_POSITION
+            )
         if header.encoded_length > SMALL_BUFFER_BYTES:  # no valid offer needs a large buffer
-            raise WireError("frame_too_large", f"an offer of {header.encoded_length} bytes", 20)
+            raise WireError(
+                "frame_too_large",
+                f"an offer of {header.encoded_length} bytes",
+                ENCODED_LENGTH_POSITION,
+            )
         payload = self.receiver.payload()
         if payload is None:
             return None
@@ -224,12 +232,14 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
         return Negotiated(chosen, b"".join(reply))
 
     def _next_request(self) -> Announced | Request | None:
-        header = self.receiver.header(self.compression)
+        header = self.receiver.read_header(self.compression)
         if header is None:
             return None
         if not self._announced:
             if header.kind != Kind.REQUEST:
-                raise WireError("request_kind_required", f"a client sent a {header.kind.name}", 6)
+                raise WireError(
+                    "request_kind_required", f"a client sent a {header.kind.name}", KIND_POSITION
+                )
             if (
                 header.encoded_length > SMALL_BUFFER_BYTES
                 or header.decoded_length > SMALL_BUFFER_BYTES
@@ -248,7 +258,9 @@ class ServerConnection(_Connection[Negotiated | Announced | Request]):
         except WireError as error:
             raise _with_frame_position(header, error) from None
         if header.command == Command.NEGOTIATE:
-            raise WireError("invalid_application_command", "NEGOTIATE as a request", 8)
+            raise WireError(
+                "invalid_application_command", "NEGOTIATE as a request", COMMAND_POSITION
+            )
         return Request(header.request_id, header.command, payload)
 
     def reply(self, request: Request, answer: Payload | ErrorReply) -> EncodedFrame:
@@ -340,17 +352,19 @@ class ClientConnection(_Connection[Negotiated | Reply]):
         return self._negotiate() if self.state is State.NEGOTIATING else self._next_reply()
 
     def _negotiate(self) -> Negotiated | None:
-        header = self.receiver.header(None)
+        header = self.receiver.read_header(negotiated=None)
         if header is None:
             return None
         if header.kind != Kind.NEGOTIATION_RESPONSE:
             message = f"the first frame is a {header.kind.name}"
-            raise WireError("negotiation_required", message, 6)
+            raise WireError("negotiation_required", message, KIND_POSITION)
         payload = self.receiver.payload()
         if payload is None:
             return None
         if header.status == Status.ERROR:
-            raise WireError("negotiation_rejected", "the broker rejected the negotiation", 10)
+            raise WireError(
+                "negotiation_rejected", "the broker rejected the negotiation", STATUS_POSITION
+            )
         try:
             self.compression = decode_choice(payload, self._offer)
         except WireError as error:
@@ -359,11 +373,13 @@ class ClientConnection(_Connection[Negotiated | Reply]):
         return Negotiated(self.compression)
 
     def _next_reply(self) -> Reply | None:
-        header = self.receiver.header(self.compression)
+        header = self.receiver.read_header(self.compression)
         if header is None:
             return None
         if header.kind not in {Kind.RESPONSE, Kind.STREAM}:
-            raise WireError("response_kind_required", f"a broker sent a {header.kind.name}", 6)
+            raise WireError(
+                "response_kind_required", f"a broker sent a {header.kind.name}", KIND_POSITION
+            )
         if not self._header_checked:
             self._match_request(header)
             self._header_checked = True
@@ -392,7 +408,7 @@ class ClientConnection(_Connection[Negotiated | Reply]):
             return
         if not self._pending or self._pending[0] != request:
             message = f"a reply to {header.command.name} with id {header.request_id}"
-            raise WireError("unexpected_response", message, 8)
+            raise WireError("unexpected_response", message, COMMAND_POSITION)
         self._pending.popleft()
         self._last_replied = request
 

@@ -83,12 +83,12 @@ def decode_error(data: bytes) -> ErrorReply:
     reader = Reader(data)
     code = _read_text(reader)
     class_position = reader.position
-    number, retryable = reader.u8(), reader.u8()
+    number, retryable = reader.read_u8(), reader.read_u8()
     if retryable > 1:
         raise WireError("invalid_retryable", f"retryable is {retryable}", class_position + 1)
     message = _read_text(reader)
     fields: dict[str, str] = {}
-    for _ in range(reader.u16()):
+    for _ in range(reader.read_u16()):
         position = reader.position
         name = _read_text(reader)
         if not name:
@@ -96,7 +96,7 @@ def decode_error(data: bytes) -> ErrorReply:
         if name in fields:
             raise WireError("duplicate_field", f"the field {name!r} is repeated", position)
         fields[name] = _read_text(reader)
-    reader.finish()
+    reader.require_end()
     if not code or not 1 <= number <= len(ErrorClass):
         raise WireError("invalid_error_class", f"code {code!r}, class {number}", class_position)
     return ErrorReply(code, ErrorClass(number), bool(retryable), message, fields)
@@ -108,4 +108,4 @@ def _encode_text(value: str) -> bytes:
 
 
 def _read_text(reader: Reader) -> str:
-    return reader.text().decode("utf-8", "surrogateescape")
+    return reader.read_string().decode("utf-8", "surrogateescape")

@@ -41,7 +41,7 @@ class WireError(ValueError):
     def __str__(self) -> str:
         return f"{self.code}: {self.message}"
 
-    def shifted(self, distance: int) -> WireError:
+    def shift_position(self, distance: int) -> WireError:
         """Return the same error with a position that is ``distance`` bytes higher."""
         return WireError(self.code, self.message, self.position + distance)
 

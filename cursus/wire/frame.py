@@ -19,8 +19,6 @@
 A receiver checks the whole header before it allocates memory for the payload. After an invalid
 frame, it closes the connection, because the start of the next frame is unknown.
 
-The number at the end of a ``WireError(...)`` call is the position of the invalid field.
-
 Source: docs/spec/wire-v2.md, section 2.
 """
 
@@ -42,6 +40,16 @@ MAGIC: Final = b"CRS2"
 VERSION: Final = 2
 HEADER_BYTES: Final = 32
 MAX_PAYLOAD_BYTES: Final = 67_108_864
+
+# Where each field begins in the header. A ``WireError`` has the position of the invalid field.
+VERSION_POSITION: Final = 4
+KIND_POSITION: Final = 6
+FLAGS_POSITION: Final = 7
+COMMAND_POSITION: Final = 8
+STATUS_POSITION: Final = 10
+REQUEST_ID_POSITION: Final = 12
+ENCODED_LENGTH_POSITION: Final = 20
+DECODED_LENGTH_POSITION: Final = 24
 
 _HEADER: Final = struct.Struct(">4sHBBHHQIII")
 #: The whole header, with all fields before the request ID as one value.
@@ -142,11 +150,11 @@ _STATUSES: Final = tuple(Status)
 _COMPRESSIONS: Final = tuple(Compression)
 _NEGOTIATION: Final = frozenset({Kind.NEGOTIATION_REQUEST, Kind.NEGOTIATION_RESPONSE})
 _ALLOWED_STATUSES: Final = {
-    Kind.NEGOTIATION_REQUEST: (0,),
-    Kind.NEGOTIATION_RESPONSE: (1, 2),
-    Kind.REQUEST: (0,),
-    Kind.RESPONSE: (1, 2),
-    Kind.STREAM: (1, 2, 3),
+    Kind.NEGOTIATION_REQUEST: (Status.NONE,),
+    Kind.NEGOTIATION_RESPONSE: (Status.OK, Status.ERROR),
+    Kind.REQUEST: (Status.NONE,),
+    Kind.RESPONSE: (Status.OK, Status.ERROR),
+    Kind.STREAM: (Status.OK, Status.ERROR, Status.STREAM_END),
 }
 
 
@@ -175,17 +183,26 @@ def decode_header(data: bytes | bytearray | memoryview, negotiated: Compression 
     position of the invalid field.
     """
     if len(data) >= HEADER_BYTES:
-        start, request_id, encoded, decoded, checksum = _START_AND_REST.unpack_from(data)
+        start, request_id, encoded_size, decoded_size, checksum = _START_AND_REST.unpack_from(data)
         cached = _HEADER_START_CACHE.get(start)
-        if (
-            cached is not None
-            and cached[1] is negotiated  # the compression
-            and request_id
-            and encoded <= MAX_PAYLOAD_BYTES >= decoded
-        ):
-            return Header(*cached, request_id, encoded, decoded, checksum)
+        if cached is not None:
+            kind, compression, command, status = cached
+            is_within_limit = (
+                encoded_size <= MAX_PAYLOAD_BYTES and decoded_size <= MAX_PAYLOAD_BYTES
+            )
+            if compression is negotiated and request_id and is_within_limit:
+                return Header(
+                    kind,
+                    compression,
+                    command,
+                    status,
+                    request_id,
+                    encoded_size,
+                    decoded_size,
+                    checksum,
+                )
     header = _decode_and_check_header(data, negotiated)
-    _HEADER_START_CACHE[bytes(data[:12])] = (
+    _HEADER_START_CACHE[bytes(data[:REQUEST_ID_POSITION])] = (
         header.kind,
         header.compression,
         header.command,
@@ -200,55 +217,78 @@ def _decode_and_check_header(
     """Decode a header without the cache, with all checks of the specification in their order."""
     if len(data) < HEADER_BYTES:
         raise WireError("frame_truncated_header", f"{len(data)} of 32 header bytes", len(data))
-    magic, version, kind_id, flags, command, status, request_id, encoded, decoded, checksum = (
-        _HEADER.unpack_from(data)
-    )
+    (
+        magic,
+        version,
+        kind_id,
+        flags,
+        command,
+        status,
+        request_id,
+        encoded_size,
+        decoded_size,
+        checksum,
+    ) = _HEADER.unpack_from(data)
     if magic != MAGIC:
-        raise WireError("bad_magic", f"the frame starts with {magic.hex(' ')}, not with CRS2", 0)
+        raise WireError(
+            "bad_magic", f"the frame starts with {magic.hex(' ')}, not with CRS2", position=0
+        )
     if version != VERSION:
-        raise WireError("unsupported_version", f"protocol version {version}", 4)
+        raise WireError("unsupported_version", f"protocol version {version}", VERSION_POSITION)
     if not 1 <= kind_id <= 5:
-        raise WireError("invalid_kind", f"frame kind {kind_id}", 6)
+        raise WireError("invalid_kind", f"frame kind {kind_id}", KIND_POSITION)
     kind = _KINDS[kind_id]
     assert kind is not None
     compression = _check_flags(kind, flags, negotiated)
-    if encoded > MAX_PAYLOAD_BYTES or decoded > MAX_PAYLOAD_BYTES:
-        message = f"lengths {encoded} and {decoded}; the limit is {MAX_PAYLOAD_BYTES}"
-        raise WireError("frame_too_large", message, 20 if encoded > MAX_PAYLOAD_BYTES else 24)
+    if encoded_size > MAX_PAYLOAD_BYTES or decoded_size > MAX_PAYLOAD_BYTES:
+        message = f"lengths {encoded_size} and {decoded_size}; the limit is {MAX_PAYLOAD_BYTES}"
+        position = (
+            ENCODED_LENGTH_POSITION if encoded_size > MAX_PAYLOAD_BYTES else DECODED_LENGTH_POSITION
+        )
+        raise WireError("frame_too_large", message, position)
     if status not in _ALLOWED_STATUSES[kind]:
-        raise WireError("invalid_status", f"status {status} in a frame of kind {kind_id}", 10)
+        raise WireError(
+            "invalid_status", f"status {status} in a frame of kind {kind_id}", STATUS_POSITION
+        )
     if kind in _NEGOTIATION:
         if command != Command.NEGOTIATE:
             message = f"a negotiation frame with command {command}"
-            raise WireError("negotiation_command_required", message, 8)
+            raise WireError("negotiation_command_required", message, COMMAND_POSITION)
     elif not request_id:
-        raise WireError("missing_request_id", "the request id is 0", 12)
+        raise WireError("missing_request_id", "the request id is 0", REQUEST_ID_POSITION)
     if not 1 <= command < len(_COMMANDS):
-        raise WireError("unknown_command_id", f"command id {command}", 8)
+        raise WireError("unknown_command_id", f"command id {command}", COMMAND_POSITION)
     known_command = _COMMANDS[command]
     assert known_command is not None
     return Header(
-        kind, compression, known_command, _STATUSES[status], request_id, encoded, decoded, checksum
+        kind,
+        compression,
+        known_command,
+        _STATUSES[status],
+        request_id,
+        encoded_size,
+        decoded_size,
+        checksum,
     )
 
 
 def _check_flags(kind: Kind, flags: int, negotiated: Compression | None) -> Compression:
     """Return the compression from the flags, after checks 5 to 8 of the specification."""
     if flags & 0xF0:
-        raise WireError("invalid_flags", f"flags {flags:#04x}", 7)
+        raise WireError("invalid_flags", f"flags {flags:#04x}", FLAGS_POSITION)
     if kind in _NEGOTIATION:
         if flags:
             message = f"a negotiation frame with flags {flags:#04x}"
-            raise WireError("negotiation_flags_not_zero", message, 7)
+            raise WireError("negotiation_flags_not_zero", message, FLAGS_POSITION)
         return Compression.NONE
     if not flags & 1:
-        raise WireError("compression_not_explicit", f"flags {flags:#04x}", 7)
+        raise WireError("compression_not_explicit", f"flags {flags:#04x}", FLAGS_POSITION)
     compression_id = flags >> 1
     is_known = compression_id < len(_COMPRESSIONS)
     if not is_known or (negotiated is not None and negotiated != compression_id):
         expected = "any known one" if negotiated is None else negotiated.name.lower()
         message = f"compression {compression_id} in a frame, negotiated: {expected}"
-        raise WireError("compression_mismatch", message, 7)
+        raise WireError("compression_mismatch", message, FLAGS_POSITION)
     return _COMPRESSIONS[compression_id]
 
 
@@ -262,7 +302,7 @@ def decode_payload(header: Header, data: bytes | bytearray | memoryview) -> byte
     checksum = google_crc32c.value(payload)
     if checksum != header.checksum:
         message = f"the payload has CRC32C {checksum:08x}, the header says {header.checksum:08x}"
-        raise WireError("checksum_mismatch", message, 0)
+        raise WireError("checksum_mismatch", message, position=0)
     if header.compression is Compression.NONE and len(payload) == header.decoded_length:
         return payload
     return decompress(header.compression, payload, header.decoded_length)
@@ -302,12 +342,16 @@ def encode_frame(
     """
     size = encoded_size = len(payload)
     if size > MAX_PAYLOAD_BYTES:
-        raise WireError("frame_too_large", f"a payload of {size} bytes", 24)
+        raise WireError("frame_too_large", f"a payload of {size} bytes", DECODED_LENGTH_POSITION)
     if compression is not Compression.NONE:
         payload = compress(compression, bytes(payload))
         encoded_size = len(payload)
         if encoded_size > MAX_PAYLOAD_BYTES:
-            raise WireError("frame_too_large", f"a compressed payload of {encoded_size} bytes", 20)
+            raise WireError(
+                "frame_too_large",
+                f"a compressed payload of {encoded_size} bytes",
+                ENCODED_LENGTH_POSITION,
+            )
     flags = 0 if kind in _NEGOTIATION else compression << 1 | 1
     checksum = google_crc32c.value(payload)
     header = _HEADER.pack(

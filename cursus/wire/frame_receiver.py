@@ -25,9 +25,9 @@ class FrameReceiver:
     """Splits received bytes into frames.
 
     The caller writes bytes to :meth:`get_buffer` and then calls :meth:`buffer_updated`. After that,
-    it calls :meth:`header` and :meth:`payload` in turn until one of them returns ``None``. The
-    positions of errors are relative to the start of the frame. ``frame_position`` is the position
-    of the frame in the connection.
+    it calls :meth:`read_header` and :meth:`read_payload` in turn until one of them returns
+    ``None``. The positions of errors are relative to the start of the frame. ``frame_position`` is
+    the position of the frame in the connection.
     """
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class FrameReceiver:
         #: The unread bytes are ``_small_buffer[_start:_end]``.
         self._start = self._end = 0
         #: The buffer for a large payload, of which ``_filled`` bytes have arrived.
-        self._payload: memoryview | None = None
+        self._large_buffer: memoryview | None = None
         self._filled = 0
         self._header: Header | None = None
         self._discarding = False
@@ -48,20 +48,21 @@ class FrameReceiver:
 
         The result is empty if the caller must first read the frames that have already arrived.
         """
-        if self._payload is not None:
-            return self._payload[self._filled :]
+        if self._large_buffer is not None:
+            return self._large_buffer[self._filled :]
         if self._start == self._end:
             self._start = self._end = 0
             return self._small_buffer
         if self._start:
             left = self._end - self._start
             self._small_buffer[:left] = bytes(self._small_buffer[self._start : self._end])
-            self._start, self._end = 0, left
+            self._start = 0
+            self._end = left
         return self._small_buffer[self._end :]
 
     def buffer_updated(self, count: int) -> None:
         """Process ``count`` bytes that were written to the start of the buffer."""
-        if self._payload is not None:
+        if self._large_buffer is not None:
             self._filled += count
         elif not self._discarding:
             self._end += count
@@ -74,9 +75,9 @@ class FrameReceiver:
         """Discard all received bytes, and ignore all later bytes."""
         self._discarding = True
         self._start = self._end = 0
-        self._payload = self._header = None
+        self._large_buffer = self._header = None
 
-    def header(self, negotiated: Compression | None) -> Header | None:
+    def read_header(self, negotiated: Compression | None) -> Header | None:
         """Return the header of the next frame, or ``None`` if it is not complete.
 
         Raises the same errors as :func:`cursus.wire.frame.decode_header`.
@@ -93,20 +94,20 @@ class FrameReceiver:
     @property
     def payload_is_large(self) -> bool:
         """Is there a complete payload that was too large for the small buffer?"""
-        return self._payload is not None and self._filled == len(self._payload)
+        return self._large_buffer is not None and self._filled == len(self._large_buffer)
 
     def payload(self) -> bytes | None:
         """Return the payload of the current frame, or ``None`` if the payload is not complete.
 
-        The current frame is the one whose header :meth:`header` has returned. This method allocates
-        the buffer for a large payload. So call it only after the frame has been admitted.
+        The current frame is the one whose header :meth:`read_header` has returned. This method
+        allocates the buffer for a large payload. So call it only after the frame has been admitted.
 
         Raises the same errors as :func:`cursus.wire.frame.decode_payload`.
         """
         header = self._header
         assert header is not None
         size = header.encoded_length
-        if self._payload is None:
+        if self._large_buffer is None:
             end = self._start + size
             if end <= self._end:
                 data = self._small_buffer[self._start : end]
@@ -115,20 +116,20 @@ class FrameReceiver:
             if size <= SMALL_BUFFER_BYTES:
                 return None
             # A bytearray would be slower, because it would fill the buffer with zeros.
-            self._payload = np.empty(size, np.uint8).data
+            self._large_buffer = np.empty(size, np.uint8).data
             self._filled = self._end - self._start
-            self._payload[: self._filled] = self._small_buffer[self._start : self._end]
+            self._large_buffer[: self._filled] = self._small_buffer[self._start : self._end]
             self._start = self._end = 0
         if self._filled < size:
             return None
-        data, self._payload = self._payload, None
+        data, self._large_buffer = self._large_buffer, None
         return self._finish_frame(header, data)
 
     def _finish_frame(self, header: Header, data: memoryview) -> bytes:
         try:
             payload = decode_payload(header, data)
         except WireError as error:
-            raise error.shifted(HEADER_BYTES) from None
+            raise error.shift_position(HEADER_BYTES) from None
         self._header = None
         self._next_position += HEADER_BYTES + header.encoded_length
         return payload
@@ -136,8 +137,8 @@ class FrameReceiver:
     @property
     def has_room(self) -> bool:
         """Does :meth:`get_buffer` have free space for more bytes?"""
-        if self._payload is not None:
-            return self._filled < len(self._payload)
+        if self._large_buffer is not None:
+            return self._filled < len(self._large_buffer)
         return self._end - self._start < SMALL_BUFFER_BYTES
 
     @property
@@ -147,7 +148,7 @@ class FrameReceiver:
 
     def finish(self) -> None:
         """Raise :class:`WireError` if the input ends with an incomplete frame."""
-        received = self._filled if self._payload is not None else self._end - self._start
+        received = self._filled if self._large_buffer is not None else self._end - self._start
         if self._header is not None:
             message = f"{received} of {self._header.encoded_length} payload bytes"
             raise WireError("frame_truncated_payload", message, HEADER_BYTES + received)

@@ -61,19 +61,19 @@ def decode_offer(data: bytes) -> Offer:
         raise WireError("invalid_compression_count", "the request is cut short", len(data))
     lowest, highest, count = _REQUEST.unpack_from(data)
     if not 1 <= count <= len(ALL_COMPRESSIONS):
-        raise WireError("invalid_compression_count", f"{count} compressions", 4)
+        raise WireError("invalid_compression_count", f"{count} compressions", position=4)
     reader = Reader(data, _REQUEST.size)
     compressions: list[Compression] = []
     for position in range(_REQUEST.size, _REQUEST.size + count):
-        number = reader.u8()
+        number = reader.read_u8()
         if number >= len(ALL_COMPRESSIONS):
             raise WireError("unsupported_compression", f"compression {number}", position)
         if number in compressions:
             raise WireError("duplicate_compression", f"compression {number} twice", position)
         compressions.append(ALL_COMPRESSIONS[number])
-    reader.finish()
+    reader.require_end()
     if not 1 <= lowest <= highest:
-        raise WireError("invalid_version_range", f"versions {lowest} to {highest}", 0)
+        raise WireError("invalid_version_range", f"versions {lowest} to {highest}", position=0)
     return Offer(tuple(compressions), lowest, highest)
 
 
@@ -86,11 +86,13 @@ def select_compression(
     """
     if not offer.lowest_version <= VERSION <= offer.highest_version:
         message = f"the client speaks versions {offer.lowest_version} to {offer.highest_version}"
-        raise WireError("version_out_of_range", message, 0)
+        raise WireError("version_out_of_range", message, position=0)
     for compression in offer.compressions:
         if compression in supported:
             return compression
-    raise WireError("no_common_compression", "the broker supports none of those offered", 4)
+    raise WireError(
+        "no_common_compression", "the broker supports none of those offered", position=4
+    )
 
 
 def encode_choice(compression: Compression) -> bytes:
@@ -105,13 +107,14 @@ def decode_choice(data: bytes, offer: Offer | None = None) -> Compression:
     ``invalid_negotiation_response`` or ``compression_not_requested``.
     """
     reader = Reader(data)
-    version, number = reader.u16(), reader.u8()
-    reader.finish()
+    version = reader.read_u16()
+    number = reader.read_u8()
+    reader.require_end()
     if version != VERSION or number >= len(ALL_COMPRESSIONS):
         message = f"the broker chose version {version}, compression {number}"
-        raise WireError("invalid_negotiation_response", message, 0)
+        raise WireError("invalid_negotiation_response", message, position=0)
     chosen = ALL_COMPRESSIONS[number]
     if offer is not None and chosen not in offer.compressions:
         message = f"the broker chose {chosen.name.lower()}, which was not offered"
-        raise WireError("compression_not_requested", message, 2)
+        raise WireError("compression_not_requested", message, position=2)
     return chosen

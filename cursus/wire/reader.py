@@ -31,7 +31,7 @@ class Reader:
         left = self.end - self.position
         return WireError("truncated", f"{size} bytes expected, {left} left", self.position)
 
-    def number(self, form: struct.Struct) -> int:
+    def read_number(self, form: struct.Struct) -> int:
         """Read a number with a given struct format."""
         start = self.position
         end = start + form.size
@@ -41,27 +41,27 @@ class Reader:
         value: int = form.unpack_from(self.data, start)[0]
         return value
 
-    def u8(self) -> int:
+    def read_u8(self) -> int:
         """Read a 1-byte unsigned integer."""
-        return self.number(_U8)
+        return self.read_number(_U8)
 
-    def u16(self) -> int:
+    def read_u16(self) -> int:
         """Read a 2-byte unsigned integer."""
-        return self.number(_U16)
+        return self.read_number(_U16)
 
-    def u32(self) -> int:
+    def read_u32(self) -> int:
         """Read a 4-byte unsigned integer."""
-        return self.number(_U32)
+        return self.read_number(_U32)
 
-    def i32(self) -> int:
+    def read_i32(self) -> int:
         """Read a 4-byte signed integer."""
-        return self.number(_I32)
+        return self.read_number(_I32)
 
-    def u64(self) -> int:
+    def read_u64(self) -> int:
         """Read an 8-byte unsigned integer."""
-        return self.number(_U64)
+        return self.read_number(_U64)
 
-    def text(self) -> bytes:
+    def read_string(self) -> bytes:
         """Read a 4-byte length field, and then a value of that length."""
         start = self.position + 4
         if start > self.end:
@@ -72,7 +72,7 @@ class Reader:
         self.position = end
         return self.data[start:end]
 
-    def finish(self) -> None:
+    def require_end(self) -> None:
         """Raise ``trailing_bytes`` if some bytes have not been read."""
         left = self.end - self.position
         if left:
@@ -80,5 +80,5 @@ class Reader:
 
 
 def encode_string(value: bytes) -> bytes:
-    """Encode a value with a 4-byte length field, for :meth:`Reader.text`."""
+    """Encode a value with a 4-byte length field, for :meth:`Reader.read_string`."""
     return _U32.pack(len(value)) + value

@@ -116,20 +116,27 @@ def decode_record(data: bytes, start: int = 0, end: int | None = None) -> WireRe
     relative to the start of ``data``.
     """
     reader = Reader(data, start, end)
-    version = reader.u16()
+    version = reader.read_u16()
     if version not in READ_VERSIONS:
         raise WireError("unsupported_record_version", f"record version {version}", start)
-    bits = reader.u64()
+    bits = reader.read_u64()
     if bits > ALL_BITS:
         if version != RECORD_VERSION:
             message = f"record version {version} with presence bits {bits:#x}"
             raise WireError("unsupported_record_version", message, start)
         raise WireError("unknown_presence_bits", f"presence bits {bits:#x}", start + 2)
-    topic, partition, offset, payload = reader.text(), reader.i32(), reader.u64(), reader.text()
-    timestamp = reader.number(_I64) if bits & TIMESTAMP else 0
-    producer_id, sequence, epoch = b"", 0, 0
+    topic = reader.read_string()
+    partition = reader.read_i32()
+    offset = reader.read_u64()
+    payload = reader.read_string()
+    timestamp = reader.read_number(_I64) if bits & TIMESTAMP else 0
+    producer_id = b""
+    sequence = 0
+    epoch = 0
     if bits & PRODUCER:
-        producer_id, sequence, epoch = reader.text(), reader.u64(), reader.number(_I64)
+        producer_id = reader.read_string()
+        sequence = reader.read_u64()
+        epoch = reader.read_number(_I64)
     record = WireRecord(
         topic,
         partition,
@@ -139,21 +146,21 @@ def decode_record(data: bytes, start: int = 0, end: int | None = None) -> WireRe
         producer_id,
         sequence,
         epoch,
-        key=reader.text() if bits & KEY else b"",
-        event_type=reader.text() if bits & EVENT_TYPE else b"",
-        schema_version=reader.u32() if bits & SCHEMA_VERSION else 0,
-        aggregate_version=reader.u64() if bits & AGGREGATE_VERSION else 0,
-        metadata=reader.text() if bits & METADATA else b"",
-        transactional_id=reader.text() if bits & TRANSACTIONAL_ID else b"",
-        transaction_state=reader.text() if bits & TRANSACTION_STATE else b"",
-        transaction_marker=reader.text() if bits & TRANSACTION_MARKER else b"",
-        control_type=reader.text() if bits & CONTROL_TYPE else b"",
-        control_version=reader.number(_I16) if bits & CONTROL_VERSION else 0,
-        control_coordinator_epoch=reader.number(_I64) if bits & CONTROL_EPOCH else 0,
-        control_key=reader.text() if bits & CONTROL_KEY else None,
-        control_value=reader.text() if bits & CONTROL_VALUE else None,
+        key=reader.read_string() if bits & KEY else b"",
+        event_type=reader.read_string() if bits & EVENT_TYPE else b"",
+        schema_version=reader.read_u32() if bits & SCHEMA_VERSION else 0,
+        aggregate_version=reader.read_u64() if bits & AGGREGATE_VERSION else 0,
+        metadata=reader.read_string() if bits & METADATA else b"",
+        transactional_id=reader.read_string() if bits & TRANSACTIONAL_ID else b"",
+        transaction_state=reader.read_string() if bits & TRANSACTION_STATE else b"",
+        transaction_marker=reader.read_string() if bits & TRANSACTION_MARKER else b"",
+        control_type=reader.read_string() if bits & CONTROL_TYPE else b"",
+        control_version=reader.read_number(_I16) if bits & CONTROL_VERSION else 0,
+        control_coordinator_epoch=reader.read_number(_I64) if bits & CONTROL_EPOCH else 0,
+        control_key=reader.read_string() if bits & CONTROL_KEY else None,
+        control_value=reader.read_string() if bits & CONTROL_VALUE else None,
     )
-    reader.finish()
+    reader.require_end()
     _check_allowed_values(record, start)
     return record
 
@@ -187,7 +194,7 @@ def encode_record(record: WireRecord) -> bytes:
 def _encode(record: WireRecord) -> bytes:
     bits = 0
     parts = [
-        b"",
+        b"",  # for the head, once the presence bits are known
         encode_string(record.topic),
         _PARTITION_OFFSET.pack(record.partition, record.offset),
         encode_string(record.payload),

@@ -20,7 +20,7 @@ from cursus.wire.reader import encode_string
 from cursus.wire.record import KEY, PRODUCER, READ_VERSIONS, RECORD_VERSION
 
 #: The length, the version and the presence bits of a record.
-_START: Final = struct.Struct(">IHQ")
+_RECORD_HEAD: Final = struct.Struct(">IHQ")
 _U32: Final = struct.Struct(">I")
 _PARTITION_OFFSET: Final = struct.Struct(">iQ")
 _SEQUENCE_EPOCH: Final = struct.Struct(">Qq")
@@ -36,30 +36,35 @@ def decode_simple_records(
     """
     # The topic, the partition and the offset 0, which are the same in every record.
     routing = encode_string(head.topic) + _PARTITION_OFFSET.pack(head.partition, 0)
-    unpack_length, records = _U32.unpack_from, []
+    unpack_length = _U32.unpack_from
+    records = []
     try:
         for _ in range(count):
-            length, version, bits = _START.unpack_from(data, position)
-            end, position = position + 4 + length, position + _START.size
+            length, version, bits = _RECORD_HEAD.unpack_from(data, position)
+            end, position = position + 4 + length, position + _RECORD_HEAD.size
             if (
                 version not in READ_VERSIONS
                 or bits & ~_SIMPLE_BITS
                 or not data.startswith(routing, position)
             ):
                 return None
-            begin = position + len(routing) + 4
-            position = begin + unpack_length(data, begin - 4)[0]
-            payload, producer, sequence, epoch, key = data[begin:position], b"", 0, 0, b""
+            value_start = position + len(routing) + 4
+            position = value_start + unpack_length(data, value_start - 4)[0]
+            payload = data[value_start:position]
+            producer = b""
+            sequence = 0
+            epoch = 0
+            key = b""
             if bits & PRODUCER:
-                begin = position + 4
-                position = begin + unpack_length(data, position)[0]
-                producer = data[begin:position]
+                value_start = position + 4
+                position = value_start + unpack_length(data, position)[0]
+                producer = data[value_start:position]
                 sequence, epoch = _SEQUENCE_EPOCH.unpack_from(data, position)
                 position += _SEQUENCE_EPOCH.size
             if bits & KEY:
-                begin = position + 4
-                position = begin + unpack_length(data, position)[0]
-                key = data[begin:position]
+                value_start = position + 4
+                position = value_start + unpack_length(data, position)[0]
+                key = data[value_start:position]
             if position != end:
                 return None
             # Topic, partition and offset are left empty, because the log supplies them.
@@ -80,14 +85,15 @@ def encode_simple_batch(
     parts = [encode_head(head, len(values))]
     # The topic, the partition and the offset 0, which are the same in every record.
     routing = encode_string(head.topic) + _PARTITION_OFFSET.pack(head.partition, 0)
-    producer_field, sequence = encode_string(producer), head.first_sequence
+    producer_field = encode_string(producer)
+    sequence = head.first_sequence
     # A record's length excludes its own 4-byte field, which offsets the 4 bytes of the value's
     # length.
-    fixed_bytes = _START.size + len(routing) + len(producer_field) + _SEQUENCE_EPOCH.size
+    fixed_bytes = _RECORD_HEAD.size + len(routing) + len(producer_field) + _SEQUENCE_EPOCH.size
     for value, key in zip_longest(values, keys, fillvalue=b""):
         key_field = encode_string(key) if key else b""
         size = len(value)
-        start = _START.pack(
+        start = _RECORD_HEAD.pack(
             fixed_bytes + size + len(key_field), RECORD_VERSION, _SIMPLE_BITS if key else PRODUCER
         )
         numbers = _SEQUENCE_EPOCH.pack(sequence, epoch)

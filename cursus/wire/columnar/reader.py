@@ -27,24 +27,24 @@ class UnsupportedRecordError(Exception):
 class Cursor:
     """The position of the next field in every record.
 
-    ``start`` contains the start of each record and the end of the last record. ``bytes_read`` is
-    the number of bytes already read in each record. It is a single number if it is the same for all
-    records. Positions are limited to the data, so a wrong length cannot cause a read outside the
-    data. :meth:`finish` detects records with a wrong length.
+    ``boundaries`` contains the start of each record and the end of the last record. ``bytes_read``
+    is the number of bytes already read in each record. It is a single number if it is the same for
+    all records. Positions are limited to the data, so a wrong length cannot cause a read outside
+    the data. :meth:`finish` detects records with a wrong length.
     """
 
-    def __init__(self, data: Bytes, start: Int64s) -> None:
+    def __init__(self, data: Bytes, boundaries: Int64s) -> None:
         self.data = data
-        self.position = start[:-1]
-        self.length = start[1:] - start[:-1]
-        stride = scalar_if_constant(self.length)
+        self.record_starts = boundaries[:-1]
+        self.record_lengths = boundaries[1:] - boundaries[:-1]
+        stride = scalar_if_constant(self.record_lengths)
         #: The length of every record, or ``None`` if the lengths differ.
         self.stride = stride if isinstance(stride, int) else None
         self.bytes_read: Numbers = 0
 
     def finish(self) -> None:
         """Raise :class:`UnsupportedRecordError` unless each record was read exactly to its end."""
-        if not (self.length == self.bytes_read).all():
+        if not (self.record_lengths == self.bytes_read).all():
             raise UnsupportedRecordError
 
     def read_fixed(self, dtype: np.dtype[Any]) -> NDArray[Any]:
@@ -56,7 +56,7 @@ class Cursor:
     def read_optional(self, dtype: np.dtype[Any], present: Mask | None) -> NDArray[Any]:
         """Read a number or a structure that only some records have.
 
-        For the other records, the result is zero.
+        For the other records, the result is zero. ``present`` is ``None`` if all records have it.
         """
         if present is None:
             return self.read_fixed(dtype)
@@ -71,12 +71,12 @@ class Cursor:
         if last_start < 0:
             raise UnsupportedRecordError
         if isinstance(self.bytes_read, int) and self.stride is not None:
-            if int(self.position[-1]) + self.bytes_read > last_start:
+            if int(self.record_starts[-1]) + self.bytes_read > last_start:
                 raise UnsupportedRecordError
-            first = int(self.position[0]) + self.bytes_read
-            # A strided view: the arguments are shape, type, buffer, offset and strides.
-            return np.ndarray((len(self.position),), dtype, self.data, first, (self.stride,))
-        positions = np.minimum(self.position + self.bytes_read, last_start)
+            first = int(self.record_starts[0]) + self.bytes_read
+            shape, strides = (len(self.record_starts),), (self.stride,)
+            return np.ndarray(shape, dtype, self.data, first, strides)
+        positions = np.minimum(self.record_starts + self.bytes_read, last_start)
         # Element n of the sliding view is the ``itemsize`` bytes that begin at position n.
         values: NDArray[Any] = sliding_view(self.data, dtype.itemsize)[positions].view(dtype)
         return values
@@ -84,7 +84,7 @@ class Cursor:
     def read_variable(self, sizes: NDArray[Any]) -> TextColumn:
         """Read a value of the given size from each record."""
         size = scalar_if_constant(sizes.astype(np.int64))
-        start = self.position + self.bytes_read
+        start = self.record_starts + self.bytes_read
         self.bytes_read = self.bytes_read + size
         length = constant_column(size, len(start)) if isinstance(size, int) else size
         return TextColumn(self.data, start, length)

@@ -42,6 +42,17 @@ _U32: Final = np.dtype(">u4")
 _I64: Final = np.dtype(">i8")
 _SEQUENCE_EPOCH: Final = np.dtype([("sequence", ">u8"), ("epoch", ">i8")])
 _VERSION: Final = wire_record.RECORD_VERSION.to_bytes(2, "big")
+#: These stand for a mask that has the same value for every record.
+_ALL_RECORDS: Final = True
+_NO_RECORD: Final = False
+
+#: A record has its size (4 bytes), its version (2), its presence bits (8), and then the routing:
+#: the topic's length (4), the topic and the partition (4).
+_VERSION_BYTES: Final = 2
+_VERSION_AND_BITS_BYTES: Final = _VERSION_BYTES + 8
+_TOPIC_POSITION: Final = 4 + _VERSION_AND_BITS_BYTES + 4
+_ROUTING_BYTES_WITHOUT_TOPIC: Final = 4 + 4
+_OFFSET_AND_PAYLOAD_LENGTH_BYTES: Final = 8 + 4
 
 #: The optional fields after the producer: presence bit, name, and type (``None`` for text).
 OPTIONAL_FIELDS: Final[tuple[tuple[int, str, str | None], ...]] = (
@@ -97,12 +108,15 @@ def _encode_routing(head: BatchHead) -> bytes:
 def _head_dtype(routing_size: int) -> np.dtype[Any]:
     """Return the type of the first fields of a record.
 
-    The last of these fields is the length of the payload.
-
     ``head`` consists of the version (2 bytes), the presence bits (8 bytes) and the routing.
     """
     return np.dtype(
-        [("size", ">u4"), ("head", f"V{10 + routing_size}"), ("offset", ">u8"), ("payload", ">u4")]
+        [
+            ("size", ">u4"),
+            ("head", f"V{_VERSION_AND_BITS_BYTES + routing_size}"),
+            ("offset", ">u8"),
+            ("payload_length", ">u4"),
+        ]
     )
 
 
@@ -110,25 +124,29 @@ class _Reader(Cursor):
     """Reads the records of a batch."""
 
     def read(self, routing: bytes) -> tuple[RecordColumns, int]:
-        count = len(self.position)
+        count = len(self.record_starts)
         first_fields = self.read_fixed(_head_dtype(len(routing)))
         bits = _read_presence_bits(first_fields["head"].tobytes(), routing, count)
         columns: dict[str, Any] = {
             "offset": first_fields["offset"].astype(np.uint64),
-            "payload": self.read_variable(first_fields["payload"]),
-            # The topic follows the size (4 bytes), version (2), presence bits (8) and its own
-            # length (4). Routing has 8 bytes besides the topic.
+            "payload": self.read_variable(first_fields["payload_length"]),
             "topic": TextColumn(
-                self.data, self.position + 18, constant_column(len(routing) - 8, count)
+                self.data,
+                self.record_starts + _TOPIC_POSITION,
+                constant_column(len(routing) - _ROUTING_BYTES_WITHOUT_TOPIC, count),
             ),
             "partition": constant_column(int.from_bytes(routing[-4:], "big", signed=True), count),
         }
         bits_in_use = self._read_optional_fields(columns, bits)
         self.finish()
         for bit, (name, allowed) in _ALLOWED_VALUES.items():
-            if bits_in_use & bit and not allowed.issuperset(columns[name].distinct()[0]):
-                raise UnsupportedRecordError
-        return RecordColumns(self.data, self.position, self.length, **columns), bits_in_use
+            if bits_in_use & bit:
+                values, _ = columns[name].distinct()
+                if not allowed.issuperset(values):
+                    raise UnsupportedRecordError
+        return RecordColumns(
+            self.data, self.record_starts, self.record_lengths, **columns
+        ), bits_in_use
 
     def _read_optional_fields(self, columns: dict[str, Any], bits: UInt64s) -> int:
         """Read the optional fields.
@@ -138,49 +156,47 @@ class _Reader(Cursor):
         common = scalar_if_constant(bits)
         bits_in_use = common if isinstance(common, int) else int(np.bitwise_or.reduce(bits))
 
-        def present(bit: int) -> Mask | None:
+        def find_records_with(bit: int) -> Mask | None:
             """Return which records have this field, or ``None`` if all have the same fields."""
             return None if isinstance(common, int) else (bits & np.uint64(bit)) != 0
 
         count = len(bits)
         empty = TextColumn(self.data, constant_column(0, count), constant_column(0, count))
         if bits_in_use & wire_record.TIMESTAMP:
-            self.read_optional(_I64, present(wire_record.TIMESTAMP))
+            self.read_optional(_I64, find_records_with(wire_record.TIMESTAMP))
         if bits_in_use & wire_record.PRODUCER:
-            mask = present(wire_record.PRODUCER)
+            mask = find_records_with(wire_record.PRODUCER)
             columns["producer_id"] = self.read_variable(self.read_optional(_U32, mask))
             numbers = self.read_optional(_SEQUENCE_EPOCH, mask)
             columns["sequence"] = numbers["sequence"].astype(np.uint64)
             columns["epoch"] = numbers["epoch"].astype(np.int64)
         else:
             columns["producer_id"] = empty
-            columns["sequence"], columns["epoch"] = (
-                constant_column(0, count, "u8"),
-                constant_column(0, count),
-            )
+            columns["sequence"] = constant_column(0, count, "u8")
+            columns["epoch"] = constant_column(0, count)
         for bit, name, type_code in OPTIONAL_FIELDS:
             if not bits_in_use & bit:
                 columns[name] = (
                     empty if type_code is None else constant_column(0, count, type_code[1:])
                 )
             elif type_code is None:
-                columns[name] = self.read_variable(self.read_optional(_U32, present(bit)))
+                columns[name] = self.read_variable(self.read_optional(_U32, find_records_with(bit)))
             else:
-                columns[name] = self.read_optional(np.dtype(type_code), present(bit)).astype(
-                    type_code[1:]
-                )
+                numbers = self.read_optional(np.dtype(type_code), find_records_with(bit))
+                columns[name] = numbers.astype(type_code[1:])
         return bits_in_use
 
 
 def _read_presence_bits(heads: bytes, routing: bytes, count: int) -> UInt64s:
     """Check the first fields of all records, and return the presence bits."""
-    # Each head has the version (2 bytes), the presence bits (8 bytes) and the routing.
-    size = 10 + len(routing)
+    size = _VERSION_AND_BITS_BYTES + len(routing)
     first = heads[:size]
     if heads == first * count:
-        bits = constant_column(int.from_bytes(first[2:10], "big"), count, "u8")
+        version = int.from_bytes(first[:_VERSION_BYTES], "big")
+        common_bits = int.from_bytes(first[_VERSION_BYTES:_VERSION_AND_BITS_BYTES], "big")
+        bits = constant_column(common_bits, count, "u8")
         is_valid = (
-            int.from_bytes(first[:2], "big") in wire_record.READ_VERSIONS and first[10:] == routing
+            version in wire_record.READ_VERSIONS and first[_VERSION_AND_BITS_BYTES:] == routing
         )
     else:
         dtype = np.dtype([("version", ">u2"), ("bits", ">u8"), ("routing", f"V{len(routing)}")])
@@ -210,9 +226,9 @@ def write_records(columns: RecordColumns, head: BatchHead, prefix: bytes = b"") 
             optional.add_text(bit, getattr(columns, name))
         else:
             optional.add_number(bit, getattr(columns, name), type_code)
+    fixed_bytes = _VERSION_AND_BITS_BYTES + len(routing) + _OFFSET_AND_PAYLOAD_LENGTH_BYTES
     parts: list[FieldValues] = [
-        # 22 bytes: version (2), presence bits (8), offset (8) and payload length (4).
-        pack_numbers(optional.size + payload_length + (22 + len(routing)), ">u4"),
+        pack_numbers(optional.size + payload_length + fixed_bytes, ">u4"),
         _VERSION,
         pack_numbers(optional.bits, ">u8"),
         routing,
@@ -242,9 +258,9 @@ class _OptionalFields:
         producer = columns.producer_id
         size = scalar_if_constant(producer.length)
         present = _nonzero_mask(size)
-        if present is not True:
+        if present is not _ALL_RECORDS:
             present = _nonzero_mask((columns.sequence != 0) | (columns.epoch != 0) | (size != 0))
-        if present is False:
+        if present is _NO_RECORD:
             return
         numbers = np.empty(self.count, _SEQUENCE_EPOCH)
         numbers["sequence"], numbers["epoch"] = columns.sequence, columns.epoch
@@ -257,7 +273,7 @@ class _OptionalFields:
         """Add a value with its length field."""
         size = scalar_if_constant(column.length)
         present = _nonzero_mask(size)
-        if present is not False:
+        if present is not _NO_RECORD:
             self._add(bit, present, pack_numbers(size, ">u4"))
             self.parts.append(column)
             self.size = self.size + size
@@ -266,7 +282,7 @@ class _OptionalFields:
         """Add a number."""
         numbers = scalar_if_constant(column)
         present = _nonzero_mask(numbers)
-        if present is not False:
+        if present is not _NO_RECORD:
             self._add(bit, present, pack_numbers(numbers, type_code))
 
     def _add(self, bit: int, present: bool | Mask, values: bytes | NDArray[Any]) -> None:
@@ -294,5 +310,5 @@ def _nonzero_mask(numbers: Numbers) -> bool | Mask:
         return numbers != 0
     present: Mask = numbers != 0
     if present.all():
-        return True
-    return present if present.any() else False
+        return _ALL_RECORDS
+    return present if present.any() else _NO_RECORD

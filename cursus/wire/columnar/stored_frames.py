@@ -72,6 +72,12 @@ from cursus.wire.simple_records import decode_simple_records
 #: a time.
 MIN_COLUMNAR_RECORDS: Final = 32
 
+_LENGTH_BYTES: Final = 4
+_TOPIC_POSITION: Final = _LENGTH_BYTES + len(MAGIC) + 2
+_PREFIX_BYTES_WITHOUT_TOPIC: Final = len(MAGIC) + 2 + 4
+#: The type of the length of every text field except the payload.
+_SHORT_TEXT: Final = ">u2"
+
 _TRANSACTION_FIELDS: Final = (
     "transactional_id",
     "transaction_state",
@@ -99,24 +105,29 @@ class PublishedBatch:
         """The key, the aggregate version and the index in the batch of each event."""
         columns = columns_of_frames(self.frames)
         rows = np.flatnonzero(columns.key.present & (columns.aggregate_version != 0))
-        keys, versions = columns.key.rows(rows).values(), columns.aggregate_version[rows]
+        keys = columns.key.rows(rows).values()
+        versions = columns.aggregate_version[rows]
         return list(zip(keys, versions.tolist(), rows.tolist(), strict=True))
 
     def records(self) -> list[Record]:
         """Decode every record."""
-        data, start = self.frames.data.tobytes(), self.frames.start.tolist()
-        return [decode(data, begin + 4, end) for begin, end in pairwise(start)]
+        data = self.frames.data.tobytes()
+        start = self.frames.start.tolist()
+        return [decode(data, begin + _LENGTH_BYTES, end) for begin, end in pairwise(start)]
 
 
-def frames_of_batch(data: bytes, start: tuple[BatchHead, int, int] | None = None) -> PublishedBatch:
+def frames_of_batch(
+    data: bytes, decoded_head: tuple[BatchHead, int, int] | None = None
+) -> PublishedBatch:
     """Convert the records of a batch to frames with offset 0.
 
-    ``start`` is the result of :func:`cursus.wire.batch.decode_head`, if the caller already has it.
+    ``decoded_head`` is the result of :func:`cursus.wire.batch.decode_head`, if the caller already
+    has it.
 
     Raises the same errors as :func:`cursus.wire.batch.decode_batch`. For a record that cannot be
     stored in a segment, it raises the same errors as :func:`cursus.formats.record.encode`.
     """
-    head, count, position = start or decode_head(data)
+    head, count, position = decoded_head or decode_head(data)
     uniform = encode_uniform_frames(data, head, count, position) if count else None
     if uniform is not None:
         frame_bytes, producer_info = uniform
@@ -131,15 +142,15 @@ def frames_of_batch(data: bytes, start: tuple[BatchHead, int, int] | None = None
     return frames_record_by_record(data)
 
 
-def decode_small_batch(data: bytes, start: tuple[BatchHead, int, int]) -> Sequence[Record]:
+def decode_small_batch(data: bytes, decoded_head: tuple[BatchHead, int, int]) -> Sequence[Record]:
     """Decode a batch with fewer than :data:`MIN_COLUMNAR_RECORDS` records.
 
-    ``start`` is the result of :func:`cursus.wire.batch.decode_head`. Raises the same errors as
-    :func:`cursus.wire.batch.decode_batch`.
+    ``decoded_head`` is the result of :func:`cursus.wire.batch.decode_head`. Raises the same errors
+    as :func:`cursus.wire.batch.decode_batch`.
     """
-    records = decode_simple_records(data, *start)
+    records = decode_simple_records(data, *decoded_head)
     if records is None:
-        return [to_stored(record, 0) for record in decode_batch(data).records]
+        return [to_stored(record, offset=0) for record in decode_batch(data).records]
     return records
 
 
@@ -148,7 +159,7 @@ def frames_record_by_record(data: bytes) -> PublishedBatch:
     batch = decode_batch(data)
     _, count, position = decode_head(data)
     record_starts = item_starts(data, position, count)
-    records = [to_stored(record, 0) for record in batch.records]
+    records = [to_stored(record, offset=0) for record in batch.records]
     columns = from_records(records, record_starts[:-1], np.diff(record_starts))
     frames = b"".join(map(encode_frame, records))
     start = item_starts(frames)
@@ -169,7 +180,8 @@ def _summarize_producers(columns: RecordColumns) -> BatchProducerInfo:
             is_consecutive=False,
             transactional=False,
         )
-    sequence, epoch, producers = columns.sequence, columns.epoch, columns.producer_id.distinct()[0]
+    sequence, epoch = columns.sequence, columns.epoch
+    producers, _ = columns.producer_id.distinct()
     return BatchProducerInfo(
         producers=frozenset(producers),
         producer=columns.producer_id.at(-1),
@@ -192,7 +204,7 @@ def _write_frames(
     count = len(columns)
     size: Numbers = MIN_RECORD_BYTES + len(topic)
     parts: list[FieldValues] = []
-    for item in _frame_layout(presence_bits):
+    for item in _plan_frame_layout(presence_bits):
         if isinstance(item, bytes):
             parts.append(item)
             continue
@@ -202,7 +214,7 @@ def _write_frames(
             parts.append(pack_numbers(scalar_if_constant(column), type_code))
             continue
         length = scalar_if_constant(column.length)
-        if type_code == ">u2" and max_value(length) > MAX_TEXT:
+        if type_code == _SHORT_TEXT and max_value(length) > MAX_TEXT:
             return None
         parts += (pack_numbers(length, type_code), column)
         size = size + length
@@ -211,11 +223,13 @@ def _write_frames(
     if partition < 0 or columns.epoch.min() < 0:
         return None
     prefix = MAGIC + len(topic).to_bytes(2, "big") + topic + partition.to_bytes(4, "big")
-    start = np.empty(count + 1, np.int64)
-    start[0], start[1:] = 0, size + 4
+    # After a leading 0, the running sum of the sizes gives the start of each frame.
+    frame_sizes = np.empty(count + 1, np.int64)
+    frame_sizes[0] = 0
+    frame_sizes[1:] = size + _LENGTH_BYTES
     # The 8 zero bytes are the offset, which the log fills in later.
     data = join_rows([pack_numbers(size, ">u4"), prefix + bytes(8), *parts], count)
-    return RecordFrames(data, start.cumsum())
+    return RecordFrames(data, frame_sizes.cumsum())
 
 
 #: The fields of a stored record after the offset, with their types. For a text field, this is the
@@ -233,7 +247,7 @@ _PRESENCE_BITS: Final = {
 
 
 @lru_cache(256)
-def _frame_layout(presence_bits: int) -> Sequence[tuple[str, str] | bytes]:
+def _plan_frame_layout(presence_bits: int) -> Sequence[tuple[str, str] | bytes]:
     """Return the name and type of each field after the offset.
 
     For a field that no record has, the result contains bytes with the value 0 instead.
@@ -284,8 +298,9 @@ def columns_of_frames(frames: RecordFrames) -> RecordColumns:
     """
     if not len(frames):
         return from_records([], [], [])
-    start, length = frames.start[:-1], np.diff(frames.start)
-    prefix = _first_record_prefix(frames)
+    start = frames.start[:-1]
+    length = np.diff(frames.start)
+    prefix = _read_first_prefix(frames)
     if prefix is not None:
         try:
             return _read_simple_frames(frames, prefix)
@@ -298,15 +313,18 @@ def columns_of_frames(frames: RecordFrames) -> RecordColumns:
             return columns
     raw = frames.data.tobytes()
     ends = (start + length).tolist()
-    records = [decode(raw, begin + 4, end) for begin, end in zip(start.tolist(), ends, strict=True)]
+    records = [
+        decode(raw, begin + _LENGTH_BYTES, end)
+        for begin, end in zip(start.tolist(), ends, strict=True)
+    ]
     return from_records(records, start, length)
 
 
-def _first_record_prefix(frames: RecordFrames) -> bytes | None:
+def _read_first_prefix(frames: RecordFrames) -> bytes | None:
     """Return magic, topic and partition of the first record, or ``None`` if they are invalid."""
-    first = int(frames.start[0]) + 4
+    first = int(frames.start[0]) + _LENGTH_BYTES
     head = frames.data[first : int(frames.start[1])].tobytes()
-    size = 10 + int.from_bytes(head[4:6], "big")
+    size = _PREFIX_BYTES_WITHOUT_TOPIC + int.from_bytes(head[4:6], "big")
     # The partition is the last 4 bytes of the prefix, and its sign bit must be clear.
     is_valid = head.startswith(MAGIC) and len(head) >= size and head[size - 4] < 128
     return head[:size] if is_valid else None
@@ -320,32 +338,31 @@ def _read_simple_frames(frames: RecordFrames, prefix: bytes) -> RecordColumns:
     count = len(frames)
     cursor = Cursor(frames.data, frames.start)
     head = cursor.read_fixed(_simple_head_dtype(len(prefix)))
-    producer = cursor.read_variable(head["producer"])
+    producer = cursor.read_variable(head["producer_length"])
     middle = cursor.read_fixed(_SIMPLE_MIDDLE)
-    payload = cursor.read_variable(middle["payload"])
+    payload = cursor.read_variable(middle["payload_length"])
     event = cursor.read_fixed(_SIMPLE_EVENT)
-    key = cursor.read_variable(event["key"])
-    rest = cursor.read_fixed(_SIMPLE_TAIL)
+    key = cursor.read_variable(event["key_length"])
+    tail = cursor.read_fixed(_SIMPLE_TAIL)
     cursor.finish()
     epoch = middle["epoch"].astype(np.int64)
-    if (
-        head["prefix"].tobytes() != prefix * count
-        or event["zeros"].tobytes() != bytes(16 * count)
-        or rest.tobytes() != bytes(22 * count)
-        or epoch.min() < 0
-    ):
+    has_other_prefix = head["prefix"].tobytes() != prefix * count
+    has_event_fields = event["zeros"].tobytes() != bytes(event["zeros"].nbytes)
+    has_transaction_fields = tail.tobytes() != bytes(tail.nbytes)
+    if has_other_prefix or has_event_fields or has_transaction_fields or epoch.min() < 0:
         raise UnsupportedRecordError
     zeros = constant_column(0, count)
     empty = TextColumn(frames.data, zeros, zeros)
     # Defaults for the fields after producer ID, sequence, epoch and payload.
     absent = {
-        name: empty if type_code == ">u2" else constant_column(0, count, type_code[1:])
+        name: empty if type_code == _SHORT_TEXT else constant_column(0, count, type_code[1:])
         for name, type_code in _STORED_FIELDS[4:]
     }
     values: dict[str, Any] = {
-        # The topic follows the frame's length (4 bytes), the magic (4) and its own length (2).
         "topic": TextColumn(
-            frames.data, cursor.position + 10, constant_column(len(prefix) - 10, count)
+            frames.data,
+            cursor.record_starts + _TOPIC_POSITION,
+            constant_column(len(prefix) - _PREFIX_BYTES_WITHOUT_TOPIC, count),
         ),
         "partition": constant_column(int.from_bytes(prefix[-4:], "big"), count),
         "offset": head["offset"].astype(np.uint64),
@@ -355,7 +372,9 @@ def _read_simple_frames(frames: RecordFrames, prefix: bytes) -> RecordColumns:
         "payload": payload,
         "key": key,
     }
-    return RecordColumns(frames.data, cursor.position, cursor.length, **{**absent, **values})
+    return RecordColumns(
+        frames.data, cursor.record_starts, cursor.record_lengths, **{**absent, **values}
+    )
 
 
 @lru_cache(64)
@@ -365,12 +384,12 @@ def _simple_head_dtype(size: int) -> np.dtype[Any]:
     ``size`` is the size of the magic, the topic and the partition.
     """
     return np.dtype(
-        [("size", ">u4"), ("prefix", f"V{size}"), ("offset", ">u8"), ("producer", ">u2")]
+        [("size", ">u4"), ("prefix", f"V{size}"), ("offset", ">u8"), ("producer_length", ">u2")]
     )
 
 
 #: The other fixed-size parts of a simple record: after the producer ID, after the payload (empty
 #: event fields), and after the key (empty transaction fields).
-_SIMPLE_MIDDLE: Final = np.dtype([("sequence", ">u8"), ("epoch", ">i8"), ("payload", ">u4")])
-_SIMPLE_EVENT: Final = np.dtype([("zeros", "V16"), ("key", ">u2")])
+_SIMPLE_MIDDLE: Final = np.dtype([("sequence", ">u8"), ("epoch", ">i8"), ("payload_length", ">u4")])
+_SIMPLE_EVENT: Final = np.dtype([("zeros", "V16"), ("key_length", ">u2")])
 _SIMPLE_TAIL: Final = np.dtype("V22")

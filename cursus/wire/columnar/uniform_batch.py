@@ -23,7 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus.findings import FormatError
-from cursus.formats.record import FrameEncoder
+from cursus.formats.record import FrameEncoder, Record
 from cursus.formats.segment.text_column import Bytes
 from cursus.wire.batch import BatchHead
 from cursus.wire.record import PRODUCER
@@ -40,15 +40,17 @@ _BYTES_BEFORE_PRODUCER: Final = 4 + 4 + 2 + 4 + 8 + 2
 #: Number of bytes between the payload and the key in a frame.
 #: They are event type length, schema version, aggregate version, metadata length and key length.
 _PAYLOAD_TO_KEY: Final = 2 + 4 + 8 + 2 + 2
+_PAYLOAD_TO_PRODUCER: Final = 4  # in a record: the length of the producer ID
+_SEQUENCE_TO_PAYLOAD: Final = 8 + 4  # in a frame: the epoch and the payload length
+_SEQUENCE_BYTES: Final = 8
 
 
 class BatchProducerInfo(msgspec.Struct, frozen=True):
     """The properties of a batch that a broker checks before it accepts the batch.
 
     ``producers`` contains all producer IDs. ``producer`` and ``epoch`` are from the last record.
-    ``first`` and ``last`` are the sequences of the first and last record. ``one_producer`` is True
-    if all records have the same producer and epoch. :attr:`is_consecutive` is True if the sequences
-    are consecutive. ``transactional`` is True if any record has a transaction field.
+    ``has_one_producer`` is True if all records have the same producer and epoch, ``is_consecutive``
+    if their sequences are consecutive, and ``transactional`` if any has a transaction field.
     """
 
     producers: frozenset[bytes]
@@ -70,6 +72,32 @@ def are_consecutive(sequences: NDArray[Any]) -> bool:
     return span == len(sequences) - 1 and bool((sequences[1:] > sequences[:-1]).all())
 
 
+class _Field(msgspec.Struct, frozen=True):
+    """Where a field begins in a record of the batch and in a frame."""
+
+    record_position: int
+    frame_position: int
+    width: int
+
+
+def _locate_varying_fields(
+    record: Record, topic_bytes: int, record_bytes: int
+) -> tuple[_Field, _Field, _Field]:
+    """Locate the payload, the sequence and the key, which ends a record of the batch."""
+    payload_bytes, key_bytes = len(record.payload), len(record.key)
+    producer_bytes = len(record.producer_id)
+    payload_in_record = _BYTES_BEFORE_PAYLOAD + topic_bytes
+    sequence_in_record = payload_in_record + payload_bytes + _PAYLOAD_TO_PRODUCER + producer_bytes
+    sequence_in_frame = _BYTES_BEFORE_PRODUCER + topic_bytes + producer_bytes
+    payload_in_frame = sequence_in_frame + _SEQUENCE_BYTES + _SEQUENCE_TO_PAYLOAD
+    key_in_frame = payload_in_frame + payload_bytes + _PAYLOAD_TO_KEY
+    return (
+        _Field(payload_in_record, payload_in_frame, payload_bytes),
+        _Field(sequence_in_record, sequence_in_frame, _SEQUENCE_BYTES),
+        _Field(record_bytes - key_bytes, key_in_frame, key_bytes),
+    )
+
+
 def encode_uniform_frames(
     data: bytes, head: BatchHead, count: int, start: int
 ) -> tuple[Bytes, BatchProducerInfo] | None:
@@ -79,8 +107,10 @@ def encode_uniform_frames(
     payload, sequence and key. Other codecs must then convert the batch.
     """
     record_bytes, remainder = divmod(len(data) - start, count)
-    first_records = (
-        None if remainder else decode_simple_records(data[: start + record_bytes], head, 1, start)
+    if remainder:
+        return None
+    first_records = decode_simple_records(
+        data[: start + record_bytes], head, count=1, position=start
     )
     if first_records is None:
         return None
@@ -89,60 +119,44 @@ def encode_uniform_frames(
         frame = FrameEncoder(head.topic, head.partition).frame(record, 0)
     except FormatError:
         return None
-    payload_bytes, key_bytes = len(record.payload), len(record.key)
-    # Names with ``_from`` are positions in a record of the batch. Names with ``_to`` are positions
-    # in a frame.
-    payload_from = _BYTES_BEFORE_PAYLOAD + len(head.topic)
-    sequence_from = payload_from + payload_bytes + 4 + len(record.producer_id)
-    sequence_to = _BYTES_BEFORE_PRODUCER + len(head.topic) + len(record.producer_id)
-    payload_to = sequence_to + 8 + 8 + 4  # after the sequence, the epoch and the payload's length
-    with_producer = bool(_SIZE_BITS.unpack_from(data, start)[1] & PRODUCER)
-    # The start and end of each byte range that must be the same in all records.
-    constant_ranges = [(0, payload_from), (payload_from + payload_bytes, record_bytes - key_bytes)]
-    # The position in a record, the position in a frame, and the width of each field that varies.
-    varying_fields = [(payload_from, payload_to, payload_bytes)]
-    varying_fields.append(
-        (record_bytes - key_bytes, payload_to + payload_bytes + _PAYLOAD_TO_KEY, key_bytes)
-    )
-    if with_producer:
-        constant_ranges[1:] = [
-            (payload_from + payload_bytes, sequence_from),
-            (sequence_from + 8, record_bytes - key_bytes),
-        ]
-        varying_fields.append((sequence_from, sequence_to, 8))
+    _size, presence_bits = _SIZE_BITS.unpack_from(data, start)
+    payload, sequence, key = _locate_varying_fields(record, len(head.topic), record_bytes)
+    has_sequence = bool(presence_bits & PRODUCER)
+    varying_fields = (payload, sequence, key) if has_sequence else (payload, key)
 
-    def field_view(source: Any, position: int, width: int, stride: int) -> NDArray[Any]:
-        """Return a view of one field of every record in ``source``."""
-        return np.ndarray((count,), f"V{width}", source, position, (stride,))
+    def view_field(buffer: Any, position: int, width: int, stride: int) -> NDArray[Any]:
+        """Return a view of ``width`` bytes of every record or frame in ``buffer``."""
+        return np.ndarray((count,), f"V{width}", buffer, position, (stride,))
 
-    for begin, end in constant_ranges:
-        if begin < end:
-            values = field_view(data, start + begin, end - begin, record_bytes)
-            if values.tobytes() != data[start + begin : start + end] * count:
+    # All bytes before and between the varying fields must equal those of the first record.
+    gap_start = start
+    for field in varying_fields:
+        gap_end = start + field.record_position
+        if gap_start < gap_end:
+            gaps = view_field(data, gap_start, gap_end - gap_start, record_bytes)
+            if gaps.tobytes() != data[gap_start:gap_end] * count:
                 return None
+        gap_start = gap_end + field.width
+
     frames: Bytes = np.empty(count * len(frame), np.uint8)
-    field_view(frames, 0, len(frame), len(frame))[:] = np.void(frame)
-    for source, target, width in varying_fields:
-        if width:
-            field_view(frames, target, width, len(frame))[:] = field_view(
-                data, start + source, width, record_bytes
-            )
-    producer, epoch = record.producer_id, record.epoch
+    view_field(frames, 0, len(frame), len(frame))[:] = np.void(frame)
+    for field in varying_fields:
+        if field.width:
+            values = view_field(data, start + field.record_position, field.width, record_bytes)
+            view_field(frames, field.frame_position, field.width, len(frame))[:] = values
+
     first = last = 0
     is_consecutive = count == 1
-    if with_producer:
+    if has_sequence:
         sequences: NDArray[Any] = np.ndarray(
-            (count,), ">u8", data, start + sequence_from, (record_bytes,)
+            (count,), ">u8", data, start + sequence.record_position, (record_bytes,)
         )
-        first, last, is_consecutive = (
-            int(sequences[0]),
-            int(sequences[-1]),
-            are_consecutive(sequences),
-        )
+        first, last = int(sequences[0]), int(sequences[-1])
+        is_consecutive = are_consecutive(sequences)
     return frames, BatchProducerInfo(
-        producers=frozenset({producer}),
-        producer=producer,
-        epoch=epoch,
+        producers=frozenset({record.producer_id}),
+        producer=record.producer_id,
+        epoch=record.epoch,
         first=first,
         last=last,
         one_producer=True,

@@ -71,24 +71,24 @@ def join_rows(parts: Sequence[FieldValues], count: int, prefix: bytes = b"") -> 
     # Each group is a run of fixed-width fields, and the variable-width field that follows it.
     groups: list[tuple[list[FieldValues], TextColumn | None]] = []
     fixed_width: list[FieldValues] = []
-    size: Numbers = 0
+    row_sizes: Numbers = 0
     for part in parts:
         if isinstance(part, TextColumn) and not isinstance(scalar_if_constant(part.length), int):
             groups.append((fixed_width, part))
-            size = size + part.length
+            row_sizes = row_sizes + part.length
             fixed_width = []
         elif isinstance(part, bytes) and fixed_width and isinstance(fixed_width[-1], bytes):
             fixed_width[-1] += part
         else:
             fixed_width.append(part)
-    if isinstance(size, int):
+    if isinstance(row_sizes, int):  # there is no variable-width field
         return _join_fixed_width(fixed_width, count, prefix)
     groups.append((fixed_width, None))
-    size = size + sum(_width(part) for group, _ in groups for part in group)
-    end = size.cumsum() + len(prefix)
-    output: Bytes = np.empty(int(end[-1]), np.uint8)
+    row_sizes = row_sizes + sum(_get_width(part) for group, _ in groups for part in group)
+    row_ends = row_sizes.cumsum() + len(prefix)
+    output: Bytes = np.empty(int(row_ends[-1]), np.uint8)
     output[: len(prefix)] = np.frombuffer(prefix, np.uint8)
-    positions = end - size
+    positions = row_ends - row_sizes
     for group, variable_width in groups:
         matrix = _join_fixed_width(group, count)
         width = len(matrix) // count
@@ -103,20 +103,22 @@ def join_rows(parts: Sequence[FieldValues], count: int, prefix: bytes = b"") -> 
 
 def _join_fixed_width(parts: Sequence[FieldValues], count: int, prefix: bytes = b"") -> Bytes:
     """Encode rows that all have the same width."""
-    widths = [_width(part) for part in parts]
-    total = sum(widths)
-    output: Bytes = np.empty(len(prefix) + count * total, np.uint8)
+    widths = [_get_width(part) for part in parts]
+    row_width = sum(widths)
+    output: Bytes = np.empty(len(prefix) + count * row_width, np.uint8)
     output[: len(prefix)] = np.frombuffer(prefix, np.uint8)
-    if not total:
+    if not row_width:
         return output
     # First write the fields that are the same in every row. Then write the other fields.
-    pairs = list(zip(parts, widths, strict=True))
-    row = [part if isinstance(part, bytes) else bytes(width) for part, width in pairs]
-    np.ndarray((count,), f"V{total}", output, len(prefix))[:] = np.void(b"".join(row))
+    parts_and_widths = list(zip(parts, widths, strict=True))
+    template_row = [
+        part if isinstance(part, bytes) else bytes(width) for part, width in parts_and_widths
+    ]
+    np.ndarray((count,), f"V{row_width}", output, len(prefix))[:] = np.void(b"".join(template_row))
     position = len(prefix)
-    for part, width in pairs:
+    for part, width in parts_and_widths:
         if width and not isinstance(part, bytes):
-            field: NDArray[Any] = np.ndarray((count,), f"V{width}", output, position, (total,))
+            field: NDArray[Any] = np.ndarray((count,), f"V{width}", output, position, (row_width,))
             if isinstance(part, TextColumn):
                 field[:] = _fixed_width_values(part, width)
             else:
@@ -125,7 +127,7 @@ def _join_fixed_width(parts: Sequence[FieldValues], count: int, prefix: bytes = 
     return output
 
 
-def _width(part: FieldValues) -> int:
+def _get_width(part: FieldValues) -> int:
     if isinstance(part, bytes):
         return len(part)
     return part.dtype.itemsize if isinstance(part, np.ndarray) else int(part.length[0])
@@ -148,14 +150,13 @@ def _copy_values(column: TextColumn, output: Bytes, positions: Int64s) -> None:
     the first 64 bytes are copied in one step, and then the last 64 bytes. The two parts can
     overlap.
     """
-    # The bit length of each value's size.
-    powers = np.frexp(column.length)[1]
-    for power in range(max(int(powers.min()), 1), int(powers.max()) + 1):
-        rows = np.flatnonzero(powers == power)
+    _, bit_lengths = np.frexp(column.length)
+    for bit_length in range(max(int(bit_lengths.min()), 1), int(bit_lengths.max()) + 1):
+        rows = np.flatnonzero(bit_lengths == bit_length)
         if len(rows):
-            width = 1 << power - 1
+            width = 1 << (bit_length - 1)
             source, target = sliding_view(column.data, width), sliding_view(output, width)
             start, target_start = column.start[rows], positions[rows]
             target[target_start] = source[start]
-            rest = column.length[rows] - width
-            target[target_start + rest] = source[start + rest]
+            tail_offset = column.length[rows] - width
+            target[target_start + tail_offset] = source[start + tail_offset]

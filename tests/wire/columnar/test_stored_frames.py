@@ -32,11 +32,11 @@ def outcome(function: Any, data: bytes) -> Any:
     except (WireError, FormatError) as error:
         return type(error), error.code, error.position
     assert found.frames.start[-1] == len(found.frames.data)
-    assert found.producer_info == sent(decode_batch(data).records)
+    assert found.producer_info == summarize_producers(decode_batch(data).records)
     return found.head, found.frames.data.tobytes(), found.frames.start.tolist()
 
 
-def sent(records: Sequence[WireRecord]) -> BatchProducerInfo:
+def summarize_producers(records: Sequence[WireRecord]) -> BatchProducerInfo:
     """What the records of a batch say of their producers, one record after the other."""
     if not records:
         return BatchProducerInfo(frozenset(), b"", 0, 0, 0, False, False, False)
@@ -56,7 +56,7 @@ def sent(records: Sequence[WireRecord]) -> BatchProducerInfo:
     )
 
 
-def fetched(head: BatchHead, *runs: bytes) -> bytes:
+def encode_fetch_response(head: BatchHead, *runs: bytes) -> bytes:
     """The batch that carries the frames of each run."""
     return bytes(batch_of_columns(head, [columns_of_frames(frames_in(run)) for run in runs]))
 
@@ -99,7 +99,7 @@ def test_frames_are_numbered_and_become_a_batch_again(batch: Batch, first: int) 
     stored = [to_stored(record, first + n) for n, record in enumerate(batch.records)]
     assert raw == b"".join(map(encode_frame, stored))
     wanted = Batch(BatchHead(b"pattern*", 7), [from_stored(record) for record in stored])
-    assert fetched(wanted.head, raw) == encode_batch(wanted)
+    assert encode_fetch_response(wanted.head, raw) == encode_batch(wanted)
 
 
 def some_batches() -> list[bytes]:
@@ -154,12 +154,12 @@ def test_frames_of_several_places_become_one_batch() -> None:
     ]
     runs = [encode_frame(record) * 2 for record in kinds]
     head = BatchHead(b"*", 0)
-    found = decode_batch(fetched(head, *runs))
+    found = decode_batch(encode_fetch_response(head, *runs))
     assert [(r.offset, r.payload, r.topic) for r in found.records] == [
         (record.offset, record.payload, b"*") for record in kinds for _ in range(2)
     ]
     assert found.head.first_sequence == 1
-    assert decode_batch(fetched(head)).records == []
+    assert decode_batch(encode_fetch_response(head)).records == []
 
 
 def test_a_consumer_gets_the_rows_that_it_may_see() -> None:

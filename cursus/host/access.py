@@ -26,6 +26,7 @@ WRITE: Final = os.R_OK | os.W_OK
 WRITE_IN: Final = WRITE | os.X_OK
 #: Files whose owner suggests the broker's account, the best hint first. "" is the directory itself.
 _OWNER_HINTS: Final = (layout.LOG_DIR_LOCK, layout.GUARD, layout.MANIFEST, "")
+_ROOT_UID: Final = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,15 +65,14 @@ class Account:
             status = os.lstat(path)
         except OSError:
             return True
-        # Shift the bits that apply (owner, group or others) into the lowest three. Root may do
-        # anything.
+        # Shift the bits that apply (owner, group or others) into the lowest three.
         if status.st_uid == self.uid:
             granted = status.st_mode >> 6
         elif has_access_list(path):  # the ACL may grant the account up to the group bits
             granted = status.st_mode >> 3 | status.st_mode
         else:
             granted = status.st_mode >> 3 if status.st_gid in self._groups() else status.st_mode
-        return not self.uid or granted & needed == needed
+        return self.uid == _ROOT_UID or granted & needed == needed
 
     def _groups(self) -> list[int]:
         with suppress(KeyError, OSError):
@@ -102,25 +102,29 @@ def _stat_owner_hints(log_dir: str) -> Iterator[tuple[str, os.stat_result]]:
             yield (path := os.path.join(log_dir, name)), os.lstat(path)
 
 
-def owner_of(log_dir: str, more: Iterable[os.stat_result] = ()) -> Account | None:
+def owner_of(log_dir: str, other_files: Iterable[os.stat_result] = ()) -> Account | None:
     """Return the account that owns the broker's files, or ``None`` if only root does.
 
-    ``more`` has the status of other files, which are the last resort. Root is skipped, because a
-    volume or a restored file can belong to root although the broker does not run as root. If an
-    owner cannot write in the directory, the directory's owner is returned instead, because files
-    from another machine keep their user ID.
+    ``other_files`` are the last resort. Root is skipped, because a volume or a restored file can
+    belong to root although the broker does not run as root. If an owner cannot write in the
+    directory, the directory's owner is returned instead, because files from another machine keep
+    their user ID.
     """
     log_dir = os.path.realpath(log_dir)
-    # A user ID of 0 is root, so each test of ``st_uid`` here means "not root".
-    owners = [Account.of(status) for _, status in _stat_owner_hints(log_dir) if status.st_uid]
+    owners = list(_non_root_owners(status for _, status in _stat_owner_hints(log_dir)))
     with suppress(OSError):
-        if os.lstat(log_dir).st_uid:
-            # The last hint is the directory itself.
-            return next((owner for owner in owners if owner.may(log_dir, WRITE_IN)), owners[-1])
-    return next(chain(owners, (Account.of(status) for status in more if status.st_uid)), None)
+        if os.lstat(log_dir).st_uid != _ROOT_UID:
+            directory_owner = owners[-1]
+            writers = (owner for owner in owners if owner.may(log_dir, WRITE_IN))
+            return next(writers, directory_owner)
+    return next(chain(owners, _non_root_owners(other_files)), None)
 
 
-def broker_account(log_dir: str, more: Iterable[os.stat_result] = ()) -> Account:
+def _non_root_owners(files: Iterable[os.stat_result]) -> Iterator[Account]:
+    return (Account.of(status) for status in files if status.st_uid != _ROOT_UID)
+
+
+def broker_account(log_dir: str, other_files: Iterable[os.stat_result] = ()) -> Account:
     """Return the account that a broker on ``log_dir`` probably runs as.
 
     That is the account of this process, if it is not root and can write the broker's lock file.
@@ -128,9 +132,9 @@ def broker_account(log_dir: str, more: Iterable[os.stat_result] = ()) -> Account
     """
     current = Account.current()
     best_hint = next((path for path, _ in _stat_owner_hints(log_dir)), None)
-    if current.uid and best_hint is not None and current.may(best_hint, WRITE):
+    if current.uid != _ROOT_UID and best_hint is not None and current.may(best_hint, WRITE):
         return current
-    return owner_of(log_dir, more) or current
+    return owner_of(log_dir, other_files) or current
 
 
 def may_be_broker(uid: int, log_dir: str) -> bool:
@@ -139,7 +143,7 @@ def may_be_broker(uid: int, log_dir: str) -> bool:
     Root, the account of this process and the owners of the broker's files gain nothing by lying.
     """
     owners = (status.st_uid for path, status in _stat_owner_hints(log_dir) if os.path.isfile(path))
-    return uid in {0, os.geteuid(), *owners}
+    return uid in {_ROOT_UID, os.geteuid(), *owners}
 
 
 def directory_warning(log_dir: str, account: Account) -> tuple[str, str] | None:
@@ -150,7 +154,8 @@ def directory_warning(log_dir: str, account: Account) -> tuple[str, str] | None:
     log_dir = os.path.realpath(log_dir)
     if account.may(log_dir, WRITE_IN) or os.statvfs(log_dir).f_flag & os.ST_RDONLY:
         return None  # no owner can write to a read-only file system
-    status, commands = os.stat(log_dir), []
+    status = os.stat(log_dir)
+    commands = []
     if status.st_uid != account.uid:
         commands.append(f"chown {quote(account.name)} {quote(log_dir)}")
     if status.st_mode & 0o700 != 0o700 or not commands:
@@ -165,5 +170,5 @@ def directory_warning(log_dir: str, account: Account) -> tuple[str, str] | None:
 
 def advice_for(error: OSError) -> str | None:
     """Return advice for a permission error of a user who is not root, or else ``None``."""
-    denied = isinstance(error, PermissionError) and os.geteuid() != 0
+    denied = isinstance(error, PermissionError) and os.geteuid() != _ROOT_UID
     return "Run the command as the broker's account or as root" if denied else None

@@ -74,38 +74,42 @@ class Attributes(Generic[File_contra]):
 
     def give(self, file: File_contra) -> None:
         """Make the account the owner of a file or directory."""
-        owner, before = self.owner, _status(file)
+        owner = self.owner
+        before = _stat_file(file)
         if owner is None or (before.st_uid, before.st_gid) == (owner.uid, owner.gid):
             return
         with _ignore_unsupported():
             self._changes.change_owner(file, owner.uid, owner.gid)
-        status = _status(file)
+        status = _stat_file(file)
         # If the change had no effect, the group or "others" bits must grant read and write (0o6).
         granted = status.st_mode >> 3 if status.st_gid == owner.gid else status.st_mode
-        if owner.uid not in {0, status.st_uid} and granted & 0o6 != 0o6:
+        is_root_or_owner = owner.uid in {0, status.st_uid}
+        if not is_root_or_owner and granted & 0o6 != 0o6:
             self.inaccessible = True
 
     def give_tree(self: Attributes[str], root: str) -> None:
         """Make the account the owner of a directory and of everything in it."""
-        for folder, _, names in os.walk(root, topdown=False) if self.owner else ():
+        if self.owner is None:
+            return
+        for folder, _, names in os.walk(root, topdown=False):
             for path in (*(os.path.join(folder, name) for name in names), folder):
                 self.give(path)
 
     def set_mode(self, file: File_contra, mode: int) -> None:
         """Set the permission bits."""
-        if stat.S_IMODE(_status(file).st_mode) == mode:
+        if stat.S_IMODE(_stat_file(file).st_mode) == mode:
             return
         with _ignore_unsupported():
             self._changes.change_mode(file, mode)
         # Can the group or others still read or write, although ``mode`` does not allow it?
-        if _status(file).st_mode & 0o066 & ~mode:
+        if _stat_file(file).st_mode & 0o066 & ~mode:
             self.too_permissive = True
 
     def set_time(self, file: File_contra, mtime_ns: int) -> None:
         """Set the time of the last change, from which retention computes the age of a segment."""
         with _ignore_unsupported():
             self._changes.set_modified(file, mtime_ns)
-        status = _status(file)
+        status = _stat_file(file)
         if stat.S_ISREG(status.st_mode) and status.st_mtime_ns - mtime_ns > _ROUNDING_NS:
             self.time_not_kept = True
 
@@ -134,9 +138,12 @@ def restrict_mode(mode: int, original: int | str, group: int) -> int:
         same_group = os.stat(original).st_gid == group
     except OSError:  # the broker has deleted the topic
         return private
-    # The permissions that both the group and others have. A different group gets only these.
-    everybody = mode & mode >> 3 & 0o7
-    return mode & 0o777 if same_group else private | everybody << 3 | everybody
+    if same_group:
+        return mode & 0o777
+    # A different group gets only the permissions that both the group and others have.
+    group_bits, other_bits = (mode >> 3) & 0o7, mode & 0o7
+    common_bits = group_bits & other_bits
+    return private | (common_bits << 3) | common_bits
 
 
 def _is_private(folder: str) -> bool:
@@ -147,7 +154,7 @@ def _is_private(folder: str) -> bool:
         return False
 
 
-def _status(file: int | str) -> os.stat_result:
+def _stat_file(file: int | str) -> os.stat_result:
     return os.fstat(file) if isinstance(file, int) else os.lstat(file)
 
 

@@ -34,7 +34,8 @@ def read_birth_ns(path: str) -> int | None:
             return max(int(getattr(os.lstat(path), "st_birthtime", 0) * 1e9), 0) or None
         except OSError:
             return None
-    statx, buffer = _find_statx(), ctypes.create_string_buffer(_STATX.size)
+    statx = _find_statx()
+    buffer = ctypes.create_string_buffer(_STATX.size)
     name = os.fsencode(path)
     if statx is None or statx(_AT_FDCWD, name, _AT_SYMLINK_NOFOLLOW, _STATX_BTIME, buffer):
         return None

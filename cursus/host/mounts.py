@@ -14,11 +14,11 @@ from typing import Final, Literal, NamedTuple
 #: The kinds of storage that are not persistent. The words complete "The directory is ...".
 Volatile = Literal["in memory", "in the container's own layer"]
 
-_MEMORY: Final = frozenset({"tmpfs", "ramfs", "devtmpfs", "rootfs"})
-_LAYERS: Final = frozenset({"overlay", "aufs", "fuse.fuse-overlayfs"})
+_MEMORY_TYPES: Final = frozenset({"tmpfs", "ramfs", "devtmpfs", "rootfs"})
+_LAYER_TYPES: Final = frozenset({"overlay", "aufs", "fuse.fuse-overlayfs"})
 #: A container layer of these types looks like an ordinary disk. Only the marker files that Docker
 #: and Podman create show that it belongs to a container.
-_SNAPSHOTS: Final = frozenset({"btrfs", "zfs"})
+_SNAPSHOT_TYPES: Final = frozenset({"btrfs", "zfs"})
 _CONTAINER_MARKS: Final = ("/.dockerenv", "/run/.containerenv")
 
 
@@ -35,7 +35,7 @@ def nearest_existing(path: str) -> str:
     return path
 
 
-def _mount_of(path: str) -> _Mount | None:
+def _find_mount(path: str) -> _Mount | None:
     """Return the mount that contains ``path``, or ``None`` if that is unknown.
 
     The lookup uses the mount ID, because a later mount can hide one with a longer path.
@@ -48,15 +48,19 @@ def _mount_of(path: str) -> _Mount | None:
         finally:
             os.close(descriptor)
         with open("/proc/self/mountinfo", "rb") as mounts:
-            for fields in (line.split(b" ") for line in mounts):
-                # Field 0 is the mount ID, and field 4 the mount point with octal escapes. The type
-                # of the file system follows the field "-".
-                if fields[:1] == mount_ids:
-                    point = re.sub(
-                        rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8)]), fields[4]
-                    )
-                    return _Mount(os.fsdecode(point), os.fsdecode(fields[fields.index(b"-") + 1]))
+            for line in mounts:
+                mount_id, _, _ = line.partition(b" ")
+                if mount_id in mount_ids:
+                    return _parse_mount(line)
     return None
+
+
+def _parse_mount(line: bytes) -> _Mount:
+    """Parse a line of ``mountinfo``, whose paths have octal escapes."""
+    _mount_id, _parent_id, _device, _root, escaped_point, *rest = line.split(b" ")
+    point = re.sub(rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8)]), escaped_point)
+    file_system_type = rest[rest.index(b"-") + 1]
+    return _Mount(os.fsdecode(point), os.fsdecode(file_system_type))
 
 
 def is_mount_point(path: str) -> bool:
@@ -65,7 +69,7 @@ def is_mount_point(path: str) -> bool:
     ``os.path.ismount`` overlooks a bind mount within one file system, such as a volume.
     """
     path = os.path.realpath(path)
-    mount = _mount_of(path)
+    mount = _find_mount(path)
     return mount.point == path if mount else os.path.ismount(path)
 
 
@@ -74,13 +78,13 @@ def volatile(path: str) -> Volatile | None:
 
     The path need not exist yet.
     """
-    mount = _mount_of(nearest_existing(path))
+    mount = _find_mount(nearest_existing(path))
     if mount is None:
         return None
-    if mount.type in _MEMORY:
+    if mount.type in _MEMORY_TYPES:
         return "in memory"
-    is_snapshot_layer = mount.type in _SNAPSHOTS and any(map(os.path.exists, _CONTAINER_MARKS))
-    is_layer = is_snapshot_layer or mount.type in _LAYERS
+    is_snapshot_layer = mount.type in _SNAPSHOT_TYPES and any(map(os.path.exists, _CONTAINER_MARKS))
+    is_layer = is_snapshot_layer or mount.type in _LAYER_TYPES
     return "in the container's own layer" if mount.point == "/" and is_layer else None
 
 

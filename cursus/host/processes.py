@@ -53,8 +53,8 @@ def usable_processes() -> int:
 class Channel:
     """The two pipes between a parent and a child."""
 
-    def __init__(self, reading: int, writing: int) -> None:
-        self._reading, self._writing = reading, writing
+    def __init__(self, read_fd: int, write_fd: int) -> None:
+        self._read_fd, self._write_fd = read_fd, write_fd
         self._received = bytearray()
 
     def send(self, message: object) -> None:
@@ -63,16 +63,17 @@ class Channel:
         rest = memoryview(len(data).to_bytes(_LENGTH_BYTES) + data)
         while rest:
             try:
-                rest = rest[os.write(self._writing, rest) :]
+                rest = rest[os.write(self._write_fd, rest) :]
             except BlockingIOError:
                 # Only a parent gets here. Its child may not read until its own message is taken.
-                ready = _wait_for_pipes([self._reading], [self._writing], None)
-                if self._reading in ready and not self._read_more():
+                ready = _wait_for_pipes([self._read_fd], [self._write_fd], seconds=None)
+                if self._read_fd in ready and not self._read_more():
                     raise BrokenPipeError from None
 
     def receive(self) -> Any:
         """Wait for the next message. Raises ``EOFError`` if the other side has ended."""
-        return pickle.loads(self._read_exactly(int.from_bytes(self._read_exactly(_LENGTH_BYTES))))
+        length = int.from_bytes(self._read_exactly(_LENGTH_BYTES))
+        return pickle.loads(self._read_exactly(length))
 
     def _read_exactly(self, length: int) -> bytearray:
         while len(self._received) < length:
@@ -83,7 +84,7 @@ class Channel:
         return taken
 
     def _read_more(self) -> bool:
-        more = os.read(self._reading, _PIPE_BYTES)
+        more = os.read(self._read_fd, _PIPE_BYTES)
         self._received += more
         return bool(more)
 
@@ -91,9 +92,9 @@ class Channel:
 class Child(Channel):
     """A child as its parent sees it. Call :meth:`end` or :func:`end_children` at the end."""
 
-    def __init__(self, reading: int, writing: int, pid: int, spawned: Popen[bytes] | None) -> None:
-        super().__init__(reading, writing)
-        os.set_blocking(writing, False)
+    def __init__(self, read_fd: int, write_fd: int, pid: int, spawned: Popen[bytes] | None) -> None:
+        super().__init__(read_fd, write_fd)
+        os.set_blocking(write_fd, False)
         self.pid = pid
         #: The process of :func:`start_child`, or ``None`` for a forked child.
         self._spawned = spawned
@@ -122,8 +123,8 @@ class Child(Channel):
             self._spawned.kill()
             return self._spawned.wait() if wait else 0
         finally:
-            os.close(self._reading)
-            os.close(self._writing)
+            os.close(self._read_fd)
+            os.close(self._write_fd)
 
 
 def describe_exit(code: int) -> str:
@@ -134,20 +135,20 @@ def describe_exit(code: int) -> str:
 def wait_for_messages(children: Collection[Child], seconds: float | None = None) -> list[Child]:
     """Return the children that have sent a message or have ended, or none after ``seconds``."""
     timeout = 0 if any(child._received for child in children) else seconds
-    ready = _wait_for_pipes([child._reading for child in children], [], timeout)
-    return [child for child in children if child._received or child._reading in ready]
+    ready = _wait_for_pipes([child._read_fd for child in children], [], timeout)
+    return [child for child in children if child._received or child._read_fd in ready]
 
 
 def _wait_for_pipes(
-    reading: Sequence[int], writing: Sequence[int], seconds: float | None
+    read_fds: Sequence[int], write_fds: Sequence[int], seconds: float | None
 ) -> set[int]:
     import selectors
 
     # select() fails for high descriptors, and epoll needs a descriptor of its own.
     with getattr(selectors, "PollSelector", selectors.DefaultSelector)() as selector:
-        for pipe in reading:
+        for pipe in read_fds:
             selector.register(pipe, selectors.EVENT_READ)
-        for pipe in writing:
+        for pipe in write_fds:
             selector.register(pipe, selectors.EVENT_WRITE)
         return {key.fd for key, _ in selector.select(seconds)}
 
@@ -213,7 +214,7 @@ def start_child(module: str, function: str) -> Child:
     import subprocess
 
     with ExitStack() as child_ends, ExitStack() as parent_ends:
-        (reading, writing), (stdin, stdout) = _open_pipes(parent_ends, child_ends)
+        (read_fd, write_fd), (stdin, stdout) = _open_pipes(parent_ends, child_ends)
         process = subprocess.Popen(
             [*python_command(module, function), str(os.getpid())],
             stdin=stdin,
@@ -222,7 +223,7 @@ def start_child(module: str, function: str) -> Child:
             process_group=0,  # only the parent receives Ctrl-C
         )
         parent_ends.pop_all()
-        return Child(reading, writing, process.pid, process)
+        return Child(read_fd, write_fd, process.pid, process)
 
 
 def connect_to_parent(grace: float = 0) -> Channel:
@@ -239,7 +240,7 @@ def fork_child(work: Callable[[Channel], object], children: ExitStack) -> Child:
     The copy never prints an error, and never runs the parent's signal handlers or cleanup code.
     """
     with ExitStack() as child_ends, ExitStack() as parent_ends:
-        (reading, writing), child_pipes = _open_pipes(parent_ends, child_ends)
+        (read_fd, write_fd), child_pipes = _open_pipes(parent_ends, child_ends)
         parent = os.getpid()
         # Signals wait until the child has its own handlers, and the parent knows of the child.
         ending_signals = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -255,7 +256,7 @@ def fork_child(work: Callable[[Channel], object], children: ExitStack) -> Child:
             finally:
                 os._exit(0)
         parent_ends.pop_all()
-        child = Child(reading, writing, pid, None)
+        child = Child(read_fd, write_fd, pid, spawned=None)
         children.callback(child.end)
         return child
 
@@ -274,13 +275,13 @@ def _open_pipes(
     """Return the reading and the writing end of the parent, and those of the child."""
     if not hasattr(os, "fork"):  # Windows also cannot wait for several pipes
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
-    to_parent = os.pipe()
-    parent_ends.callback(os.close, to_parent[0])
-    child_ends.callback(os.close, to_parent[1])
-    to_child = os.pipe()
-    child_ends.callback(os.close, to_child[0])
-    parent_ends.callback(os.close, to_child[1])
-    return (to_parent[0], to_child[1]), (to_child[0], to_parent[1])
+    parent_read, child_write = os.pipe()
+    parent_ends.callback(os.close, parent_read)
+    child_ends.callback(os.close, child_write)
+    child_read, parent_write = os.pipe()
+    child_ends.callback(os.close, child_read)
+    parent_ends.callback(os.close, parent_write)
+    return (parent_read, parent_write), (child_read, child_write)
 
 
 def end_with_parent(parent: int, grace: float = 0) -> None:
@@ -291,9 +292,9 @@ def end_with_parent(parent: int, grace: float = 0) -> None:
     started this process ends. If neither a thread nor that signal is available, the process ends
     when its next message fails.
     """
-    # Without ``grace``, try the kernel's SIGKILL first. Otherwise use the thread. If it cannot
-    # start, fall back to the kernel's SIGTERM.
-    if (grace or not _set_parent_death_signal(signal.SIGKILL)) and not _watch_parent(parent, grace):
+    kernel_will_kill = not grace and _set_parent_death_signal(signal.SIGKILL)
+    if not kernel_will_kill and not _watch_parent(parent, grace):
+        # No thread can start, so fall back to the kernel.
         _set_parent_death_signal(signal.SIGTERM)
     if os.getppid() != parent:  # it has ended before this call
         os._exit(1)

@@ -66,9 +66,10 @@ class FileThreads(Executor):
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """End the threads after the last job, or after those that have begun."""
         self._cancelled |= cancel_futures
-        self._jobs.put(None)
-        for thread in self._threads if wait else ():
-            thread.join()
+        self._jobs.put(None)  # tells a thread to end
+        if wait:
+            for thread in self._threads:
+                thread.join()
 
     def _run_jobs(self) -> None:
         for future, work in iter(self._jobs.get, None):

@@ -14,7 +14,7 @@ import json
 import re
 from typing import Final
 
-_SHORT: Final = {"\n": "\\n", "\r": "\\r", "\t": "\\t", "\\": "\\\\"}
+_SHORT_ESCAPES: Final = {"\n": "\\n", "\r": "\\r", "\t": "\\t", "\\": "\\\\"}
 _ESCAPE: Final = re.compile(r"\\(?:([nrt\\])|x([0-9a-f]{2})|u([0-9a-f]{4})|U([0-9a-f]{8}))")
 #: A word that ``shell.quote`` has escaped. It stays, so that a printed command can be pasted. No
 #: escape of this module has a digit after its backslash, so the text remains unambiguous.
@@ -23,13 +23,13 @@ _SHELL_WORD: Final = r"\x22\$\(printf '(?:[A-Za-z0-9/._]|\\[0-3][0-7]{2})+'\)\x2
 #: variation selectors, and a space at the start or end. The backslash is also escaped, so that no
 #: text can imitate an escape.
 _UNSAFE: Final = re.compile(
-    f"({_SHELL_WORD})|"
+    f"(?P<shell_word>{_SHELL_WORD})|"
     "^ | \\Z|[\\\\\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u3164\ufe00-\ufe0f\uffa0"
     "\U000e0100-\U000e01ef]"
 )
 
-#: The pattern also matches a value that already has apostrophes before the sign. This value gets
-#: another apostrophe. Otherwise, two different values could become equal.
+#: The start of a spreadsheet formula. It also matches after apostrophes, so that such a value gets
+#: another one. Otherwise, two different values could become equal.
 _FORMULA: Final = re.compile("'*[=+\\-@\uff1d\uff0b\uff0d\uff20]")
 
 
@@ -43,10 +43,10 @@ def safe_text(text: str, limit: int | None = None) -> str:
     """
     if limit is not None and len(text) > limit:
         text = text[:limit] + "…"
-    text = _UNSAFE.sub(lambda match: match[1] or _escape(match[0]), text)
+    text = _UNSAFE.sub(lambda match: match["shell_word"] or _escape(match[0]), text)
     if text.isprintable():
         return text
-    return "".join(each if each.isprintable() else _escape(each) for each in text)
+    return "".join(char if char.isprintable() else _escape(char) for char in text)
 
 
 def safe_line(text: str) -> str:
@@ -71,8 +71,8 @@ def cell_text(text: str) -> str:
 
 def _escape(character: str) -> str:
     code = ord(character)
-    if character in _SHORT:
-        return _SHORT[character]
+    if character in _SHORT_ESCAPES:
+        return _SHORT_ESCAPES[character]
     if 0xDC80 <= code <= 0xDCFF:  # a byte that is not valid UTF-8
         return f"\\x{code - 0xDC00:02x}"
     if code < 0x80:
@@ -88,10 +88,10 @@ def unescaped(text: str) -> str:
 
 
 def _unescape(match: re.Match[str]) -> str:
-    short, byte, four, eight = match.groups()
+    short, byte, four_digits, eight_digits = match.groups()
     if short:
-        return next(character for character, escape in _SHORT.items() if escape == match[0])
-    code = int(byte or four or eight, 16)
+        return next(character for character, escape in _SHORT_ESCAPES.items() if escape == match[0])
+    code = int(byte or four_digits or eight_digits, 16)
     if byte and code >= 0x80:
         return chr(0xDC00 + code)  # a byte that is not UTF-8
     return chr(code) if code <= 0x10FFFF else match.group()

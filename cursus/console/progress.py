@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 #: Each process has a counter of its own, because a killed child would keep a lock for ever.
-_COUNTERS: Final = 64
+_COUNTER_COUNT: Final = 64
 #: Seconds between two reports of the same stage.
 INTERVAL = 0.2
 
@@ -31,7 +31,7 @@ class Stage:
     activity: str
     total: int
     done: Callable[[], int]
-    begun: float = field(default_factory=time.monotonic)
+    started_at: float = field(default_factory=time.monotonic)
 
 
 class _Meter:
@@ -42,9 +42,9 @@ class _Meter:
         self.reported_at = 0.0
         self.stages: list[Stage] = []
         try:
-            memory = memoryview(mmap.mmap(-1, 8 * _COUNTERS))
+            memory = memoryview(mmap.mmap(-1, 8 * _COUNTER_COUNT))
         except OSError:  # without shared memory, the reads of children are not counted
-            memory = memoryview(bytearray(8 * _COUNTERS))
+            memory = memoryview(bytearray(8 * _COUNTER_COUNT))
         self.counters = memory.cast("q")
         #: The index of this process's counter (0 in the parent), and the number of forks so far.
         self.counter_index = self.forks = 0
@@ -56,8 +56,8 @@ class _Meter:
     def before_fork(self) -> None:
         self.forks += 1
 
-    def in_child(self) -> None:
-        self.counter_index = 1 + self.forks % (_COUNTERS - 1)
+    def after_fork_in_child(self) -> None:
+        self.counter_index = 1 + self.forks % (_COUNTER_COUNT - 1)
 
 
 _meter: _Meter | None = None
@@ -67,7 +67,7 @@ def watch(report: Callable[[Stage | None], None]) -> None:
     """Call ``report`` with the main thread's innermost stage when it changes or advances."""
     global _meter  # noqa: PLW0603
     _meter = _Meter(report)
-    os.register_at_fork(before=_meter.before_fork, after_in_child=_meter.in_child)
+    os.register_at_fork(before=_meter.before_fork, after_in_child=_meter.after_fork_in_child)
 
 
 def count(size: int) -> None:
@@ -80,24 +80,19 @@ def count(size: int) -> None:
 def tick() -> None:
     """Report the current stage again, unless that has just happened."""
     meter = _meter
-    if (
-        meter
-        and meter.stages
-        and time.monotonic() - meter.reported_at >= INTERVAL
-        and _reporting_meter()
-    ):
+    if meter is None or not meter.stages:
+        return
+    is_due = time.monotonic() - meter.reported_at >= INTERVAL
+    if is_due and _get_reporting_meter() is not None:
         meter.report()
 
 
-def _reporting_meter() -> _Meter | None:
+def _get_reporting_meter() -> _Meter | None:
     """Return the meter if the caller may report: only the parent's main thread does."""
-    if (
-        _meter is None
-        or _meter.counter_index
-        or threading.current_thread() is not threading.main_thread()
-    ):
-        return None
-    return _meter
+    is_parent = _meter is not None and _meter.counter_index == 0
+    if is_parent and threading.current_thread() is threading.main_thread():
+        return _meter
+    return None
 
 
 @contextmanager
@@ -106,7 +101,7 @@ def stage(activity: str, total: int = 0, done: Callable[[], int] | None = None) 
 
     Work that knows its progress better than the count of reads supplies ``done``.
     """
-    meter = _reporting_meter()
+    meter = _get_reporting_meter()
     if meter is None:
         yield
         return

@@ -18,19 +18,17 @@ from cursus.system import UNIX
 
 #: Seconds before the line appears, so that a quick command does not flicker.
 DELAY: Final = 0.5
+_STDERR: Final = 2
 _BAR_WIDTH: Final = 20
 _ERASE: Final = "\r\x1b[K"
 
 
-def text(activity: str, done: int, total: int, seconds: float) -> str:
+def format_line(activity: str, done: int, total: int, seconds: float) -> str:
     """Format the line for a stage that has taken ``seconds`` so far."""
     if 0 < done < total:
         filled = _BAR_WIDTH * done // total
-        left = (
-            f", {_format_duration(seconds * (total - done) / done + 1)} left"
-            if seconds >= 1
-            else ""
-        )
+        seconds_left = seconds * (total - done) / done + 1
+        left = f", {_format_duration(seconds_left)} left" if seconds >= 1 else ""
         bar = "#" * filled + "-" * (_BAR_WIDTH - filled)
         return f"{activity} [{bar}] {done / 1e6:,.1f} of {total / 1e6:,.1f} MB{left}"
     # A full bar that does not end would look like a hang.
@@ -58,21 +56,21 @@ class _ProgressLine:
         if now < self._visible_from or _is_background_job():
             return
         with suppress(OSError, ValueError):  # the caller would report it as a read error
-            line = text(stage.activity, stage.done(), stage.total, now - stage.begun)
-            width = os.get_terminal_size(2).columns or 80
+            line = format_line(stage.activity, stage.done(), stage.total, now - stage.started_at)
+            width = os.get_terminal_size(_STDERR).columns or 80
             self._drawn = True
-            os.write(2, f"\r{line[: width - 1]}\x1b[K".encode())
+            os.write(_STDERR, f"\r{line[: width - 1]}\x1b[K".encode())
 
     def erase(self) -> None:
         if self._drawn:
             self._drawn = False
             with suppress(OSError):
-                os.write(2, _ERASE.encode())
+                os.write(_STDERR, _ERASE.encode())
 
 
 def _is_background_job() -> bool:
     try:
-        return os.tcgetpgrp(2) != os.getpgrp()
+        return os.tcgetpgrp(_STDERR) != os.getpgrp()
     except OSError:  # the terminal does not control this process
         return False
 

@@ -24,20 +24,28 @@ _IN_DOUBLE_QUOTES: Final = re.compile(r'(?:\\?[^\\"$`!])+')
 #: trailing newline.
 _LINE_FEED: Final = '"${IFS#??}"'
 _PROGRAM: Final = r"(?:cursus|cursus-storage|inspect-db) [a-z]"
-#: A command inside a message is in backticks, or ends the message after a colon.
-_COMMAND: Final = re.compile(rf"`{_PROGRAM}[^`]*`|(?<=: )(?:{_PROGRAM}\S* .*-|\(set -C;).*")
+#: A command inside a message is in backticks, or ends the message after a colon. In the second case
+#: it has an option, or is a subshell that begins with ``set -C``.
+_COMMAND_IN_MESSAGE: Final = re.compile(
+    rf"`{_PROGRAM}[^`]*`|(?<=: )(?:{_PROGRAM}\S* .*-|\(set -C;).*"
+)
 
 
 def unbroken_words(text: str) -> list[str]:
     """Split a message at its spaces for wrapping, but keep each command in one piece."""
-    words, position = [""], 0
-    for command in (*_COMMAND.finditer(text), None):
-        first, *rest = text[position : command.start() if command else None].split(" ")
-        words[-1] += first
-        words += rest
-        if command:
-            words[-1] += command[0]
-            position = command.end()
+    words = [""]
+
+    def add_prose(prose: str) -> None:
+        rest_of_word, *new_words = prose.split(" ")
+        words[-1] += rest_of_word
+        words.extend(new_words)
+
+    position = 0
+    for command in _COMMAND_IN_MESSAGE.finditer(text):
+        add_prose(text[position : command.start()])
+        words[-1] += command[0]
+        position = command.end()
+    add_prose(text[position:])
     return words
 
 
@@ -45,13 +53,17 @@ def quote(word: str) -> str:
     """Quote a word for a shell, so that it also survives a terminal and the clipboard."""
     if _needs_no_escapes(quoted := shlex.quote(word)):
         return quoted
-    if _IN_DOUBLE_QUOTES.fullmatch(word) and _needs_no_escapes(
-        '"{}"'.format(word.replace("\\", ""))
-    ):
+    without_backslashes = word.replace("\\", "")
+    if _IN_DOUBLE_QUOTES.fullmatch(word) and _needs_no_escapes(f'"{without_backslashes}"'):
         return f'"{word}"'
     body = word.rstrip("\n")
-    escaped = re.sub(rb"[^A-Za-z0-9/._]", lambda match: b"\\%03o" % match[0][0], os.fsencode(body))
-    return f"\"$(printf '{escaped.decode()}')\"{_LINE_FEED * (len(word) - len(body))}"
+    escaped = re.sub(rb"[^A-Za-z0-9/._]", _escape_as_octal, os.fsencode(body)).decode()
+    trailing_newlines = _LINE_FEED * (len(word) - len(body))
+    return f"\"$(printf '{escaped}')\"{trailing_newlines}"
+
+
+def _escape_as_octal(byte: re.Match[bytes]) -> bytes:
+    return b"\\%03o" % ord(byte[0])
 
 
 def _needs_no_escapes(text: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import unicodedata
 from collections.abc import Iterable, Iterator
 from typing import Final
@@ -71,10 +72,13 @@ def wrapped(line: str, width: int) -> Iterator[str]:
 
 def fits_one_screen(lines: Iterable[str]) -> bool:
     """Does a small terminal show all wrapped lines, and the prompt after them?"""
-    pieces = ([it] if isinstance(it, Command) else wrapped(it, _COLUMNS) for it in lines)
-    # The terminal breaks a command, and a word that is too long, at its edge.
-    rows = (max(1, -(-display_width(row) // _COLUMNS)) for piece in pieces for row in piece)
-    return sum(rows) < _ROWS
+    rows = 0
+    for line in lines:
+        pieces = [line] if isinstance(line, Command) else wrapped(line, _COLUMNS)
+        for piece in pieces:
+            # The terminal breaks a command, and a word that is too long, at its edge.
+            rows += max(1, math.ceil(display_width(piece) / _COLUMNS))
+    return rows < _ROWS
 
 
 def counted(number: int, noun: str, plural: str = "") -> str:
@@ -82,7 +86,9 @@ def counted(number: int, noun: str, plural: str = "") -> str:
 
     ``plural`` is needed only if the plural is not the noun with an added "s".
     """
-    return f"{number:,} {noun if number == 1 else plural or f'{noun}s'}"
+    if number != 1:
+        noun = plural or f"{noun}s"
+    return f"{number:,} {noun}"
 
 
 def spanned(noun: str, first: int, last: int) -> str:

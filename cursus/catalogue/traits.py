@@ -92,7 +92,7 @@ class Trait(StrEnum):
     NOT_IN_DIGEST = auto()
 
 
-_IN_SALVAGE: Final = (Trait.SALVAGE_COUNTS, Trait.SALVAGE_UNTIL_FILLED, Trait.SALVAGE_REPORTS)
+_SALVAGE_TRAITS: Final = (Trait.SALVAGE_COUNTS, Trait.SALVAGE_UNTIL_FILLED, Trait.SALVAGE_REPORTS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,10 +110,10 @@ def parse_traits(code: str, effect: str, words: Sequence[str]) -> Treatment:
     Raises ``ValueError`` for an unknown word, or if a trait is missing that a command needs.
     """
     values: dict[str, str] = {}
-    known = {"incident": get_args(IncidentKind), "action": (*ACTION_KINDS, "none")}
+    allowed_values = {"incident": get_args(IncidentKind), "action": (*ACTION_KINDS, "none")}
     for word in words:
         key, _, value = word.partition("=")
-        if key not in values and value in known.get(key, ()):
+        if key not in values and value in allowed_values.get(key, ()):
             values[key] = value
         elif word not in set(Trait):
             raise ValueError(f"{code} has the unknown or repeated trait {word}")
@@ -121,8 +121,8 @@ def parse_traits(code: str, effect: str, words: Sequence[str]) -> Treatment:
     if traits & {Trait.LOSS_SIGN, Trait.LOSS_SIGN_IF_STOPPED}:
         if "incident" not in values:
             raise ValueError(f"{code} is a sign of loss, so it needs incident=KIND")
-        if len(traits.intersection(_IN_SALVAGE)) != 1:
-            choice = ", ".join(_IN_SALVAGE)
+        if len(traits.intersection(_SALVAGE_TRAITS)) != 1:
+            choice = ", ".join(_SALVAGE_TRAITS)
             raise ValueError(f"{code} is a sign of loss, so it needs one of {choice}")
     if effect in {"repairs", "recovers"} and "action" not in values:
         raise ValueError(f"a broker {effect} {code}, so it needs action=KIND or action=none")

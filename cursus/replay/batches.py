@@ -10,9 +10,10 @@ Both kinds have the same flags. ``reachable`` is False for records that follow d
 which no broker reads. ``older`` marks records of an older upstream release, which wrote them out of
 order. ``estimated`` means that the offsets are only lower bounds.
 
-The summary is a ``RowBatch``. Its ``consumers`` are the records of the *internal* topic,
-``__consumer_offsets``. *Aggregates* are the event streams of an event-sourcing topic. *Markers* are
-the commit and abort records of transactions.
+The summary is a ``RowBatch``. Deleted segments and unreachable records change no state, so their
+summary has no transactions, producers or events. The *internal* topic is ``__consumer_offsets``.
+*Aggregates* are the event streams of an event-sourcing topic. *Markers* are the commit and abort
+records of transactions.
 """
 
 from __future__ import annotations
@@ -64,12 +65,18 @@ class Batch:
 
     def to_rows(self, *, aggregates: bool = True) -> RowBatch:
         """Summarise the batch for the startup check. ``aggregates`` includes the events."""
-        consumers = self._summarise_consumer_records() if self.segment.internal else None
+        consumer_records = self._summarise_consumer_records() if self.segment.internal else None
         if self.segment.deleted:
-            return RowBatch(self.segment, self.reachable, len(self), consumers)
+            return RowBatch(self.segment, self.reachable, len(self), consumer_records)
         if not self.reachable:
-            markers = sum(bool(item.record.transaction_marker) for item in self._records)
-            return RowBatch(self.segment, False, len(self), consumers, unreachable_markers=markers)
+            marker_count = sum(bool(item.record.transaction_marker) for item in self._records)
+            return RowBatch(
+                self.segment,
+                self.reachable,
+                len(self),
+                consumer_records,
+                unreachable_markers=marker_count,
+            )
         records = self._records
         if self.older:
             records = sorted(records, key=lambda item: item.record.offset)
@@ -77,21 +84,21 @@ class Batch:
             self.segment,
             self.reachable,
             len(self),
-            consumers,
-            tuple(replay_rows.transaction_rows_of(records)),
-            replay_rows.producer_runs_of(records),
-            replay_rows.aggregate_events_of(records) if aggregates else NO_EVENTS,
+            consumer_records,
+            transactions=tuple(replay_rows.transaction_rows_of(records)),
+            producers=replay_rows.producer_runs_of(records),
+            aggregates=replay_rows.aggregate_events_of(records) if aggregates else NO_EVENTS,
         )
 
     def _summarise_consumer_records(self) -> snapshot_runs.ConsumerBatch:
         """Summarise the records of a segment of ``__consumer_offsets``."""
         records = self._records
         return snapshot_runs.reduce(
-            [item.position for item in records],
-            [item.length for item in records],
-            [item.record.offset for item in records],
-            [item.record.key for item in records],
-            [item.record.payload for item in records],
+            positions=[item.position for item in records],
+            lengths=[item.length for item in records],
+            log_offsets=[item.record.offset for item in records],
+            keys=[item.record.key for item in records],
+            payloads=[item.record.payload for item in records],
         )
 
 
@@ -127,21 +134,29 @@ class ColumnBatch:
 
     def to_rows(self, *, aggregates: bool = True) -> RowBatch:
         """Summarise the batch for the startup check. ``aggregates`` includes the events."""
-        consumers = snapshot_runs.of_columns(self._columns) if self.segment.internal else None
+        consumer_records = (
+            snapshot_runs.compress_columns(self._columns) if self.segment.internal else None
+        )
         if self.segment.deleted:
-            return RowBatch(self.segment, self.reachable, len(self), consumers)
+            return RowBatch(self.segment, self.reachable, len(self), consumer_records)
         if not self.reachable:
-            markers = int(self._columns.transaction_marker.present.sum())
-            return RowBatch(self.segment, False, len(self), consumers, unreachable_markers=markers)
+            marker_count = int(self._columns.transaction_marker.present.sum())
+            return RowBatch(
+                self.segment,
+                self.reachable,
+                len(self),
+                consumer_records,
+                unreachable_markers=marker_count,
+            )
         columns = self._columns.by_offset() if self.older else self._columns
         remaining, completed = completed_transactions.split(columns)
         return RowBatch(
             self.segment,
             self.reachable,
             len(self),
-            consumers,
-            tuple(replay_rows.transaction_rows(remaining)),
-            replay_rows.producer_runs(columns),
-            replay_rows.aggregate_events(columns) if aggregates else NO_EVENTS,
+            consumer_records,
+            transactions=tuple(replay_rows.transaction_rows(remaining)),
+            producers=replay_rows.producer_runs(columns),
+            aggregates=replay_rows.aggregate_events(columns) if aggregates else NO_EVENTS,
             settled=completed,
         )

@@ -28,27 +28,25 @@ def merge_findings(findings: Sequence[Finding], scans: Iterable[SegmentScan]) ->
     A segment is copied if all its records belong to one other topic. Any other mismatch can be
     damage, and so keeps its finding and its position.
     """
-    copied = {scan.segment.path: (scan, name) for scan in scans if (name := _find_origin(scan))}
+    copied = {scan.segment.path: (scan, origin) for scan in scans if (origin := _find_origin(scan))}
     if not copied:
         return list(findings)
-    by_directory: dict[tuple[str, str], list[SegmentScan]] = {}
-    for scan, name in copied.values():
-        by_directory.setdefault((scan.segment.topic, name), []).append(scan)
-    kept: list[Finding] = []
+    unreported: dict[tuple[str, str], list[SegmentScan]] = {}
+    for scan, origin in copied.values():
+        unreported.setdefault((scan.segment.topic, origin), []).append(scan)
+    merged: list[Finding] = []
     for item in findings:
         if item.code != MISMATCH or item.path not in copied:
-            kept.append(item)
+            merged.append(item)
             continue
-        scan, name = copied[item.path]
-        segments = by_directory.get((scan.segment.topic, name), [])
+        scan, origin = copied[item.path]
+        key = (scan.segment.topic, origin)
+        if key not in unreported:
+            continue  # the directory already has its finding
         # A finding about a deleted segment is only a note, and cannot stand for live ones.
-        if segments and (
-            not scan.segment.deleted or all(other.segment.deleted for other in segments)
-        ):
-            kept.append(
-                _describe_directory(item, name, by_directory.pop((scan.segment.topic, name)))
-            )
-    return kept
+        if not scan.segment.deleted or all(other.segment.deleted for other in unreported[key]):
+            merged.append(_describe_directory(item, origin, unreported.pop(key)))
+    return merged
 
 
 def count_records(detail: Mapping[str, object]) -> int:

@@ -8,8 +8,7 @@ adds details to that finding and does not report a new one.
 A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
 startup. A *marker* is the commit or abort record of a transaction. *Staged* records and offsets are
 those that the journal holds for it. The *epoch* of a group increases each time that it is
-registered. ``as_of`` is the time of the check, and ``journal.of`` gives the fields that locate a
-transaction in a finding.
+registered. ``as_of`` is the time of the check.
 
 Source: docs/spec/README.md, decisions 41, 61 and 65.
 """
@@ -36,6 +35,7 @@ from cursus.replay.checks.transactions import JournalReplay
 from cursus.replay.finding_limits import listed
 from cursus.replay.interfaces import Evidence
 from cursus.replay.losses import keeps_head
+from cursus.replay.verdicts import startup_step_of_log
 
 
 def check_log_start(log: CheckedLog, definition: TopicDefinition | None) -> Finding | None:
@@ -50,7 +50,7 @@ def check_log_start(log: CheckedLog, definition: TopicDefinition | None) -> Find
         log.topic,
         message=f"the log of partition {log.partition} begins at offset {log.log_start}, not at 0",
         effect="ignores" if log.internal else None,
-        step=3 if log.internal else 2,
+        step=startup_step_of_log(log.internal),
         lost=Lost(records=log.log_start, first_offset=0, last_offset=log.log_start - 1),
         topic=log.topic,
         partition=log.partition,
@@ -84,67 +84,68 @@ def journal_behind_logs(
     Source: docs/spec/README.md, decision 41.
     """
     all_indexes = list(indexes)
-    highest, committed = highest_epochs(all_indexes), highest_epochs(all_indexes, committed=True)
+    epochs_in_logs = highest_epochs(all_indexes)
+    committed_epochs = highest_epochs(all_indexes, committed=True)
     # Expiry also empties a journal, but never while a transaction lacks a marker.
-    emptied = not journal.transactions and any(
+    was_wiped = not journal.transactions and any(
         key not in index.markers for index in all_indexes for key in index.open
     )
-    if not journal.present or emptied:
-        if committed:
+    if not journal.present or was_wiped:
+        if committed_epochs:
             text = "there is no transaction journal, but the logs hold"
             if journal.present:
                 text = "the journal is empty, but the logs hold an unfinished transaction and"
-            text += f" commit markers of {listed(sorted(committed))}"
+            text += f" commit markers of {listed(sorted(committed_epochs))}"
             yield finding("journal_missing_with_markers", layout.JOURNAL, message=text)
         return
-    for name in sorted(set(highest) & set(journal.transactions), key=layout.name_order):
+    for name in sorted(set(epochs_in_logs) & set(journal.transactions), key=layout.name_order):
         epoch = journal.transactions[name].epoch
-        if highest[name] > epoch:
+        if epochs_in_logs[name] > epoch:
             yield finding(
                 "transactional_id_epoch_behind_log",
                 message=f'the logs hold transactions of "{shorten(name)}" up to epoch '
-                f"{highest[name]}, "
+                f"{epochs_in_logs[name]}, "
                 f"but the journal knows only epoch {epoch}",
-                effect="data_missing" if committed.get(name, epoch) > epoch else "ignores",
-                found=highest[name],
-                **journal.of(name),
+                effect="data_missing" if committed_epochs.get(name, epoch) > epoch else "ignores",
+                found=epochs_in_logs[name],
+                **journal.finding_fields(name),
             )
 
 
-class CommittedInLogs:
+class CommittedTransactionCheck:
     """Compares committed transactions with the logs and groups that they changed.
 
-    ``whole`` contains the logs from which no records were ever removed.
+    Only complete logs are compared: those from which no records were ever removed.
 
     Source: docs/spec/README.md, decision 65.
     """
 
     def __init__(
         self,
-        whole: Mapping[PartitionKey, TransactionIndex],
+        complete_logs: Mapping[PartitionKey, TransactionIndex],
         consumers: ConsumerResult,
     ) -> None:
-        self._whole = whole
+        self._complete_logs = complete_logs
         self._consumers = consumers
-        self._epochs = consumers.highest_epochs
+        self._group_epochs = consumers.highest_epochs
         #: For each partition, the transactions with missing records or markers.
-        self.missing: dict[PartitionKey, list[str]] = {}
+        self.transactions_in_gaps: dict[PartitionKey, list[str]] = {}
 
-    def findings(
+    def report_missing_data(
         self, journal: JournalReplay, reported_gaps: Mapping[PartitionKey, Finding]
     ) -> Iterator[Finding]:
-        """Return the findings.
+        """Report committed transactions whose records, markers or offsets are missing.
 
         ``reported_gaps`` contains the partitions whose gaps have already been reported.
         """
         for name in sorted(journal.transactions, key=layout.name_order):
-            state = journal.transactions[name]
-            if state.state != "committed" or state.expired:
+            transaction = journal.transactions[name]
+            if transaction.state != "committed" or transaction.expired:
                 continue
             lost = []
-            for key, text in self._find_missing_records(state):
+            for key, text in self._find_missing_records(transaction):
                 if key in reported_gaps:
-                    self.missing.setdefault(key, []).append(name)
+                    self.transactions_in_gaps.setdefault(key, []).append(name)
                 else:
                     lost.append(text)
             if lost:
@@ -152,36 +153,39 @@ class CommittedInLogs:
                     "committed_transaction_missing_in_log",
                     message=f'transaction "{shorten(name)}" is committed, but '
                     f"{'; '.join(lost[:5])}",
-                    **journal.of(name),
+                    **journal.finding_fields(name),
                 )
-            behind = self._find_missing_offset(state)
-            if behind:
-                text = f'transaction "{shorten(name)}" is committed, but {behind}'
-                yield finding("committed_offset_behind_journal", message=text, **journal.of(name))
+            offset_problem = self._find_missing_offset(transaction)
+            if offset_problem:
+                text = f'transaction "{shorten(name)}" is committed, but {offset_problem}'
+                yield finding(
+                    "committed_offset_behind_journal", message=text, **journal.finding_fields(name)
+                )
 
-    def _find_missing_records(self, state: Transaction) -> Iterator[tuple[PartitionKey, str]]:
+    def _find_missing_records(self, transaction: Transaction) -> Iterator[tuple[PartitionKey, str]]:
         """Describe each partition in which records or the marker of a transaction are missing."""
-        for key, staged in staged_records(state).items():
-            index = self._whole.get(key)
+        for key, staged in staged_records(transaction).items():
+            index = self._complete_logs.get(key)
             if index is None:
                 continue
-            missing = index.missing(staged)
-            where = f"{key[0]}/{key[1]}"
+            missing = index.find_missing_records(staged)
+            topic, partition = key
+            where = f"{topic}/{partition}"
             if missing:
                 numbers = ", ".join(str(record.sequence) for record in missing[:5])
                 text = f"{where} lacks {counted(len(missing), 'record')} of it (sequence {numbers})"
                 yield key, text
-            elif not index.is_committed((staged[0].transactional_id, state.epoch)):
+            elif not index.is_committed((staged[0].transactional_id, transaction.epoch)):
                 yield key, f"{where} lacks its commit marker"
 
-    def _find_missing_offset(self, state: Transaction) -> str:
+    def _find_missing_offset(self, transaction: Transaction) -> str:
         """Describe the first committed offset that is missing from its group.
 
         Groups that were deleted and created again are not checked.
         """
-        for (name, topic, _), offsets in staged_offsets(state).items():
+        for (name, topic, _), offsets in staged_offsets(transaction).items():
             group = self._consumers.groups.get(name)
-            if group is None or group.epoch != 1 or self._epochs.get(name) != 1:
+            if group is None or group.epoch != 1 or self._group_epochs.get(name) != 1:
                 continue
             committed = group.offsets.get(topic, {})
             for partition, offset in sorted(offsets.items()):
@@ -205,12 +209,12 @@ def report_lost_commits(journal: JournalReplay, consumers: ConsumerResult) -> It
     for name in sorted(journal.commits, key=layout.name_order):
         commits, group = journal.commits[name], consumers.groups.get(name)
         # ``__consumer_offsets`` has no record at all of this registration of the group.
-        unknown = commits.epoch > epochs.get(name, 0)
-        if not unknown and (group is None or not commits.apply_to(name, consumers)):
+        registration_is_lost = commits.epoch > epochs.get(name, 0)
+        if not registration_is_lost and (group is None or not commits.apply_to(name, consumers)):
             continue  # it has been deleted since
-        stored = {} if unknown or group is None else group.offsets
+        stored = {} if registration_is_lost or group is None else group.offsets
         for (topic, partition), offset in sorted(commits.offsets.items()):
-            if unknown or stored.get(topic, {}).get(partition, 0) < offset:
+            if registration_is_lost or stored.get(topic, {}).get(partition, 0) < offset:
                 yield finding(
                     "committed_offset_behind_journal",
                     layout.JOURNAL,
@@ -239,7 +243,7 @@ def report_future_times(
     depends on the modification time of its file.
     """
     limit = as_of + _TOLERANCE
-    times = (state.updated_at for state in journal.transactions.values())
+    times = (transaction.updated_at for transaction in journal.transactions.values())
     transaction_times = [timestamp for timestamp in times if timestamps.is_writable(timestamp)]
     segment_times = [
         timestamps.from_unix_ns(entry.mtime_ns)
@@ -247,18 +251,14 @@ def report_future_times(
         # A correct mtime can be after ``as_of``, but it is never later than the ctime.
         if entry.kind is FileKind.SEGMENT_LOG and entry.mtime_ns > entry.ctime_ns + _TOLERANCE
     ]
-    ahead = {
-        noun: [timestamp for timestamp in times_of_kind if timestamp > limit]
-        for noun, times_of_kind in (("transaction", transaction_times), ("segment", segment_times))
-    }
-    latest = max(
-        (timestamp for times_of_kind in ahead.values() for timestamp in times_of_kind), default=0
-    )
+    counts = []
+    latest = 0
+    for noun, times_of_kind in (("transaction", transaction_times), ("segment", segment_times)):
+        if future_times := [timestamp for timestamp in times_of_kind if timestamp > limit]:
+            counts.append(counted(len(future_times), noun))
+            latest = max([latest, *future_times])
     if not as_of or not latest:
         return
-    counts = [
-        counted(len(times_of_kind), noun) for noun, times_of_kind in ahead.items() if times_of_kind
-    ]
     until = timestamps.canonical(latest) if timestamps.is_writable(latest) else "the year 10000"
     text = f"{' and '.join(counts)} cannot expire yet: times are in the future, up to {until}"
     yield finding("time_in_future", "", message=text)

@@ -1,7 +1,7 @@
 """Helpers for the checks that report findings: a limit on their number, and shared wording.
 
 A damaged file can have a problem in each of millions of records, so the checks count their findings
-with a :class:`Limit`.
+with a :class:`FindingLimit`.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ class Limit:
     def __init__(self) -> None:
         self._counts: Counter[tuple[str, str]] = Counter()
 
-    def admits(self, code: str, path: str = "", count: int = 1) -> bool:
+    def try_add(self, code: str, path: str = "", count: int = 1) -> bool:
         """Count ``count`` more findings. Returns True if all of them can be reported."""
         self._counts[code, path] += count
         return self._counts[code, path] <= MAX_FINDINGS
 
-    def room(self, code: str, path: str = "") -> int:
+    def remaining_capacity(self, code: str, path: str = "") -> int:
         """Return the number of findings that can still be reported."""
         return max(MAX_FINDINGS - self._counts[code, path], 0)
 
-    def hidden(self) -> Iterator[tuple[str, str, int]]:
+    def list_omitted(self) -> Iterator[tuple[str, str, int]]:
         """Count the findings that were not reported, for each code and path."""
         for (code, path), count in self._counts.items():
             if count > MAX_FINDINGS:
@@ -50,6 +50,6 @@ def type_name(kind: str) -> str:
     return _OTHER_TYPES.get(kind, kind)
 
 
-def not_a_file(what: str, kind: str) -> str:
+def describe_wrong_type(what: str, kind: str) -> str:
     """Describe an entry of the wrong type: ``the journal is a directory, not a regular file``."""
     return f"{what} is a {type_name(kind)}, not a regular file"

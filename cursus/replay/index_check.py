@@ -1,8 +1,8 @@
 """Compare the offset index of a segment with its log.
 
-``scan`` calls :func:`load_index` before it reads the segment, and :meth:`IndexCheck.close`
+``scan`` calls :func:`load_index` before it reads the segment, and :meth:`IndexCheck.finish`
 afterwards. An index is a sparse file of 16-byte entries, each with an offset and a byte position.
-Its *prefix* is the list of valid entries at its start.
+The *prefix* of an index is the list of valid entries at its start.
 
 A wrong index never prevents startup, because the broker checks each entry before using it. At
 startup, the broker repairs the index of the active segment.
@@ -19,13 +19,15 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import replace
+from math import ceil
 from typing import Final
 
 from cursus.findings import Finding, Step, finding
 from cursus.formats.segment import offset_index
 from cursus.layout import MAX_OFFSET
-from cursus.replay.finding_limits import not_a_file
+from cursus.replay.finding_limits import describe_wrong_type
 from cursus.replay.interfaces import ByteSource, Entry, Evidence, IndexMatch, UnreadableError
+from cursus.replay.verdicts import TOPICS_STEP
 
 #: Maximum number of bytes to read from an index.
 MAX_INDEX_BYTES: Final = 64 << 20
@@ -38,20 +40,22 @@ _ZEROS: Final = bytes(1 << 20)
 class IndexCheck:
     """Collects the problems found in an index, including differences from the log."""
 
-    def __init__(self, entry: Entry, *, active: bool, step: Step) -> None:
-        self.entry = entry
+    def __init__(self, file: Entry, *, active: bool, step: Step) -> None:
+        self.file = file
         self.active = active
         self.step = step
         self.prefix: offset_index.IndexPrefix | None = None
         self.entries = 0
         self.found: list[Finding] = []
 
-    def add(self, code: str, position: int, message: str, length: int = 16) -> None:
+    def add(
+        self, code: str, position: int, message: str, length: int = offset_index.ENTRY_BYTES
+    ) -> None:
         """Add a finding about the bytes at ``position`` in the index."""
         self.found.append(
             finding(
                 code,
-                self.entry.path,
+                self.file.path,
                 position=position,
                 length=length,
                 message=message,
@@ -60,7 +64,7 @@ class IndexCheck:
             )
         )
 
-    def close(self, match: IndexMatch | None, log_bytes: int) -> list[Finding]:
+    def finish(self, match: IndexMatch | None, log_bytes: int) -> list[Finding]:
         """Return the findings. Call this method after the scan.
 
         ``match`` is the result of comparing the entries with the valid records. Entries that point
@@ -68,9 +72,8 @@ class IndexCheck:
         ``log_bytes`` is the size of the file.
         """
         if self.prefix is not None:
-            # The number of entries that point into the valid part of the log.
-            passed = match.passed if match is not None else 0
-            usable = self._check_beyond_log(self.prefix.positions, passed, log_bytes)
+            entries_within_log = match.passed if match is not None else 0
+            usable = self._check_beyond_log(self.prefix.positions, entries_within_log, log_bytes)
             if match is not None:
                 self._report_mismatches(self.prefix, match)
                 usable -= match.mismatch_count
@@ -85,16 +88,18 @@ class IndexCheck:
             detail = {**item.detail, "entries": self.entries, "usable": usable}
             self.found[number] = replace(item, message=item.message + text, detail=detail)
 
-    def _check_beyond_log(self, positions: Sequence[int], passed: int, log_bytes: int) -> int:
+    def _check_beyond_log(
+        self, positions: Sequence[int], entries_within_log: int, log_bytes: int
+    ) -> int:
         """Report the first entry that points beyond the log.
 
         Returns the number of earlier entries.
         """
-        number = bisect_left(positions, log_bytes, passed)
+        number = bisect_left(positions, log_bytes, entries_within_log)
         if number < len(positions):
             self.add(
                 "index_entry_beyond_log",
-                16 * number,
+                offset_index.ENTRY_BYTES * number,
                 f"an entry points to byte {positions[number]}, but the log has only {log_bytes:,} "
                 "bytes",
             )
@@ -104,58 +109,60 @@ class IndexCheck:
         for number in match.mismatches[:MAX_INDEX_FINDINGS]:
             self.add(
                 "index_entry_mismatch",
-                16 * number,
+                offset_index.ENTRY_BYTES * number,
                 f"an entry says that the record with offset {prefix.offsets[number]} begins at "
                 f"byte {prefix.positions[number]}, but it does not",
             )
-        hidden = match.mismatch_count - MAX_INDEX_FINDINGS
-        if hidden > 0:
+        omitted = match.mismatch_count - MAX_INDEX_FINDINGS
+        if omitted > 0:
             number = match.mismatches[MAX_INDEX_FINDINGS]
             self.add(
-                "index_entry_mismatch", 16 * number, f"the index has {hidden:,} more wrong entries"
+                "index_entry_mismatch",
+                offset_index.ENTRY_BYTES * number,
+                f"the index has {omitted:,} more wrong entries",
             )
 
 
-def index_prefix(evidence: Evidence, entry: Entry) -> offset_index.IndexPrefix | None:
+def index_prefix(evidence: Evidence, file: Entry) -> offset_index.IndexPrefix | None:
     """Return the usable entries of an index, or ``None`` if it is unreadable."""
-    check = load_index(evidence, entry, active=True, step=2)
+    check = load_index(evidence, file, active=True, step=TOPICS_STEP)
     return check.prefix if check is not None else None
 
 
 def load_index(
     evidence: Evidence,
-    entry: Entry | None,
+    file: Entry | None,
     *,
     active: bool,
     step: Step,
     log_bytes: int = MAX_OFFSET,
 ) -> IndexCheck | None:
     """Read an index. ``log_bytes`` is the size that its log had when it was listed."""
-    if entry is None:
+    if file is None:
         return None
-    check = IndexCheck(entry, active=active, step=step)
-    if entry.type != "file":
+    check = IndexCheck(file, active=active, step=step)
+    if file.type != "file":
         if active:
             check.found.append(
                 finding(
                     "not_regular_file",
-                    entry.path,
-                    message=not_a_file("the index of the active segment", entry.type),
+                    file.path,
+                    message=describe_wrong_type("the index of the active segment", file.type),
                     step=step,
                 )
             )
         else:
-            check.add("index_entry_mismatch", 0, not_a_file("the index", entry.type))
+            check.add("index_entry_mismatch", 0, describe_wrong_type("the index", file.type))
         return check
     data = b""
     try:
-        with evidence.open(entry.path) as source:
+        with evidence.open(file.path) as source:
             size = source.size
             prefix = _read_if_intact(source)
         if prefix is None or (prefix.positions and prefix.positions[-1] >= log_bytes):
             # This slower read finds the position of a problem, and reports disk errors. It also
             # omits the entries that a running broker has added since the log was listed.
-            data = evidence.read(entry.path, MAX_INDEX_BYTES)
+            data = evidence.read(file.path, MAX_INDEX_BYTES)
             prefix = offset_index.valid_prefix(data[:MAX_INDEX_BYTES])
     except UnreadableError as error:
         check.found.append(error.finding)
@@ -165,7 +172,7 @@ def load_index(
     # Each is the position of a problem: an entry out of order, or bytes after the last entry.
     if prefix.not_increasing is not None or prefix.stray is not None:
         # Count all entries up to the last byte that is not zero, rounding up.
-        check.entries = -(-len(data.rstrip(b"\0")) // offset_index.ENTRY_BYTES)
+        check.entries = ceil(len(data.rstrip(b"\0")) / offset_index.ENTRY_BYTES)
     if prefix.not_increasing is not None:
         check.add(
             "index_entry_not_increasing",
@@ -174,10 +181,10 @@ def load_index(
         )
     if prefix.stray is not None:
         check.add("index_stray_entry", prefix.stray, "there are bytes after the last entry")
-    left = size % offset_index.ENTRY_BYTES
-    if left:
+    extra_bytes = size % offset_index.ENTRY_BYTES
+    if extra_bytes:
         text = f"its size of {size:,} bytes is not a multiple of {offset_index.ENTRY_BYTES}"
-        check.add("index_size_unaligned", size - left, text, length=left)
+        check.add("index_size_unaligned", size - extra_bytes, text, length=extra_bytes)
     return check
 
 

@@ -25,9 +25,11 @@ from cursus.formats.consumer_offsets import records as consumer_metadata
 from cursus.formats.consumer_offsets.keys import SNAPSHOT
 from cursus.formats.consumer_offsets.records import ConsumerRecord, quoted
 from cursus.formats.metadata import manifest as topic_manifest
+from cursus.formats.segment.older_records import OlderLayout
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.survey.manifest import ManifestReplay
+from cursus.replay.verdicts import TOPICS_STEP
 
 _SETTINGS: Final = (
     "the settings of topics, such as retention, compaction, event sourcing and access lists"
@@ -85,11 +87,7 @@ def detect_generations(
     """
     if manifest.definitions or any(log.has_versioned_records for log in logs):
         return ()
-    generations = {
-        item.name if item.name in GENERATIONS else f"{item.name} {min(item.groups, 3)}"
-        for log in logs
-        for item in log.layouts
-    }
+    generations = {_name_generation(item) for log in logs for item in log.layouts}
     generations |= {
         str(item.detail["older_name"]) for item in findings if "older_name" in item.detail
     }
@@ -100,6 +98,13 @@ def detect_generations(
     if generations & {"A", "B"}:
         generations.discard("numbered")
     return tuple(sorted(generations, key=_ORDER.index))
+
+
+def _name_generation(record_layout: OlderLayout) -> str:
+    """Return the key in :data:`GENERATIONS` for a record layout."""
+    if record_layout.name in GENERATIONS:
+        return record_layout.name
+    return f"{record_layout.name} {min(record_layout.groups, 3)}"
 
 
 def _has_epochs(evidence: Evidence) -> bool:
@@ -151,28 +156,30 @@ def report_lost_logs(
     committed: Mapping[tuple[str, str, int], int],
 ) -> Iterator[Finding]:
     """Report logs that are lost or truncated, as an older manifest or unversioned commits prove."""
-    topics = {topic for topic, _ in logs}
-    # Each topic that must have existed, with the proof. The first are the names that could be read
-    # from the rejected manifest.
+    topics_with_logs = {topic for topic, _ in logs}
+    # Each topic that must have existed, with the proof.
     missing_topics = dict.fromkeys(manifest.names_as_evidence, "the manifest declares it")
     # Where a deletion removed the files, a commit may be from an earlier topic of the same name.
-    kept_all = all(_DELETIONS in GENERATIONS[name].never_stored for name in generations)
-    for (group, topic, partition), offset in sorted(committed.items()) if kept_all else ():
-        # A log ``is_whole`` if neither retention nor compaction has removed records.
-        log, subject = logs.get((topic, partition)), f"group {quoted(group)} has committed"
-        if topic not in topics and offset:
+    deletions_kept_files = all(_DELETIONS in GENERATIONS[name].never_stored for name in generations)
+    reliable_commits = committed if deletions_kept_files else {}
+    for (group, topic, partition), offset in sorted(reliable_commits.items()):
+        log = logs.get((topic, partition))
+        subject = f"group {quoted(group)} has committed"
+        if topic not in topics_with_logs and offset:
             missing_topics.setdefault(topic, f"{subject} offsets for it")
         elif offset and (log is None or (log.is_whole and offset > log.log_end)):
             text = f"{subject} offset {offset} in partition {partition}, which has no such record"
             yield _report_loss(topic, text, partition=partition)
     for topic, proof in sorted(missing_topics.items()):
-        if topic not in topics and layout.is_topic_name(topic):
+        if topic not in topics_with_logs and layout.is_topic_name(topic):
             yield _report_loss(topic, f"topic {quoted(topic)} has no logs, but {proof}")
 
 
 def _report_loss(topic: str, text: str, partition: int | None = None) -> Finding:
     detail = {"topic": topic} | ({} if partition is None else {"partition": partition})
-    item = finding("partition_log_missing", topic, message=text, effect="data_missing", step=2)
+    item = finding(
+        "partition_log_missing", topic, message=text, effect="data_missing", step=TOPICS_STEP
+    )
     return replace(item, detail=detail)
 
 

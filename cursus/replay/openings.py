@@ -4,8 +4,8 @@ The planner creates these values and writes nothing. An :class:`Opening` is a gr
 one reason. The broker applies the changes in order, and the verdict prints the :class:`Action` that
 summarises them. The action is calculated from the changes, so it always agrees with them.
 
-The field ``judged`` of a change is the :class:`Stamp` that its file had during the startup check.
-The broker uses it to detect that the file has changed since.
+Most changes carry the :class:`Stamp` that its file had during the startup check. The broker uses it
+to detect that the file has changed since.
 
 Source: docs/spec/segments.md, section 9; docs/spec/README.md, decisions 23 and 63.
 """
@@ -39,8 +39,8 @@ class Stamp:
 class Write:
     """Keep the first ``keeps`` bytes, write ``data`` after them, and add zeros up to ``size``.
 
-    ``judged`` is ``None`` if the file did not exist when it was checked. In that case, this change
-    or an earlier one creates the file.
+    ``checked_stamp`` is ``None`` if the file did not exist when it was checked. In that case, this
+    change or an earlier one creates the file.
     """
 
     path: str
@@ -48,6 +48,16 @@ class Write:
     keeps: int
     data: bytes
     size: int
+
+    @classmethod
+    def create(cls, path: str, *, size: int, data: bytes = b"") -> Write:
+        """Describe a new file that has ``data``, and then zeros up to ``size``."""
+        return cls(path, None, keeps=0, data=data, size=size)
+
+    @classmethod
+    def truncate(cls, path: str, stamp: Stamp | None, size: int) -> Write:
+        """Describe the truncation of a file to ``size`` bytes."""
+        return cls(path, stamp, keeps=size, data=b"", size=size)
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,16 +188,16 @@ def _predict_outcomes(change: Change) -> Iterator[FileOutcome]:
         case Write(path, _, keeps, data, size):
             yield _make_outcome(path, keeps, data, size)
         case Replace(path, _, data, temporary, leftover):
-            yield _make_outcome(path, 0, data, len(data))
+            yield _make_outcome(path, keeps=0, data=data, size=len(data))
             if leftover is not None:
-                yield _make_outcome(temporary, 0, b"", None)
+                yield _make_outcome(temporary, keeps=0, data=b"", size=None)
         case ReplaceJournal(path, size=size, sha256=sha256):
-            yield FileOutcome(path, 0, size, sha256, size)
+            yield FileOutcome(path, keeps=0, written=size, sha256=sha256, size=size)
         case Rename(path, source, _, data):
-            yield _make_outcome(path, 0, data, len(data))
-            yield _make_outcome(source, 0, b"", None)
+            yield _make_outcome(path, keeps=0, data=data, size=len(data))
+            yield _make_outcome(source, keeps=0, data=b"", size=None)
         case Remove(path, _):
-            yield _make_outcome(path, 0, b"", None)
+            yield _make_outcome(path, keeps=0, data=b"", size=None)
         case _:
             return
 

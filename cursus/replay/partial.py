@@ -6,8 +6,7 @@ intact on the broker. So only the findings about the supplied files remain, and 
 ``undetermined``.
 
 A *plan* is the result of the startup check: its findings (reported problems), its verdict, and the
-repairs that a broker would make. Findings belong to five startup steps; step 4 checks the
-transaction journal.
+repairs that a broker would make. Findings belong to five startup steps.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from cursus import layout
 from cursus.console.terminal import counted
 from cursus.findings import STEP_NAMES, Finding, Step, finding
 from cursus.replay.plan import Plan
-from cursus.replay.verdicts import StepOutcome
+from cursus.replay.verdicts import JOURNAL_STEP, StepOutcome
 
 ONE_TOPIC: Final = "only_one_topic"
 REPORTS: Final = "only_reports"
@@ -46,17 +45,19 @@ def not_reached(findings: Sequence[Finding]) -> tuple[StepOutcome, ...]:
 def restrict_to_topic(plan: Plan, topic: str) -> Plan:
     """Keep the findings about ``topic`` that hold without the manifest and the journal."""
     text = f"only the folder of topic {topic} was read, without the manifest and the journal"
-    kept = [
+    valid_findings = [
         item
         for item in plan.findings
         if item.code == "storage_in_use"
         or (
             item.path.partition("/")[0] == topic
-            and item.step != 4
+            and item.step != JOURNAL_STEP
             and item.code not in _NEED_MANIFEST
         )
     ]
-    return _make_undetermined(plan, [finding(ONE_TOPIC, topic, message=text, topic=topic), *kept])
+    return _make_undetermined(
+        plan, [finding(ONE_TOPIC, topic, message=text, topic=topic), *valid_findings]
+    )
 
 
 def is_incremental(plan: Plan) -> bool:
@@ -77,25 +78,27 @@ def restrict_to_incremental(plan: Plan, omitted: Sequence[str]) -> Plan:
         f"such as {example}"
     )
     directories = sorted({path.partition("/")[0] for path in omitted})
-    first = finding(INCREMENTAL, "", message=text, omitted=len(omitted), within=directories)
+    archive_finding = finding(
+        INCREMENTAL, "", message=text, omitted=len(omitted), within=directories
+    )
     logs = [partition.log for partition in plan.partitions.values()]
     in_segments = {
         (item.path, item.code) for log in logs for scan in log.segments for item in scan.findings
     }
-    kept = [
-        replace(item, action=first.action)
+    valid_findings = [
+        replace(item, action=archive_finding.action)
         for item in plan.findings
         if (item.path, item.code) in in_segments
     ]
     one_topic = [item for item in plan.findings if item.code == ONE_TOPIC]
-    return _make_undetermined(plan, [*one_topic, first, *kept])
+    return _make_undetermined(plan, [*one_topic, archive_finding, *valid_findings])
 
 
-def _make_undetermined(plan: Plan, kept: Sequence[Finding]) -> Plan:
-    """Return the plan with only the ``kept`` findings, and without a verdict or planned changes."""
-    steps = not_reached(kept)
+def _make_undetermined(plan: Plan, valid_findings: Sequence[Finding]) -> Plan:
+    """Return the plan with only these findings, and without a verdict or planned changes."""
+    steps = not_reached(valid_findings)
     findings = [item for step in steps for item in step.findings]
-    findings += (item for item in kept if item.step is None)
+    findings += (item for item in valid_findings if item.step is None)
     return replace(
         plan,
         verdict="undetermined",

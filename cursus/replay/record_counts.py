@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from cursus.replay.changes.commit import staged_records
@@ -32,11 +32,13 @@ def readable_records(plan: Plan, keys: Iterable[PartitionKey]) -> int:
         count_in_oldest_segments(partition, len(partition.log.segments))
         for partition in partitions.values()
     )
-    for state in plan.journal.transactions.values():
-        for key, staged in staged_records(state).items() if state.state == "committing" else ():
-            # Otherwise nothing shows which of them were already counted in the log.
+    for transaction in plan.journal.transactions.values():
+        if transaction.state != "committing":
+            continue
+        for key, staged in staged_records(transaction).items():
+            # Only an intact log that the broker opens shows which records were already counted.
             if (target := partitions.get(key)) and target.live and not target.log.damaged:
-                count += len(target.transactions.missing(staged))
+                count += len(target.transactions.find_missing_records(staged))
     return count
 
 
@@ -58,33 +60,42 @@ def count_in_oldest_segments(partition: Partition, segments: int) -> int:
 
     An aborted transaction is attributed to the segment in which it begins.
     """
-    scans, index = partition.log.segments[:segments], partition.transactions
+    scans = partition.log.segments[:segments]
+    index = partition.transactions
     runs = sorted(run for scan in scans for run in _list_runs(scan))
     distinct_records = _count_distinct(runs)
-    markers = sum(partition.markers.get(scan.segment.path, 0) for scan in scans)
+    marker_count = sum(partition.markers.get(scan.segment.path, 0) for scan in scans)
     end = max((scan.expected_next for scan in scans), default=0)
     aborted = [
         records
-        # ``open`` has the data records of each transaction, also of finished ones.
         for key, records in index.open.items()
         if records.first_offset < end
         and key in index.markers
         and index.markers[key].kind == "abort"
     ]
-    # Is no offset repeated?
-    if distinct_records == sum(run.records for run in runs):
-        return max(distinct_records - markers - sum(records.count for records in aborted), 0)
-    # Markers and aborted records are repeated too, and must be subtracted only once.
-    marker_offsets = index.marker_offsets().data
-    markers_in_runs = sum(
-        bisect_left(marker_offsets, run.stop) - bisect_left(marker_offsets, run.start)
-        for run in runs
-    )
-    markers -= max(markers_in_runs - bisect_left(marker_offsets, end), 0)
-    for records in aborted:
-        sequences = sorted(_OffsetRun(a, b + 1, b + 1 - a) for a, b in records.sequences)
-        distinct_records -= _count_distinct(sequences) or records.count
-    return max(distinct_records - markers, 0)
+    has_repeated_offsets = distinct_records != sum(run.records for run in runs)
+    if has_repeated_offsets:
+        # Markers and aborted records are repeated too, and must be subtracted only once.
+        marker_count -= _count_repeated_markers(index.marker_offsets().data, runs, end)
+        aborted_count = sum(
+            _count_distinct_sequences(records.sequences) or records.count for records in aborted
+        )
+    else:
+        aborted_count = sum(records.count for records in aborted)
+    return max(distinct_records - marker_count - aborted_count, 0)
+
+
+def _count_repeated_markers(offsets: Sequence[int], runs: Iterable[_OffsetRun], end: int) -> int:
+    """Count the extra copies of the markers at the sorted ``offsets`` in overlapping ``runs``."""
+    copies = sum(bisect_left(offsets, run.stop) - bisect_left(offsets, run.start) for run in runs)
+    distinct = bisect_left(offsets, end)
+    return max(copies - distinct, 0)
+
+
+def _count_distinct_sequences(ranges: Iterable[tuple[int, int]]) -> int:
+    """Count the distinct producer sequence numbers in ranges that may overlap."""
+    runs = (_OffsetRun(first, last + 1, records=last + 1 - first) for first, last in ranges)
+    return _count_distinct(sorted(runs))
 
 
 class _OffsetRun(NamedTuple):

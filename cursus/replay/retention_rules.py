@@ -4,7 +4,7 @@ A segment has two ages. It is closed by the time since it began, and removed by 
 last write. So closing it never lets retention remove a record that is younger than the limit.
 
 These rules open no files. The broker, the forecast of ``cursus replace`` and the verdict all use
-them. Times are in nanoseconds since 1970.
+them. Times are in nanoseconds since 1970. A limit of 0 or less means no limit.
 
 A segment is *overdue* if it is still active after its roll time.
 
@@ -55,7 +55,7 @@ class Segment(NamedTuple):
 
 
 def roll_check_ms(settings: LogSettings) -> int:
-    """Return the interval at which a broker calls :func:`has_to_close`. 0 means never."""
+    """Return the interval at which a broker calls :func:`is_roll_due`. 0 means never."""
     return max(min(settings.log_segment_roll_ms, _ROLL_CHECK_MS), 0)
 
 
@@ -82,16 +82,17 @@ def find_exceeded_limits(
     """Return the limit that removes each expired segment, oldest first: ``retention_hours=24``."""
     if not has_retention(settings, topic):
         return []
-    hours, limit = settings.log_retention_hours, settings.log_retention_bytes
-    total, exceeded = sum(item.size for item in segments), []
+    hours, max_bytes = settings.log_retention_hours, settings.log_retention_bytes
+    total_bytes = sum(item.size for item in segments)
+    exceeded = []
     for item in segments[:-1]:
         if 0 < hours * _HOUR_NS < now_ns - item.written_ns:
             exceeded.append(f"retention_hours={hours:.10g}")
-        elif 0 < limit < total:
-            exceeded.append(f"retention_bytes={limit}")
+        elif 0 < max_bytes < total_bytes:
+            exceeded.append(f"retention_bytes={max_bytes}")
         else:
             break
-        total -= item.size
+        total_bytes -= item.size
     return exceeded
 
 
@@ -140,8 +141,8 @@ def _is_long_overdue(log: ActiveLog, now_ns: int) -> bool:
         return False
     if log.segment.written_ns <= 0:  # a copy without times, such as a regression case
         return False
-    slack = (log.settings.log_segment_roll_ms + roll_check_ms(log.settings)) * _MS
-    return has_to_close(log.settings, log.segment.size, now_ns - log.segment.began_ns - slack)
+    grace_ns = (log.settings.log_segment_roll_ms + roll_check_ms(log.settings)) * _MS
+    return has_to_close(log.settings, log.segment.size, now_ns - log.segment.began_ns - grace_ns)
 
 
 def _predict_removals(
@@ -155,19 +156,26 @@ def _predict_removals(
     if topic == layout.INTERNAL_TOPIC:
         yield now_ns, "From its first check, compaction may remove the earlier commits of groups."
         return
-    hours, limit = settings.log_retention_hours, settings.log_retention_bytes
+    hours, max_bytes = settings.log_retention_hours, settings.log_retention_bytes
     if DELETE in settings.policies:
         # Older segments go first, so the limit of size removes this one only if it is too large.
-        too_large = 0 < limit < max(item.size for item in segments)
+        too_large = 0 < max_bytes < max(item.size for item in segments)
         due_ns = min(item.written_ns for item in segments) + int(hours * _HOUR_NS)
-        outlived = 0 < hours * _HOUR_NS < now_ns - min(item.began_ns for item in segments)
+        began_before_retention_time = (
+            0 < hours * _HOUR_NS < now_ns - min(item.began_ns for item in segments)
+        )
         if too_large or (hours > 0 and due_ns <= now_ns):
             yield now_ns, "Retention deletes its records at the first check after the start."
-        elif outlived and timestamps.is_writable(due := timestamps.from_unix_ns(due_ns)):
+        elif began_before_retention_time and timestamps.is_writable(
+            due := timestamps.from_unix_ns(due_ns)
+        ):
             minute = timestamps.canonical(due)[:16].replace("T", " ")
             yield due_ns, f"Retention deletes its records from {minute} UTC."
-        elif limit > 0:
-            yield inf, f"Retention deletes its records when the partition exceeds {limit:,} bytes."
+        elif max_bytes > 0:
+            yield (
+                inf,
+                f"Retention deletes its records when the partition exceeds {max_bytes:,} bytes.",
+            )
     if COMPACT in settings.policies:
         yield now_ns, "From its first check, compaction may remove the older values of its keys."
 

@@ -5,9 +5,8 @@ and group commits. Other parts of the startup check do not read segments. So :fu
 replaced by a pool of processes or by a cache.
 
 A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
-startup. ``step`` is the startup step that reads a file: 2 for application topics, and 3 for the
-*internal* topic, ``__consumer_offsets``. ``evidence`` gives read-only access to the log directory.
-The *prefix* of an index is the list of valid entries at its start.
+startup. The *internal* topic is ``__consumer_offsets``. ``evidence`` gives read-only access to the
+log directory. The *prefix* of an index is the list of valid entries at its start.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18.
 """
@@ -21,11 +20,12 @@ from itertools import groupby
 
 import numpy as np
 
-from cursus.findings import Effect, Finding, Step, finding
+from cursus.findings import Effect, Finding, finding
 from cursus.formats.segment import offset_index
 from cursus.replay.index_check import load_index
 from cursus.replay.interfaces import Evidence, IndexMatch, RecordBatch, RowBatch, SegmentScan, Visit
 from cursus.replay.survey.partition_files import SegmentFiles
+from cursus.replay.verdicts import startup_step_of_log
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +105,7 @@ def scan_segment(
     ref = files.ref
     if ref.deleted or ref.number is not None:  # neither has an index
         return SegmentReport(evidence.scan(ref, visit))
-    step: Step = 3 if ref.internal else 2
+    step = startup_step_of_log(ref.internal)
     index = load_index(evidence, files.index, active=ref.active, step=step, log_bytes=ref.size)
     prefix = index.prefix if index else None
     scan = evidence.scan(ref, visit, prefix, resume_from=resume_from)
@@ -118,7 +118,7 @@ def scan_segment(
     # Entries for positions after a damaged part of the log cannot be compared. Do not report that
     # they point beyond the log.
     is_readable_to_end = scan.end in {"clean", "torn"}
-    findings = index.close(scan.index, scan.end_position if is_readable_to_end else ref.size)
+    findings = index.finish(scan.index, scan.end_position if is_readable_to_end else ref.size)
     compared = _summarise_match(scan.index, prefix) if ref.active and not findings else None
     # The findings already contain the result of the comparison.
     return SegmentReport(replace(scan, index=None), tuple(findings), compared)

@@ -26,10 +26,9 @@ Findings are in the order in which a broker would find them. So the first findin
 
 A *finding* is a reported problem or fact. ``evidence`` gives read-only access to the log directory.
 ``as_of`` is the time of the check. A partition is *live* if the broker tries to open it, and
-*openable* if its log also has no problem that stops the broker. ``journal.live`` is different: it
-means that a broker is running. *Aggregates* are the event streams of an event-sourcing topic.
-*Openings* are the planned file changes. *Older* and *later* refer to releases of upstream Cursus,
-whose formats this broker refuses.
+*openable* if its log also has no problem that stops the broker. *Aggregates* are the event streams
+of an event-sourcing topic. *Openings* are the planned file changes. *Older* and *later* refer to
+releases of upstream Cursus, whose formats this broker refuses.
 
 Source: docs/spec/runbook.md; docs/spec/README.md, decisions 22 to 24 and 27 to 29;
 docs/spec/broker.md, section 2.
@@ -68,13 +67,13 @@ from cursus.replay.checks.transaction_index_builder import TransactionIndexBuild
 from cursus.replay.checks.transaction_records import TransactionIndex
 from cursus.replay.checks.transactions import JournalReplay, replay_journal
 from cursus.replay.cross_checks import (
-    CommittedInLogs,
+    CommittedTransactionCheck,
     check_log_start,
     journal_behind_logs,
     report_future_times,
     report_lost_commits,
 )
-from cursus.replay.finding_limits import listed, not_a_file
+from cursus.replay.finding_limits import describe_wrong_type, listed
 from cursus.replay.interfaces import Evidence, RecordBatch
 from cursus.replay.openings import Opening
 from cursus.replay.plan import Partition, Plan
@@ -85,7 +84,17 @@ from cursus.replay.survey.manifest import ManifestReplay
 from cursus.replay.survey.partition_files import SurveyedPartition
 from cursus.replay.survey.survey import Survey, survey
 from cursus.replay.survey.topics import downgrade
-from cursus.replay.verdicts import compute_step_outcomes, may_stop_startup, verdict_of
+from cursus.replay.verdicts import (
+    CHECKPOINTS_STEP,
+    CONSUMERS_STEP,
+    JOURNAL_STEP,
+    MANIFEST_STEP,
+    TOPICS_STEP,
+    compute_step_outcomes,
+    may_stop_startup,
+    startup_step_of_log,
+    verdict_of,
+)
 
 
 def plan(evidence: Evidence, config: StartupConfig | None = None, as_of: int = 0) -> Plan:
@@ -105,19 +114,19 @@ def judge(
 ) -> Plan:
     """Check all five steps with existing scans.
 
-    ``scans`` has the same order as ``survey.segments``. With ``outline``, the plan does not keep
-    the content of the records of finished transactions. Its findings and actions are the same.
+    ``scans`` has the same order as ``survey.segments``. With ``summarize_finished``, the plan does
+    not keep the content of the records of finished transactions. Its findings and actions are the
+    same.
     """
-    return _StartupCheck(evidence, survey, iter(scans), config or StartupConfig(), as_of).run(
-        outline
-    )
+    check = _StartupCheck(evidence, survey, iter(scans), config or StartupConfig(), as_of)
+    return check.run(summarize_finished=outline)
 
 
 @dataclass(slots=True)
 class _PartitionData:
     """The data that is collected from the segments of one partition."""
 
-    files: SurveyedPartition
+    surveyed: SurveyedPartition
     log: CheckedLog
     transactions: TransactionIndex
     producers: ProducerState
@@ -144,35 +153,40 @@ class _StartupCheck:
         self.config = config
         self.as_of = as_of
         self.findings: dict[int, list[Finding]] = {step: [] for step in STEP_NAMES}
-        self.without_step: list[Finding] = []
-        self.parts: dict[PartitionKey, _PartitionData] = {}
+        self.findings_without_step: list[Finding] = []
+        self.partition_data: dict[PartitionKey, _PartitionData] = {}
         self.index_builders: dict[PartitionKey, TransactionIndexBuilder] = {}
 
-    def run(self, outline: bool) -> Plan:
+    def run(self, *, summarize_finished: bool) -> Plan:
         """Run the five steps in order, and return the plan."""
         manifest, topics = self.survey.manifest, self.survey.topics
         self._add_listing_findings()
-        self._add(manifest.findings, 1)
+        self._add_findings(manifest.findings, MANIFEST_STEP)
         if text := self.config.exceeded_limit(manifest.partitions or {}):
-            self._add([finding("topic_capacity_exceeded", layout.MANIFEST, message=text)], 1)
-        self._add(topics.findings, 2)
+            self._add_findings(
+                [finding("topic_capacity_exceeded", layout.MANIFEST, message=text)], MANIFEST_STEP
+            )
+        self._add_findings(topics.findings, TOPICS_STEP)
         consumers = LaterReplay(self._count_internal_partitions())
-        for files in self.survey.partitions:
-            self._check_partition(files, consumers)
+        for surveyed in self.survey.partitions:
+            self._check_partition(surveyed, consumers)
         groups = self._finish_consumers(manifest, consumers)
         self._add_truncation_losses()
-        journal = replay_journal(self.evidence, outline=outline)
+        journal = replay_journal(self.evidence, summarize_finished=summarize_finished)
         self._finish_transaction_indexes(journal)
         planner = self._create_planner(groups, journal)
         self._plan_internal_topic(planner)
         self._check_journal(planner, journal, groups)
-        partitions = {key: self._check_checkpoints(part) for key, part in self.parts.items()}
+        partitions = {
+            key: self._check_checkpoints(collected)
+            for key, collected in self.partition_data.items()
+        }
         self._check_default_limits()
         return self._build_plan(groups, journal, partitions, planner)
 
     # -- findings ------------------------------------------------------------------
 
-    def _add(self, findings: Iterable[Finding], step: Step) -> None:
+    def _add_findings(self, findings: Iterable[Finding], step: Step) -> None:
         """Add findings. Findings without a step get ``step``."""
         for item in findings:
             if item.step is None:
@@ -184,90 +198,98 @@ class _StartupCheck:
         lock = self.evidence.get(layout.LOG_DIR_LOCK)
         if lock is not None and lock.type != "file":
             # The broker locks this file first. It must be a regular file.
-            text = not_a_file("the lock file of the log directory", lock.type)
-            self._add([finding("not_regular_file", lock.path, message=text, step=1)], 1)
+            text = describe_wrong_type("the lock file of the log directory", lock.type)
+            self._add_findings(
+                [finding("not_regular_file", lock.path, message=text, step=MANIFEST_STEP)],
+                MANIFEST_STEP,
+            )
         for item in self.evidence.walk_findings:
-            step = item.step or (self._step_of(item.path) if may_stop_startup(item) else None)
+            step = item.step
+            if step is None and may_stop_startup(item):
+                step = self._step_of(item.path)
             if step is not None:
-                self._add([item], step)
+                self._add_findings([item], step)
             elif may_stop_startup(item):
                 # A broker would not open this file, so it would not notice the problem.
-                self.without_step.append(replace(item, effect="ignores", severity="info"))
+                self.findings_without_step.append(replace(item, effect="ignores", severity="info"))
             else:
-                self.without_step.append(item)
+                self.findings_without_step.append(item)
 
     def _step_of(self, path: str) -> Step | None:
         """Return the first step in which a broker has to read this file or directory."""
         name = path.partition("/")[0]
         if name == layout.MANIFEST:
-            return 1
+            return MANIFEST_STEP
         if name == layout.JOURNAL:
-            return 4
+            return JOURNAL_STEP
         if layout.is_topic_name(name):
-            return 3 if name == layout.INTERNAL_TOPIC and "/" in path else 2
+            return startup_step_of_log(internal=name == layout.INTERNAL_TOPIC and "/" in path)
         return None
 
     # -- steps 2 and 3: the logs -----------------------------------------------------
 
-    def _check_partition(self, files: SurveyedPartition, consumers: LaterReplay) -> None:
+    def _check_partition(self, surveyed: SurveyedPartition, consumers: LaterReplay) -> None:
         """Add the scans of one partition."""
-        topic, partition = files.topic, files.partition
-        start = files.segments[0].ref.base if files.segments else 0
+        topic, partition = surveyed.topic, surveyed.partition
+        start = surveyed.segments[0].ref.base if surveyed.segments else 0
         transactions = TransactionIndex(topic, partition)
         builder = self.index_builders[topic, partition] = TransactionIndexBuilder(transactions)
         producers = ProducerIndex(topic, partition)
         aggregates = AggregateIndex(
-            topic, partition, event_sourcing=files.aggregates, log_start=start
+            topic, partition, event_sourcing=surveyed.aggregates, log_start=start
         )
         visits = [builder.visit, producers.visit, aggregates.visit]
-        if files.internal:
+        if surveyed.internal:
             visits.append(consumers.visit)
         reports: list[SegmentReport] = []
         markers: Counter[str] = Counter()
-        for _ in files.segments:
+        for _ in surveyed.segments:
             scanned = next(self.scans)
             reports.append(scanned.report)
             for batch in scanned.rows:
                 markers[batch.segment.path] += batch.markers
-                for visit in visits if files.live else ():
-                    visit(batch)
-        log = self._check_log(files, reports)
+                if surveyed.live:
+                    for visit in visits:
+                        visit(batch)
+        log = self._check_log(surveyed, reports)
         openable = (
-            files.live and bool(log.segments) and not any(map(may_stop_startup, log.findings))
+            surveyed.live and bool(log.segments) and not any(map(may_stop_startup, log.findings))
         )
-        if files.live:
+        if surveyed.live:
             state = producers.finish(self.evidence, log, openable=openable)
             hwm = judge_hwm(self.evidence, log, openable=openable)
         else:
-            state, hwm = ProducerState.of_none(log), HwmCheckpoint.of_none(log)
+            state, hwm = ProducerState.for_unopened_log(log), HwmCheckpoint.for_unopened_log(log)
         findings, hwm = explain_torn_tail(log, hwm)
-        self._add(findings, 3 if files.internal else 2)
+        self._add_findings(findings, startup_step_of_log(surveyed.internal))
         # ``+markers`` drops the segments without transaction markers.
-        self.parts[topic, partition] = _PartitionData(
-            files, log, transactions, state, hwm, aggregates, openable, +markers
+        self.partition_data[topic, partition] = _PartitionData(
+            surveyed, log, transactions, state, hwm, aggregates, openable, +markers
         )
 
-    def _check_log(self, files: SurveyedPartition, reports: Sequence[SegmentReport]) -> CheckedLog:
+    def _check_log(
+        self, surveyed: SurveyedPartition, reports: Sequence[SegmentReport]
+    ) -> CheckedLog:
         """Check the segments of a partition against each other and against their topic."""
-        topic = self.survey.topics.topics[files.topic]
-        log = judge_partition(files, reports)
-        head = check_log_start(log, topic.definition)
-        if head is not None:
-            log = replace(log, findings=(*log.findings, head))
-        if files.live:
+        topic = self.survey.topics.topics[surveyed.topic]
+        log = judge_partition(surveyed, reports)
+        missing_head = check_log_start(log, topic.definition)
+        if missing_head is not None:
+            log = replace(log, findings=(*log.findings, missing_head))
+        if surveyed.live:
             return log
         return replace(log, findings=tuple(downgrade(item, topic.state) for item in log.findings))
 
     def _add_truncation_losses(self) -> None:
         """Add the amount of affected data to the findings about unfinished truncations."""
         by_topic: dict[str, list[CheckedLog]] = {}
-        for (topic, _), part in self.parts.items():
-            by_topic.setdefault(topic, []).append(part.log)
-        self.findings[2] = [
+        for (topic, _), collected in self.partition_data.items():
+            by_topic.setdefault(topic, []).append(collected.log)
+        self.findings[TOPICS_STEP] = [
             _with_losses(item, by_topic.get(item.path, []))
             if item.code in {"lifecycle_reset_pending", "truncation_resumable"}
             else item
-            for item in self.findings[2]
+            for item in self.findings[TOPICS_STEP]
         ]
 
     def _count_internal_partitions(self) -> int:
@@ -279,31 +301,31 @@ class _StartupCheck:
 
     def _finish_consumers(self, manifest: ManifestReplay, replay: LaterReplay) -> ConsumerResult:
         """Step 3: finish the replay of ``__consumer_offsets``, and add its findings."""
-        failure = next((item for item in self.findings[3] if may_stop_startup(item)), None)
+        failure = next(
+            (item for item in self.findings[CONSUMERS_STEP] if may_stop_startup(item)), None
+        )
         bounds = {
-            key: (part.log.log_start, part.log.next_offset)
-            for key, part in self.parts.items()
-            if part.openable
+            key: (collected.log.log_start, collected.log.next_offset)
+            for key, collected in self.partition_data.items()
+            if collected.openable
         }
         # If a later format stops this broker, replay the groups by the later release's rules.
-        replay.refused |= any(
-            map(release.later_format, filter(may_stop_startup, chain(*self.findings.values())))
-        )
-        # Add the groups that an older release kept in a separate file.
+        blocking = filter(may_stop_startup, chain(*self.findings.values()))
+        replay.refused |= any(map(release.later_format, blocking))
         replay.adopt(older_generations.read_migrated_groups(self.evidence, manifest))
         result = replay.finish(
             declared=manifest.partitions,
             bounds=bounds,
             storage_failure=f"{failure.path}: {failure.message}" if failure else None,
         )
-        self._add(result.findings, 3)
+        self._add_findings(result.findings, CONSUMERS_STEP)
         return result
 
     def _finish_transaction_indexes(self, journal: JournalReplay) -> None:
         """Complete the transaction indexes, now that the journal says which epochs matter."""
         journal_epochs = named_epochs(journal)
-        for key, part in self.parts.items():
-            self.index_builders.pop(key).finish(journal_epochs, part.log.next_offset)
+        for key, collected in self.partition_data.items():
+            self.index_builders.pop(key).finish(journal_epochs, collected.log.next_offset)
 
     # -- what the broker does at startup ---------------------------------------------------
 
@@ -313,10 +335,13 @@ class _StartupCheck:
             self.survey.manifest.definitions or (),
             (
                 LogState.of(
-                    part.log, part.hwm.stored, part.producers.effective, part.producers.checkpoint
+                    collected.log,
+                    collected.hwm.stored,
+                    collected.producers.effective,
+                    collected.producers.checkpoint,
                 )
-                for part in self.parts.values()
-                if part.openable
+                for collected in self.partition_data.values()
+                if collected.openable
             ),
             consumers,
             JournalState.of(journal),
@@ -327,39 +352,50 @@ class _StartupCheck:
         """Plan the creation or growth of ``__consumer_offsets``, if the manifest allows it."""
         manifest, topics = self.survey.manifest, self.survey.topics
         if manifest.definitions is not None and layout.INTERNAL_TOPIC not in topics.undeclared:
-            self._add(planner.internal_topic(), 3)
+            self._add_findings(planner.create_or_grow_internal_topic(), CONSUMERS_STEP)
 
     def _check_journal(
         self, planner: Planner, journal: JournalReplay, groups: ConsumerResult
     ) -> None:
         """Step 4: check the journal, and compare it with the logs."""
-        self._add(journal.findings, 4)
+        self._add_findings(journal.findings, JOURNAL_STEP)
         manifest = self.survey.manifest
-        groups_intact = not any(may_stop_startup(item) for item in self.findings[3])
+        groups_intact = not any(may_stop_startup(item) for item in self.findings[CONSUMERS_STEP])
         groups_known = groups_intact and manifest.definitions is not None
-        expiry: list[Finding] = []
+        expiry_findings: list[Finding] = []
         if not journal.later_versions:
-            expiry += planner.journal(journal, self.config.transactional_id_expiration_ms)
+            expiry_findings += planner.prepare_journal(
+                journal, self.config.transactional_id_expiration_ms
+            )
             topics = self.survey.topics.findings
             decided = (item for item in topics if item.code == "truncation_resumable")
-            self._add(planner.truncations(decided, groups_known=groups_known), 4)
+            self._add_findings(
+                planner.finish_truncations(decided, groups_known=groups_known), JOURNAL_STEP
+            )
         written = {
-            key: Written(part.transactions, part.producers.from_log)
-            for key, part in self.parts.items()
-            if part.openable
+            key: Written(collected.transactions, collected.producers.from_log)
+            for key, collected in self.partition_data.items()
+            if collected.openable
         }
         commits = planner.finish_commits(
             journal, manifest.partitions, written, groups_known=groups_known
         )
-        self._add(commits, 4)
-        self._add(expiry, 4)
-        live = [part for part in self.parts.values() if part.files.live]
-        if journal.complete and not journal.live and not journal.later_versions:
-            self._add(journal_behind_logs(journal, (part.transactions for part in live)), 4)
+        self._add_findings(commits, JOURNAL_STEP)
+        self._add_findings(expiry_findings, JOURNAL_STEP)
+        live_partitions = [
+            collected for collected in self.partition_data.values() if collected.surveyed.live
+        ]
+        if journal.complete and not journal.broker_running and not journal.later_versions:
+            self._add_findings(
+                journal_behind_logs(
+                    journal, (collected.transactions for collected in live_partitions)
+                ),
+                JOURNAL_STEP,
+            )
             self._check_committed(journal, groups)
-        for part in live:
-            self._add(part.transactions.findings(journal), 4)
-        self._take_commits(planner)
+        for collected in live_partitions:
+            self._add_findings(collected.transactions.findings(journal), JOURNAL_STEP)
+        self._add_events_of_planned_commits(planner)
         self._explain_producers_ahead(planner)
 
     def _check_committed(self, journal: JournalReplay, groups: ConsumerResult) -> None:
@@ -368,15 +404,19 @@ class _StartupCheck:
         If a partition already has a finding about a gap, missing records are added to that finding.
         """
         # The logs from which neither retention nor compaction has removed records.
-        whole = {
-            key: part.transactions
-            for key, part in self.parts.items()
-            if part.openable and part.log.is_whole and not part.files.internal
+        complete_logs = {
+            key: collected.transactions
+            for key, collected in self.partition_data.items()
+            if collected.openable and collected.log.is_whole and not collected.surveyed.internal
         }
-        gaps = {key: part.log.gap for key, part in self.parts.items() if part.log.gap is not None}
-        checked = CommittedInLogs(whole, groups)
-        self._add(checked.findings(journal, gaps), 4)
-        for key, names in checked.missing.items():
+        gaps = {
+            key: collected.log.gap
+            for key, collected in self.partition_data.items()
+            if collected.log.gap is not None
+        }
+        comparison = CommittedTransactionCheck(complete_logs, groups)
+        self._add_findings(comparison.report_missing_data(journal, gaps), JOURNAL_STEP)
+        for key, names in comparison.transactions_in_gaps.items():
             self._extend_message(gaps[key], f"records of committed transactions: {listed(names)}")
 
     def _extend_message(self, target: Finding, missing: str) -> None:
@@ -386,14 +426,14 @@ class _StartupCheck:
                 if (item.code, item.path) == (target.code, target.path):
                     step[index] = replace(item, message=f"{item.message}. Among them are {missing}")
 
-    def _take_commits(self, planner: Planner) -> None:
+    def _add_events_of_planned_commits(self, planner: Planner) -> None:
         """Add the events that the broker will append to complete commits to their aggregates."""
         for append in (each for writes in planner.commits for each in writes.appends):
             first = append.records[0]
             key = (first.topic.decode("utf-8", "surrogateescape"), first.partition)
-            part = self.parts[key]
-            if part.files.aggregates:
-                part.aggregates.visit(_as_batch(append, part.log).to_rows())
+            collected = self.partition_data[key]
+            if collected.surveyed.aggregates:
+                collected.aggregates.visit(_as_batch(append, collected.log).to_rows())
 
     def _explain_producers_ahead(self, planner: Planner) -> None:
         """Find producer checkpoints that are ahead of the log only because of unfinished commits.
@@ -406,15 +446,17 @@ class _StartupCheck:
             for append in writes.appends
             for record in append.records
         }
-        for key, part in self.parts.items():
-            state = part.producers
-            for item in state.findings if written else ():
+        if not written:
+            return
+        for (topic, partition), collected in self.partition_data.items():
+            state = collected.producers
+            for item in state.findings:
                 if item.code != "producer_checkpoint_ahead_of_log":
                     continue
                 missing = (
-                    (_encode(key[0]), key[1], _encode(name), epoch, sequence)
+                    (_encode(topic), partition, _encode(name), epoch, sequence)
                     for name in cast("tuple[str, ...]", item.detail["producers"])
-                    for epoch, sequence in state.missing(name)
+                    for epoch, sequence in state.list_missing_sequences(name)
                 )
                 if all(record in written for record in missing):
                     explained = replace(
@@ -425,24 +467,32 @@ class _StartupCheck:
                         detail={**item.detail, "explained": True},
                     )
                     findings = tuple(explained if each is item else each for each in state.findings)
-                    part.producers = replace(state, findings=findings)
+                    collected.producers = replace(state, findings=findings)
 
-    def _check_checkpoints(self, part: _PartitionData) -> Partition:
+    def _check_checkpoints(self, collected: _PartitionData) -> Partition:
         """Step 5: check the checkpoints and aggregate files of one partition."""
-        log, hwm, producers = part.log, part.hwm, part.producers
-        self._add(hwm.findings, 5)
-        self._add(producers.findings, 5)
+        log, hwm, producers = collected.log, collected.hwm, collected.producers
+        self._add_findings(hwm.findings, CHECKPOINTS_STEP)
+        self._add_findings(producers.findings, CHECKPOINTS_STEP)
         if log.gap is not None and producers.in_gap:
             self._extend_message(
                 log.gap, f"the last records of producers: {listed(producers.in_gap)}"
             )
-        if part.files.live:
-            aggregates = part.aggregates.finish(self.evidence, log, openable=part.openable)
+        if collected.surveyed.live:
+            aggregates = collected.aggregates.finish(
+                self.evidence, log, openable=collected.openable
+            )
         else:
-            aggregates = AggregateFiles.of_none(log)
-        self._add(aggregates.findings, 5)
+            aggregates = AggregateFiles.for_unopened_log(log)
+        self._add_findings(aggregates.findings, CHECKPOINTS_STEP)
         return Partition(
-            log, part.files.live, part.transactions, producers, aggregates, hwm, part.markers
+            log,
+            collected.surveyed.live,
+            collected.transactions,
+            producers,
+            aggregates,
+            hwm,
+            collected.markers,
         )
 
     # -- the verdict ---------------------------------------------------------------------
@@ -453,11 +503,13 @@ class _StartupCheck:
             return
         if text := self.config.exceeded_default(self.survey.manifest.partitions or {}):
             text += " by default; a broker starts only if its configuration raises this limit"
-            self._add([finding("default_capacity_exceeded", layout.MANIFEST, message=text)], 1)
+            self._add_findings(
+                [finding("default_capacity_exceeded", layout.MANIFEST, message=text)], MANIFEST_STEP
+            )
 
     def _adapt_findings(self, adapt: Callable[[Finding], Finding]) -> None:
         """Replace every finding by the result of ``adapt``."""
-        for items in (*self.findings.values(), self.without_step):
+        for items in (*self.findings.values(), self.findings_without_step):
             items[:] = map(adapt, items)
 
     def _merge_copied_directories(self) -> None:
@@ -466,14 +518,23 @@ class _StartupCheck:
         In a declared topic, each foreign record stops the broker, and so keeps its finding.
         """
         declared = self.survey.manifest.by_name
-        logs = (part.log for part in self.parts.values() if part.log.topic not in declared)
+        logs = (
+            collected.log
+            for collected in self.partition_data.values()
+            if collected.log.topic not in declared
+        )
         scans = (scan for log in logs for scan in (*log.segments, *log.deleted))
-        self.findings[2] = copied_folders.merge_findings(self.findings[2], scans)
+        self.findings[TOPICS_STEP] = copied_folders.merge_findings(
+            self.findings[TOPICS_STEP], scans
+        )
 
     def _detect_other_release(self, consumers: ConsumerResult) -> bool:
         """Return whether another release wrote the directory, and record that in the findings."""
-        findings = [*chain(*self.findings.values()), *self.without_step]
-        manifest, logs = self.survey.manifest, {key: part.log for key, part in self.parts.items()}
+        findings = [*chain(*self.findings.values()), *self.findings_without_step]
+        manifest, logs = (
+            self.survey.manifest,
+            {key: collected.log for key, collected in self.partition_data.items()},
+        )
         if any(map(release.later_format, findings)):
             self._adapt_findings(release.with_later_advice)
         elif older := older_generations.detect_generations(
@@ -483,8 +544,9 @@ class _StartupCheck:
             findings,
             versioned_groups=any(row.decoded for row in consumers.others),
         ):
-            self._add(
-                older_generations.report_lost_logs(older, manifest, logs, consumers.historical), 2
+            self._add_findings(
+                older_generations.report_lost_logs(older, manifest, logs, consumers.historical),
+                TOPICS_STEP,
             )
             self._adapt_findings(partial(release.with_older_advice, older))
         else:
@@ -501,22 +563,24 @@ class _StartupCheck:
         """Adapt the advice to the whole directory, derive the verdict, and build the plan."""
         if self.survey.topics.undeclared:
             # Files of undeclared topics need other advice.
-            self._adapt_findings(self.survey.topics.advised)
+            self._adapt_findings(self.survey.topics.adapt_advice_if_undeclared)
         self._merge_copied_directories()
         # Other releases keep their offsets in other ways, and a running broker may have committed
         # more since its groups were read.
-        if not self._detect_other_release(consumers) and not journal.live:
+        if not self._detect_other_release(consumers) and not journal.broker_running:
             already_reported = any(
-                item.code == "committed_offset_behind_journal" for item in self.findings[4]
+                item.code == "committed_offset_behind_journal"
+                for item in self.findings[JOURNAL_STEP]
             )
-            self._add(() if already_reported else report_lost_commits(journal, consumers), 4)
+            if not already_reported:
+                self._add_findings(report_lost_commits(journal, consumers), JOURNAL_STEP)
         steps = compute_step_outcomes(self.findings)
         verdict = verdict_of(steps)
         openings: list[Opening] = []
         if verdict != "refuses":
-            openings = _plan_all_changes(planner, self.parts, partitions)
+            openings = _plan_all_changes(planner, self.partition_data, partitions)
         findings = [item for step in steps for item in step.findings]
-        self.without_step.extend(report_future_times(self.evidence, journal, self.as_of))
+        self.findings_without_step.extend(report_future_times(self.evidence, journal, self.as_of))
         return Plan(
             log_dir=self.evidence.log_dir,
             in_use=self.evidence.in_use,
@@ -526,7 +590,7 @@ class _StartupCheck:
             openings=tuple(openings),
             commits=tuple(planner.commits) if openings else (),
             after=planner.storage if verdict != "refuses" else None,
-            findings=(*findings, *self.without_step),
+            findings=(*findings, *self.findings_without_step),
             manifest=self.survey.manifest,
             topics=self.survey.topics,
             partitions=dict(sorted(partitions.items())),
@@ -569,22 +633,22 @@ def _with_losses(item: Finding, logs: Sequence[CheckedLog]) -> Finding:
 
 def _plan_all_changes(
     planner: Planner,
-    parts: Mapping[PartitionKey, _PartitionData],
+    partition_data: Mapping[PartitionKey, _PartitionData],
     partitions: Mapping[PartitionKey, Partition],
 ) -> list[Opening]:
     """Return all planned changes, in order."""
     # The repairs of the logs must come before the changes that are already planned.
     planned, planner.openings = planner.openings, []
-    for part in parts.values():
-        planner.log(part.log)
+    for collected in partition_data.values():
+        planner.log(collected.log)
     planner.openings += planned
     for key in sorted(planner.storage.logs):
         partition = partitions.get(key)
-        if key in parts and parts[key].openable:
-            planner.marker(key, parts[key].files.files.markers)
-        planner.index(key)
-        planner.hwm(key, partition.hwm if partition is not None else None)
+        if key in partition_data and partition_data[key].openable:
+            planner.remove_stale_markers(key, partition_data[key].surveyed.files.markers)
+        planner.create_missing_index(key)
+        planner.update_hwm(key, partition.hwm if partition is not None else None)
         if partition is not None:
-            planner.producers(key, partition.producers)
-            planner.aggregates(key, partition.aggregates)
+            planner.repair_producer_checkpoint(key, partition.producers)
+            planner.repair_aggregate_files(key, partition.aggregates)
     return planner.openings

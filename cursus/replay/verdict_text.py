@@ -8,10 +8,9 @@ A broker that refuses to start writes this report to its log. ``inspect-db verdi
 incident between its parts, and prints only :func:`summarize_findings` unless it has ``--all``.
 
 The *verdict* says whether a broker starts. A *finding* is a reported problem, and its ``action`` is
-the advice for the operator. ``judged.actions`` are different: they are the changes that a broker
+the advice for the operator. ``result.actions`` are different: they are the changes that a broker
 would make at startup. The *incident* is the inspector's account of causes, losses and recovery
-steps. A *sign* is a finding that can mean a loss although a broker starts. A finding
-``is_of_format`` if it only says that another release wrote the file.
+steps. A *sign* is a finding that can mean a loss although a broker starts.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ from cursus.replay.verdicts import StepOutcome, Verdict, may_stop_startup
 #: Maximum length of a message, in characters. Names from the log directory can be very long.
 MESSAGE: Final = 400
 #: Maximum number of findings with the same code that are shown without ``--all``.
-PLACES: Final = 3
+_MAX_SHOWN_PER_CODE: Final = 3
 #: Maximum number of lines of :func:`summarize_findings`, unless more kinds of findings prevent
 #: startup.
-KINDS: Final = 4
+_MAX_SUMMARY_LINES: Final = 4
 HEADLINES: Final[Mapping[str, tuple[str, str]]] = {
     "starts_clean": ("STARTS CLEAN", "a broker starts on this directory."),
     "starts_with_repairs": (
@@ -63,9 +62,9 @@ DOUBTFUL: Final = (
 )
 PARTIAL: Final = ("UNDETERMINED", "the evidence is only a part of a log directory.")
 # Codes which say that the input is only a part of a log directory.
-_OF_PARTS: Final = frozenset({partial.ONE_TOPIC, partial.REPORTS, partial.INCREMENTAL})
+_PARTIAL_INPUT_CODES: Final = frozenset({partial.ONE_TOPIC, partial.REPORTS, partial.INCREMENTAL})
 #: The codes of all findings that :func:`headline` looks at.
-HEADLINE_CODES: Final = SIGN_CODES | _OF_PARTS
+HEADLINE_CODES: Final = SIGN_CODES | _PARTIAL_INPUT_CODES
 STEP_TITLES: Final = {step: name.replace("_", " ") for step, name in STEP_NAMES.items()}
 _OUTCOMES: Final[Mapping[str, str]] = {
     "passed": "passed",
@@ -107,10 +106,10 @@ def headline(
 ) -> tuple[str, str]:
     """Return the verdict in capitals, and the sentence that explains it.
 
-    ``may_lack`` means that data may be missing, even if no finding shows it. A backup can prove
-    that, and so can the impact in a database of 0.3.0.
+    Data may be missing even if no finding shows it. The caller can know this from a backup, or from
+    the losses that release 0.3.0 stored in its databases.
     """
-    if any(item.code in _OF_PARTS for item in findings):
+    if any(item.code in _PARTIAL_INPUT_CODES for item in findings):
         return PARTIAL
     doubtful = verdict == "starts_clean" and (may_lack or signs_of_loss(findings))
     return DOUBTFUL if doubtful else HEADLINES[verdict]
@@ -146,53 +145,52 @@ def lost_text(lost: Lost | None) -> str:
 # -- the report -------------------------------------------------------------------------
 
 
-def page(judged: Judged, *, everything: bool = False) -> Iterator[str]:
+def page(result: Judged, *, everything: bool = False) -> Iterator[str]:
     """Yield the lines of the whole report."""
-    yield from format_opening(judged)
-    yield from format_details(judged, everything=everything)
+    yield from format_opening(result)
+    yield from format_details(result, everything=everything)
 
 
-def format_opening(judged: Judged, *, may_lack: bool = False) -> Iterator[str]:
+def format_opening(result: Judged, *, may_lack: bool = False) -> Iterator[str]:
     """Return the first lines of the report: the headline and the directory."""
-    if notice := Release.of(judged.findings).notice:
+    if notice := Release.of(result.findings).notice:
         yield safe_text(notice)
         yield ""
-    yield format_headline(judged, may_lack=may_lack)
+    yield format_headline(result, may_lack=may_lack)
     yield ""
-    yield f"  {safe_text(judged.log_dir)}"
+    yield f"  {safe_text(result.log_dir)}"
     # The time of the check, rounded down to a whole second.
-    second = judged.as_of - judged.as_of % timestamps.SECOND
-    yield f"  checked as of {timestamps.canonical(second)}; {_describe_use(judged.in_use)}"
+    second = result.as_of - result.as_of % timestamps.SECOND
+    yield f"  checked as of {timestamps.canonical(second)}; {_describe_use(result.in_use)}"
 
 
-def format_headline(judged: Judged, *, may_lack: bool = False) -> str:
+def format_headline(result: Judged, *, may_lack: bool = False) -> str:
     """Return the headline with its sentence."""
-    word, sentence = headline(judged.verdict, judged.findings, may_lack=may_lack)
-    if judged.verdict == "starts_clean" and judged.holds_nothing and word != DOUBTFUL[0]:
-        word, sentence = EMPTY
-    if Release.of(judged.findings).notice:
+    chosen = headline(result.verdict, result.findings, may_lack=may_lack)
+    if result.verdict == "starts_clean" and result.holds_nothing and chosen != DOUBTFUL:
+        chosen = EMPTY
+    title, sentence = chosen
+    if Release.of(result.findings).notice:
         sentence = sentence.replace("a broker", "a broker of this release")
-    return f"{word}: {sentence}"
+    return f"{title}: {sentence}"
 
 
-def summarize_findings(judged: Judged) -> Iterator[str]:
+def summarize_findings(result: Judged) -> Iterator[str]:
     """Return one line for each kind of error and warning. The first cause is first.
 
     Every kind that prevents startup is listed, because the reader must solve all of them.
     """
-    release, cause = Release.of(judged.findings), judged.first_cause
+    release, cause = Release.of(result.findings), result.first_cause
     yield from _format_never_stored(release)
-    signs = signs_of_loss(judged.findings)
+    signs = signs_of_loss(result.findings)
     # Nothing else can show that a payload in a backup has changed.
     checksum_code = "backup_checksum_mismatch"
     items = [
-        item for item in judged.findings if item.severity != "info" or item.code == checksum_code
+        item for item in result.findings if item.severity != "info" or item.code == checksum_code
     ]
     items += [item for item in signs if item.severity == "info" and item.code != checksum_code]
     if release.age == "older":
-        items = [
-            item for item in items if "older_release" in item.detail and not is_of_format(item)
-        ]
+        items = [item for item in items if _is_damage_in_older_storage(item)]
     groups = sorted(
         _group_by_code(items),
         key=lambda group: (
@@ -200,7 +198,7 @@ def summarize_findings(judged: Judged) -> Iterator[str]:
             not may_stop_startup(group[0]),
         ),
     )
-    shown = max(KINDS, sum(may_stop_startup(group[0]) for group in groups))
+    shown = max(_MAX_SUMMARY_LINES, sum(may_stop_startup(group[0]) for group in groups))
     if groups:
         yield ""
         yield "Findings (--all explains them)"
@@ -214,6 +212,11 @@ def summarize_findings(judged: Judged) -> Iterator[str]:
         yield f"  … and {counted(sum(map(len, groups[shown:])), 'more finding')}"
 
 
+def _is_damage_in_older_storage(item: Finding) -> bool:
+    """Would the older release that wrote the directory also see a problem here?"""
+    return "older_release" in item.detail and not is_of_format(item)
+
+
 def _format_never_stored(release: Release) -> Iterator[str]:
     if release.never_stored:
         yield ""
@@ -221,32 +224,32 @@ def _format_never_stored(release: Release) -> Iterator[str]:
         yield from (f"  {text}" for text in release.never_stored)
 
 
-def format_details(judged: Judged, *, everything: bool = False) -> Iterator[str]:
+def format_details(result: Judged, *, everything: bool = False) -> Iterator[str]:
     """Return the first cause, the steps, the other findings and the actions."""
-    release = Release.of(judged.findings)
-    signs = signs_of_loss(judged.findings) if judged.verdict == "starts_clean" else []
-    cause = judged.first_cause or min(signs, key=_severity_rank, default=None)
+    release = Release.of(result.findings)
+    signs = signs_of_loss(result.findings) if result.verdict == "starts_clean" else []
+    cause = result.first_cause or min(signs, key=_severity_rank, default=None)
     if cause is not None:
         yield ""
-        label = "First blocking problem" if judged.verdict == "refuses" else "First problem"
+        label = "First blocking problem" if result.verdict == "refuses" else "First problem"
         yield from _format_cause(cause, "Possible data loss" if signs else label)
     yield from _format_never_stored(release)
-    rest = [item for item in judged.findings if item is not cause]
+    other_findings = [item for item in result.findings if item is not cause]
     if release.age == "older" and not everything:
         # Every segment has a finding about its format, and these would hide real damage.
-        rest = [item for item in rest if "older_release" in item.detail and not is_of_format(item)]
+        other_findings = [item for item in other_findings if _is_damage_in_older_storage(item)]
     else:
         yield ""
         yield "Startup steps"
-        yield from map(_step_line, judged.steps)
-    if rest:
+        yield from map(_format_step, result.steps)
+    if other_findings:
         yield ""
         yield "Also found" if cause is not None else "Found"
-        yield from _format_findings(rest, everything, cause)
-    if judged.actions:
+        yield from _format_findings(other_findings, everything, cause)
+    if result.actions:
         yield ""
         yield "What a broker would do at startup"
-        yield from _format_actions(judged.actions, everything)
+        yield from _format_actions(result.actions, everything)
 
 
 def _describe_use(in_use: bool | None) -> str:
@@ -268,7 +271,7 @@ def _format_cause(item: Finding, label: str) -> Iterator[str]:
     yield f"  {_as_sentence(safe_text(item.message, MESSAGE))}"
     lost = lost_text(item.lost)
     if lost and not is_of_format(item):
-        label_of_loss = {"refuses": "At risk", "unknown": "At risk"}.get(item.effect, "Lost")
+        label_of_loss = "At risk" if may_stop_startup(item) else "Lost"
         markers = " (including any transaction markers)" if item.lost and item.lost.records else ""
         yield f"  {label_of_loss}: {lost}{markers}"
     yield f"  What to do: {item.action}"
@@ -278,7 +281,7 @@ def _as_sentence(text: str) -> str:
     return text[:1].upper() + text[1:] + ("" if text.endswith(".") else ".")
 
 
-def _step_line(step: StepOutcome) -> str:
+def _format_step(step: StepOutcome) -> str:
     counts = []
     for severity, noun in zip(_SEVERITIES, ("error", "warning", "note"), strict=True):
         number = sum(1 for item in step.findings if item.severity == severity)
@@ -310,7 +313,7 @@ def _format_findings(
         if len(group) > 1:
             head += f", {len(group):,} times"
         yield f"  {head} ({_format_step_numbers(group)}{first.effect.replace('_', ' ')})"
-        shown = group if everything else group[:PLACES]
+        shown = group if everything else group[:_MAX_SHOWN_PER_CODE]
         for item in shown:
             text = format_location(item, length=False)
             if item.message != FINDINGS[item.code].meaning:
@@ -328,7 +331,10 @@ def _format_findings(
 def _format_step_numbers(group: Sequence[Finding]) -> str:
     """Return the steps of a group of findings as text, for example ``steps 2 and 3, ``."""
     steps = sorted({str(item.step) for item in group if item.step})
-    return f"step{'s' * (len(steps) > 1)} {' and '.join(steps)}, " if steps else ""
+    if not steps:
+        return ""
+    noun = "steps" if len(steps) > 1 else "step"
+    return f"{noun} {' and '.join(steps)}, "
 
 
 def _format_advice(group: Sequence[Finding], printed: dict[str, list[str]]) -> Iterator[str]:
@@ -339,10 +345,11 @@ def _format_advice(group: Sequence[Finding], printed: dict[str, list[str]]) -> I
     """
     for action in dict.fromkeys(item.action for item in group):
         code = next((code for code, actions in printed.items() if actions == [action]), None)
-        known = printed.setdefault(group[0].code, [])
-        if action not in known:
-            known.append(action)
-        yield f"    What to do: {f'as for {code} above.' if code else action}"
+        printed_for_code = printed.setdefault(group[0].code, [])
+        if action not in printed_for_code:
+            printed_for_code.append(action)
+        advice = f"as for {code} above." if code else action
+        yield f"    What to do: {advice}"
 
 
 def _format_actions(actions: Sequence[Action], everything: bool) -> Iterator[str]:
@@ -353,7 +360,7 @@ def _format_actions(actions: Sequence[Action], everything: bool) -> Iterator[str
         words = kind.replace("_", " ")
         if len(group) > 1:
             yield f"  {words}, {len(group):,} times"
-        shown = group if everything else group[:PLACES]
+        shown = group if everything else group[:_MAX_SHOWN_PER_CODE]
         for action in shown:
             where = safe_text(action.path)
             if action.position is not None:

@@ -20,6 +20,12 @@ Verdict = Literal[
 ]
 Outcome = Literal["passed", "repairs", "refuses", "not_reached"]
 
+MANIFEST_STEP: Final = 1
+TOPICS_STEP: Final = 2
+CONSUMERS_STEP: Final = 3
+JOURNAL_STEP: Final = 4
+CHECKPOINTS_STEP: Final = 5
+
 _VERDICTS: Final[Mapping[Effect, Verdict]] = {
     "refuses": "refuses",
     "unknown": "undetermined",
@@ -42,6 +48,11 @@ class StepOutcome:
     name: str
     outcome: Outcome
     findings: tuple[Finding, ...]
+
+
+def startup_step_of_log(internal: bool) -> Step:
+    """Return the step that reads a log. The ``internal`` topic is ``__consumer_offsets``."""
+    return CONSUMERS_STEP if internal else TOPICS_STEP
 
 
 def first_cause(verdict: Verdict, findings: Iterable[Finding]) -> Finding | None:

@@ -16,7 +16,7 @@ FIXTURES = Path(__file__).resolve().parents[2] / "fixtures"
 LOG = "partition_0_segment_{:020}.log"
 
 
-def judged(log_dir: Path) -> Plan:
+def plan_startup(log_dir: Path) -> Plan:
     with LogDirectory.at(str(log_dir)) as evidence:
         return plan(evidence)
 
@@ -37,11 +37,11 @@ def test_the_right_name_is_given_and_helps(
 ) -> None:
     log_dir = tmp_path / "copy"
     shutil.copytree(FIXTURES / case / "log_dir", log_dir)
-    cause = judged(log_dir).first_cause
+    cause = plan_startup(log_dir).first_cause
     assert cause is not None
     assert right in f"{cause.message} {cause.action}"
     (log_dir / "orders" / wrong).rename(log_dir / "orders" / right)
-    assert judged(log_dir).verdict == "starts_clean"
+    assert plan_startup(log_dir).verdict == "starts_clean"
 
 
 @pytest.mark.parametrize(
@@ -52,14 +52,14 @@ def test_the_right_name_is_given_and_helps(
     ],
 )
 def test_nobody_looks_for_records_that_a_commit_writes(case: str, told: str) -> None:
-    cause = judged(FIXTURES / case / "log_dir").first_cause
+    cause = plan_startup(FIXTURES / case / "log_dir").first_cause
     assert cause is not None
     assert cause.code == "producer_checkpoint_ahead_of_log"
     assert told in cause.action
 
 
 def test_repeated_advice_names_the_finding_that_has_it() -> None:
-    found = judged(FIXTURES / "json-oddities-in-offsets-topic" / "log_dir")
+    found = plan_startup(FIXTURES / "json-oddities-in-offsets-topic" / "log_dir")
     lines = list(verdict_text.page(found))
     at = next(at for at, line in enumerate(lines) if "invalid_version_type" in line)
     assert lines[at + 2].strip() == "What to do: as for invalid_field_type above."

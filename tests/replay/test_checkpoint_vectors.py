@@ -355,7 +355,9 @@ def test_aggregate_snapshots(vector: dict[str, Any], tmp_path: Path) -> None:
         )
 
 
-def judged(tmp_path: Path, index: AggregateIndex, data: bytes, log: CheckedLog) -> AggregateFiles:
+def check_aggregate_index(
+    tmp_path: Path, index: AggregateIndex, data: bytes, log: CheckedLog
+) -> AggregateFiles:
     keys = b"".join(map(af.encode_key, [b"a", b"b"]))
     with aggregate_directory(tmp_path, AGGREGATE_INDEX=data, AGGREGATE_KEYS=keys) as evidence:
         return index.finish(evidence, log, openable=True)
@@ -372,7 +374,7 @@ def test_an_index_that_ends_early_or_begins_early_is_normal(tmp_path: Path) -> N
         batch_of([event(5, b"a", 3), event(6, b"b", 1), event(7, b"a", 4)], base=5).to_rows()
     )
     data = entry(b"a", 1, 0) + entry(b"a", 2, 4) + entry(b"a", 3, 5) + entry(b"b", 1, 6)
-    found = judged(tmp_path, index, data, log_of(8, log_start=5))
+    found = check_aggregate_index(tmp_path, index, data, log_of(8, log_start=5))
     assert codes(found.findings) == []
     assert (found.versions, found.events, found.gaps) == ({b"a": 4, b"b": 1}, 3, 0)
 
@@ -383,7 +385,7 @@ def test_an_index_that_ends_early_or_begins_early_is_normal(tmp_path: Path) -> N
 def test_an_index_that_says_something_else(wrong: bytes, tmp_path: Path) -> None:
     index = AggregateIndex("t", 0, event_sourcing=True)
     index.visit(batch_of([event(0, b"a", 1), event(1, b"a", 2)]).to_rows())
-    (found,) = judged(tmp_path, index, entry(b"a", 1, 0) + wrong, log_of(2)).findings
+    (found,) = check_aggregate_index(tmp_path, index, entry(b"a", 1, 0) + wrong, log_of(2)).findings
     assert (found.code, found.effect) == ("stream_index_diverges_from_log", "recovers")
     assert found.position == (32 if len(wrong) == 32 else 64)
 
@@ -391,7 +393,7 @@ def test_an_index_that_says_something_else(wrong: bytes, tmp_path: Path) -> None
 def test_a_jump_in_the_log_is_missing_data(tmp_path: Path) -> None:
     index = AggregateIndex("t", 0, event_sourcing=True)
     index.visit(batch_of([event(0, b"a", 1), event(1, b"a", 1), event(2, b"a", 4)]).to_rows())
-    found = judged(tmp_path, index, b"", log_of(3))
+    found = check_aggregate_index(tmp_path, index, b"", log_of(3))
     (gap,) = found.findings
     assert (gap.code, gap.severity, gap.effect) == ("stream_index_gap", "error", "data_missing")
     assert (gap.position, gap.detail["expected"], gap.detail["found"]) == (200, 2, 4)
@@ -406,15 +408,15 @@ def test_only_a_log_without_its_beginning_excuses_a_late_first_version(
     index.visit(
         batch_of([event(base + 1, b"b", 3), event(base + 2, b"b", 4)], base=base + 1).to_rows()
     )
-    found = judged(tmp_path, index, b"", log_of(base + 3, log_start=base))
+    found = check_aggregate_index(tmp_path, index, b"", log_of(base + 3, log_start=base))
     assert (found.gaps, found.versions) == (gaps, {b"a": 1, b"b": 4})
 
 
 def test_many_jumps_are_summed_up(tmp_path: Path) -> None:
     index = AggregateIndex("t", 0, event_sourcing=True)
     index.visit(batch_of([event(n, b"a", 2 * n + 2) for n in range(150)]).to_rows())
-    found = judged(tmp_path, index, b"", log_of(150)).findings
-    assert len(found) == aggregates_module.MAX_GAPS + 1
+    found = check_aggregate_index(tmp_path, index, b"", log_of(150)).findings
+    assert len(found) == aggregates_module.MAX_PER_CODE + 1
     assert found[-1].detail["repeated"] == 50
 
 

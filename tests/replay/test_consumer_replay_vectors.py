@@ -12,7 +12,7 @@ from support.consumer_vectors import VECTORS, as_vector, feed, replay, start_rep
 
 from cursus.broker.coordinator.group_membership import assign_ranges
 from cursus.replay.checks.consumer_groups import ConsumerReplay
-from cursus.replay.checks.consumer_state import infrastructure_failure
+from cursus.replay.checks.consumer_state import describe_storage_failure
 from cursus.replay.finding_limits import MAX_FINDINGS
 
 #: Dispositions that the orphan counter does not count.
@@ -84,7 +84,7 @@ def test_failure_of_the_storage_below_the_replay(vector: dict[str, Any]) -> None
     """Which of these happens is for whoever opens the files; what is said of it is told here."""
     places = re.search(r"partition=(\d+)(?: offset=(\d+))?", vector["error"])
     partition, offset = (int(n or 0) for n in places.groups()) if places else (0, 0)
-    status, failure = infrastructure_failure(
+    status, failure = describe_storage_failure(
         vector["code"],
         "injected " + vector["error"].split("injected ")[1],
         partition=partition,

@@ -185,7 +185,7 @@ def check_manifest(
         assert error.value.code == expected["problem"]
         return
     manifest = tj.decode_manifest(data)
-    assert tx.judge_manifest(manifest, scan) == expected.get("problem")
+    assert tx.check_journal_manifest(manifest, scan) == expected.get("problem")
     if expected["outcome"] == "ok":
         assert manifest.state == expected["state"]
 
@@ -288,7 +288,7 @@ def test_searching_behind_damage_takes_linear_time() -> None:
     data = bytes(4) + b"x" + (struct.pack(">I", 11) + tj.PAYLOAD_START) * 200_000
     source = Counting(data)
     scan = journal_scan.scan_journal(source, len(data))
-    assert (scan.searched, scan.salvage) == (True, [])
+    assert (scan.searched_to_end, scan.salvage) == (True, [])
     assert source.got < 5 * len(data)
 
 
@@ -298,7 +298,7 @@ def test_a_tail_that_cannot_be_searched_through_is_not_cut() -> None:
     data = struct.pack(">I", tj.MAX_PAYLOAD_BYTES) + tj.PAYLOAD_START + b"1" + false * 2_000_000
     scan = journal_scan.scan_journal(Bytes(data), len(data))
     assert scan.problem is not None
-    assert (scan.searched, scan.problem.code) == (False, "journal_corrupt_non_tail")
+    assert (scan.searched_to_end, scan.problem.code) == (False, "journal_corrupt_non_tail")
 
 
 def transactional(offset: int, marker: bytes = b"") -> ScannedRecord:
@@ -360,7 +360,7 @@ def test_a_marker_may_have_come_while_the_directory_was_read() -> None:
     index = in_logs.TransactionIndex("t", 0)
     ref = SegmentRef("t/log", "t", 0, 0, 0, True, False, True, False)
     index.visit(Batch(ref, [transactional(0)], reachable=True).to_rows())
-    (found,) = index.findings(replace(journal_with("committed"), live=True))
+    (found,) = index.findings(replace(journal_with("committed"), broker_running=True))
     assert (found.code, found.severity) == ("txn_record_unresolved", "info")
 
 

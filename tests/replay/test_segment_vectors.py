@@ -24,7 +24,7 @@ from cursus.layout import FileKind
 from cursus.replay.checks.segments import CheckedLog
 from cursus.replay.interfaces import RecordBatch, SegmentScan
 from cursus.replay.rows.records import ScannedRecord
-from cursus.replay.survey.manifest import persisted_topics, replay_manifest
+from cursus.replay.survey.manifest import list_topics_with_logs, replay_manifest
 from cursus.replay.survey.topics import judge_topics
 
 #: Members of a case that this file reads.
@@ -126,7 +126,7 @@ def judge(case: dict[str, Any]) -> Judged:
     directory = SEGMENTS / case["dir"]
     with LogDirectory.at(str(directory)) as evidence:
         topics = judge_topics(evidence, replay_manifest(evidence))
-        found = Judged(set(persisted_topics(evidence)), topics.findings)
+        found = Judged(set(list_topics_with_logs(evidence)), topics.findings)
 
         def visit(batch: RecordBatch) -> None:
             where = found.reachable if batch.reachable else found.unreachable
@@ -180,11 +180,13 @@ def test_frames(case: dict[str, Any], judged: Judged) -> None:
         bad = [at for at, frame in enumerate(frames) if "offset" not in frame]
         end = bad[0] if bad else len(frames)
         before = judged.reachable.get(item["path"], [])
-        assert [shown(record) for record in before] == [wanted(frame) for frame in frames[:end]]
-        behind = [shown(record) for record in judged.unreachable.get(item["path"], [])]
+        assert [actual_fields(record) for record in before] == [
+            expected_fields(frame) for frame in frames[:end]
+        ]
+        behind = [actual_fields(record) for record in judged.unreachable.get(item["path"], [])]
         for frame in frames[end:]:
             if "offset" in frame:
-                assert wanted(frame) in behind
+                assert expected_fields(frame) in behind
         scan = scan_of(judged, item["path"])
         assert scan.end_position == sum(4 + frame["length"] for frame in frames[:end])
         if bad and "error_code" in frames[end]:
@@ -198,7 +200,7 @@ def kind_of(path: str) -> FileKind:
     return layout.classify(tuple(path.split("/")), directory=False).kind
 
 
-def wanted(frame: dict[str, Any]) -> dict[str, Any]:
+def expected_fields(frame: dict[str, Any]) -> dict[str, Any]:
     assert frame["complete"]
     empty = dict.fromkeys(
         ("transactional_id", "transaction_state", "transaction_marker", "control_type"), ""
@@ -206,7 +208,7 @@ def wanted(frame: dict[str, Any]) -> dict[str, Any]:
     return empty | frame
 
 
-def shown(item: ScannedRecord) -> dict[str, Any]:
+def actual_fields(item: ScannedRecord) -> dict[str, Any]:
     record = item.record
     return {
         "complete": True,

@@ -31,7 +31,7 @@ ROOT = Path(__file__).resolve().parents[2] / "fixtures"
 AS_OF = timestamps.parse("2026-09-15T12:00:00Z")
 
 
-def judged(log_dir: Path, config: StartupConfig | None = None, as_of: int = AS_OF) -> Plan:
+def plan_startup(log_dir: Path, config: StartupConfig | None = None, as_of: int = AS_OF) -> Plan:
     with LogDirectory.at(str(log_dir)) as evidence:
         return plan(evidence, config, as_of)
 
@@ -64,14 +64,14 @@ def outcomes(found: Plan) -> list[str]:
 def test_a_lock_that_is_no_file_refuses_before_everything_else(small: Path) -> None:
     (small / ".cursus.lock").unlink(missing_ok=True)
     (small / ".cursus.lock").mkdir()
-    found = judged(small)
+    found = plan_startup(small)
     assert found.verdict == "refuses"
     assert found.first_refusal is not None
     assert (found.first_refusal.code, found.first_refusal.step) == ("not_regular_file", 1)
 
 
 def test_a_whole_directory_starts_clean_and_does_nothing(small: Path) -> None:
-    found = judged(small)
+    found = plan_startup(small)
     assert found.verdict == "starts_clean"
     assert outcomes(found) == ["passed"] * 5
     assert found.actions == ()
@@ -79,7 +79,7 @@ def test_a_whole_directory_starts_clean_and_does_nothing(small: Path) -> None:
 
 
 def test_a_fresh_directory_starts_and_creates_the_internal_topic(tmp_path: Path) -> None:
-    found = judged(tmp_path)
+    found = plan_startup(tmp_path)
     assert found.verdict == "starts_clean"
     assert [action.kind for action in found.actions] == ["create_internal_topic", "create_journal"]
 
@@ -87,7 +87,7 @@ def test_a_fresh_directory_starts_and_creates_the_internal_topic(tmp_path: Path)
 def test_steps_behind_a_refusal_are_judged_and_not_reached(small: Path) -> None:
     (small / "__topic_metadata.json").write_bytes(b"")
     (small / "__transaction_state.journal").write_bytes(b"\0" * 9)
-    found = judged(small)
+    found = plan_startup(small)
     assert outcomes(found) == ["refuses", *["not_reached"] * 4]
     assert [item.code for item in found.steps[3].findings] == ["journal_frame_length_invalid"]
     assert found.actions == (), "a start that refuses does nothing"
@@ -97,7 +97,7 @@ def test_a_repair_behind_a_refusal_does_not_soften_the_verdict(small: Path) -> N
     log = small / "orders" / "partition_0_segment_00000000000000000000.log"
     log.write_bytes(log.read_bytes() + b"\0\0\0")
     (small / "__topic_metadata.json").write_bytes(b"{")
-    found = judged(small)
+    found = plan_startup(small)
     assert found.verdict == "refuses"
     assert found.first_refusal is not None
     assert found.first_refusal.step == 1
@@ -107,7 +107,7 @@ def test_findings_stand_in_the_order_of_the_steps(storage: Callable[[str], Path]
     log_dir = storage("small-healthy")
     (log_dir / "quotes" / "partition_0.hwm").write_bytes(b"x\n")
     (log_dir / "orders" / "partition_1.hwm").write_bytes(b"x\n")
-    found = judged(log_dir)
+    found = plan_startup(log_dir)
     steps = [item.step or 9 for item in found.findings]
     assert steps == sorted(steps)
     watermarks = [item.path for item in found.findings if item.code == "hwm_checkpoint_invalid"]
@@ -116,7 +116,7 @@ def test_findings_stand_in_the_order_of_the_steps(storage: Callable[[str], Path]
 
 def test_a_watermark_above_the_log_is_lowered(small: Path) -> None:
     (small / "orders" / "partition_0.hwm").write_bytes(b"9\n")
-    found = judged(small)
+    found = plan_startup(small)
     (told,) = [item for item in found.findings if item.code == "hwm_checkpoint_ahead_of_log"]
     assert found.verdict == "starts_with_repairs"
     assert outcomes(found) == ["passed"] * 4 + ["repairs"]
@@ -128,7 +128,7 @@ def test_a_watermark_above_the_log_is_lowered(small: Path) -> None:
 def test_a_watermark_above_a_cut_follows_from_the_cut(small: Path) -> None:
     log = small / "orders" / "partition_0_segment_00000000000000000000.log"
     log.write_bytes(log.read_bytes()[:-1])
-    found = judged(small)
+    found = plan_startup(small)
     (told,) = [item for item in found.findings if item.code == "hwm_checkpoint_ahead_of_log"]
     assert (told.effect, told.severity) == ("recovers", "warning")
     assert outcomes(found) == ["passed", "repairs", "passed", "passed", "passed"]
@@ -137,7 +137,7 @@ def test_a_watermark_above_a_cut_follows_from_the_cut(small: Path) -> None:
 
 def test_a_watermark_above_the_internal_log_refuses_at_the_last_step(small: Path) -> None:
     (small / "__consumer_offsets" / "partition_1.hwm").write_bytes(b"5\n")
-    found = judged(small)
+    found = plan_startup(small)
     assert outcomes(found) == ["passed"] * 4 + ["refuses"]
     assert found.first_refusal is not None
     assert found.first_refusal.code == "internal_metadata_tail_lost"
@@ -146,7 +146,7 @@ def test_a_watermark_above_the_internal_log_refuses_at_the_last_step(small: Path
 def test_no_watermark_is_compared_with_a_log_that_does_not_open(small: Path) -> None:
     log = small / "orders" / "partition_0_segment_00000000000000000000.log"
     log.write_bytes(b"\0" * 99 + log.read_bytes()[99:])
-    found = judged(small)
+    found = plan_startup(small)
     assert found.verdict == "refuses"
     assert found.partitions["orders", 0].hwm.stored == 6
     assert found.partitions["orders", 0].hwm.effective is None
@@ -161,7 +161,7 @@ def test_a_checkpoint_that_is_not_a_file_refuses(small: Path, what: str) -> None
         path.mkdir()
     else:
         path.symlink_to("partition_0.lock")
-    found = judged(small)
+    found = plan_startup(small)
     assert found.first_refusal is not None
     assert (found.first_refusal.code, found.first_refusal.step) == ("checkpoint_not_regular", 5)
 
@@ -174,16 +174,16 @@ def test_a_truncation_that_was_cut_off_is_resumed(small: Path) -> None:
     manifest.write_text(json.dumps(document))
     log = small / "orders" / "partition_0_segment_00000000000000000000.log"
     log.write_bytes(b"\0" * 8)
-    assert judged(small).verdict == "refuses"
+    assert plan_startup(small).verdict == "refuses"
     (small / "orders" / ".cursus_lifecycle_epoch.tmp").write_bytes(b"2\n")
-    found = judged(small)
+    found = plan_startup(small)
     assert found.verdict == "starts_clean", "what will be emptied cannot stop a start"
     assert "resume_truncation" in [action.kind for action in found.actions]
 
 
 def test_limits_refuse_only_where_the_configuration_sets_them(small: Path) -> None:
-    assert judged(small).verdict == "starts_clean"
-    found = judged(small, StartupConfig(max_topics=1))
+    assert plan_startup(small).verdict == "starts_clean"
+    found = plan_startup(small, StartupConfig(max_topics=1))
     assert found.first_refusal is not None
     assert (found.first_refusal.code, found.first_refusal.step) == ("topic_capacity_exceeded", 1)
 
@@ -227,7 +227,7 @@ def test_records_of_a_topic_that_nobody_declares_are_evidence_only(small: Path) 
     record = Record(b"strange", 0, 0, b"p", 1, 0, b"x", transactional_id=b"t")
     name = "partition_0_segment_00000000000000000000.log"
     (small / "strange" / name).write_bytes(encode_frame(record))
-    found = judged(small)
+    found = plan_startup(small)
     assert found.first_refusal is not None
     assert found.first_refusal.code == "undeclared_persisted_topic"
     assert found.partitions["strange", 0].log.record_count == 1
@@ -248,7 +248,7 @@ def test_an_unknown_directory_that_is_closed_to_us_decides_nothing(small: Path) 
 
 def test_the_plan_is_the_same_each_time(storage: Callable[[str], Path]) -> None:
     log_dir = storage("small-healthy")
-    one, other = judged(log_dir), judged(log_dir)
+    one, other = plan_startup(log_dir), plan_startup(log_dir)
     assert [(item.code, item.path, item.position) for item in one.findings] == [
         (item.code, item.path, item.position) for item in other.findings
     ]
@@ -279,7 +279,7 @@ def test_a_journal_that_stops_the_start(
     data = (ROOT / "golden" / "journal" / f"{vector}.journal").read_bytes()
     (tmp_path / "__transaction_state.journal").write_bytes(data)
     (tmp_path / "__topic_metadata.json").write_text('{"version": 3, "topics": []}')
-    found = judged(tmp_path, as_of=timestamps.parse("2026-10-01T00:00:00Z"))
+    found = plan_startup(tmp_path, as_of=timestamps.parse("2026-10-01T00:00:00Z"))
     told = [item.detail for item in found.findings if item.code == code]
     ids = [item.get("ids") or [item["transactional_id"]] for item in told]
     assert [name for each in ids for name in each] == expected
@@ -293,10 +293,10 @@ def test_the_watermark_behind_the_last_of_all_offsets_is_written_once(small: Pat
     log.write_bytes(encode_frame(Record(b"orders", 0, last)))
     written = b"%d\n" % last
     checkpoint = "orders/partition_0.hwm"
-    changes = [change for item in judged(small).openings for change in item.changes]
+    changes = [change for item in plan_startup(small).openings for change in item.changes]
     assert [c.data for c in changes if c.path == checkpoint and isinstance(c, Replace)] == [written]
     (small / checkpoint).write_bytes(written)
-    assert checkpoint not in {action.path for action in judged(small).actions}
+    assert checkpoint not in {action.path for action in plan_startup(small).actions}
 
 
 @pytest.mark.parametrize("good_reads", [0, 1])
@@ -313,5 +313,5 @@ def test_a_disk_error_in_an_offset_index_is_a_finding(
         return real(fd, length, position)
 
     monkeypatch.setattr(os, "pread", failing)
-    (found,) = [item for item in judged(small).findings if small / item.path == index]
+    (found,) = [item for item in plan_startup(small).findings if small / item.path == index]
     assert (found.code, found.effect, found.step) == ("file_unreadable", "recovers", 2)

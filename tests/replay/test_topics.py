@@ -40,7 +40,7 @@ def judge(log_dir: Path) -> tuple[ManifestReplay, TopicsReplay, list[Finding]]:
         return manifest, topics, [*manifest.findings, *topics.findings]
 
 
-def refusing(findings: list[Finding]) -> list[tuple[str, str]]:
+def list_refusals(findings: list[Finding]) -> list[tuple[str, str]]:
     return [(item.code, item.path) for item in findings if item.effect == "refuses"]
 
 
@@ -159,10 +159,10 @@ def test_an_older_manifest_still_names_its_topics(log_dir: Path) -> None:
     manifest, _, findings = judge(log_dir)
     assert manifest.version == 1
     assert manifest.names_as_evidence == ("a", "b")
-    assert refusing(findings) == [("manifest_json_invalid", layout.MANIFEST)]
+    assert list_refusals(findings) == [("manifest_json_invalid", layout.MANIFEST)]
     (log_dir / layout.MANIFEST).write_bytes(old.replace(b"7,", b"").replace(b":3}", b":null}"))
     manifest, _, findings = judge(log_dir)
-    assert refusing(findings) == [("manifest_version_unsupported", layout.MANIFEST)]
+    assert list_refusals(findings) == [("manifest_version_unsupported", layout.MANIFEST)]
     assert manifest.names_as_evidence == ("a", "b")
 
 
@@ -203,7 +203,9 @@ def test_a_weakened_internal_topic(log_dir: Path) -> None:
         "warning",
     )
     manifest.write_bytes(internal.replace(b'"idempotent": false', b'"idempotent": true'))
-    assert refusing(judge(log_dir)[2]) == [("internal_topic_contract_mismatch", layout.MANIFEST)]
+    assert list_refusals(judge(log_dir)[2]) == [
+        ("internal_topic_contract_mismatch", layout.MANIFEST)
+    ]
 
 
 @pytest.mark.slow
@@ -228,7 +230,7 @@ def test_undeclared_directories_come_first_and_sorted(log_dir: Path) -> None:
         (log_dir / name / LOG).write_bytes(b"")
     _, topics, findings = judge(log_dir)
     assert topics.undeclared == ("...", "Z", "raft", "z")
-    assert refusing(findings) == [
+    assert list_refusals(findings) == [
         *(("undeclared_persisted_topic", name) for name in topics.undeclared),
         ("declared_topic_partition_missing", "a"),
     ]
@@ -259,7 +261,7 @@ def test_what_makes_a_directory_persisted(name: str, persisted: bool, log_dir: P
     (log_dir / "x" / name).write_bytes(b"")
     _, topics, findings = judge(log_dir)
     assert topics.undeclared == (("x",) if persisted else ())
-    assert bool(refusing(findings)) is persisted
+    assert bool(list_refusals(findings)) is persisted
 
 
 @pytest.mark.parametrize("manifest", [True, False])
@@ -291,7 +293,7 @@ def test_entries_of_a_declared_topic(log_dir: Path) -> None:
     (orders / "partition_2_segment_7.log").write_bytes(b"")
     (orders / "partition_2_segment_99999999999999999999.log").write_bytes(b"")
     (orders / "partition_x.txt").write_bytes(b"")
-    assert refusing(judge(log_dir)[2]) == [
+    assert list_refusals(judge(log_dir)[2]) == [
         ("not_regular_file", f"orders/{LOG}"),
         ("not_regular_file", f"orders/{layout.segment_log(1, 0)}"),
         ("segment_name_not_canonical", "orders/partition_2_segment_7.log"),
@@ -403,7 +405,7 @@ def test_a_truncation_that_nobody_can_have_decided(
     write(log_dir, definition)
     (log_dir / definition.name / TEMP).write_bytes(b"2\n")
     _, topics, findings = judge(log_dir)
-    assert refusing(findings) == [(code, definition.name)]
+    assert list_refusals(findings) == [(code, definition.name)]
     assert topics.topics[definition.name].state == "reset_pending"
 
 
@@ -411,10 +413,10 @@ def test_a_marker_that_is_a_link_is_not_followed(log_dir: Path) -> None:
     write(log_dir, topic(epoch=2, revision=2))
     (log_dir / "two").write_bytes(b"2\n")
     (log_dir / "orders" / MARKER).symlink_to("../two")
-    assert refusing(judge(log_dir)[2]) == [("lifecycle_marker_invalid", f"orders/{MARKER}")]
+    assert list_refusals(judge(log_dir)[2]) == [("lifecycle_marker_invalid", f"orders/{MARKER}")]
     (log_dir / "orders" / MARKER).unlink()
     (log_dir / "orders" / TEMP).symlink_to("../two")
-    assert refusing(judge(log_dir)[2]) == [("lifecycle_reset_pending", "orders")]
+    assert list_refusals(judge(log_dir)[2]) == [("lifecycle_reset_pending", "orders")]
 
 
 def test_what_a_truncation_would_empty_is_counted(log_dir: Path) -> None:

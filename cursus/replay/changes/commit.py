@@ -6,7 +6,7 @@ commit markers and the offsets, and finally the state ``committed``. If it was i
 so at startup. ``planner`` calls this module to plan these writes before any file is changed. If a
 commit cannot be completed, the broker refuses to start, with an error code for the cause.
 
-``state`` is always the journal's entry for one transaction. An offset *snapshot* is a record with
+An offset *snapshot* is a record with
 all committed offsets of a group in one topic. The *epoch* of a group increases each time that it is
 registered. ``as_of`` is the time of the startup check.
 
@@ -39,19 +39,19 @@ from cursus.replay.checks.idempotence import Idempotence, rejected
 from cursus.replay.checks.transaction_records import TransactionIndex
 
 
-def staged_records(state: Transaction) -> dict[PartitionKey, list[Record]]:
+def staged_records(transaction: Transaction) -> dict[PartitionKey, list[Record]]:
     """Convert the staged records to stored records with offset 0, grouped by partition.
 
     The partitions are sorted by the bytes of the topic name and by number. The records of a
     partition are in the order in which they were staged.
     """
-    by_partition: dict[PartitionKey, list[Record]] = {key: [] for key in state.partitions()}
-    for item in state.messages:
-        by_partition[item.topic, item.partition].append(_to_record(state, item))
+    by_partition: dict[PartitionKey, list[Record]] = {key: [] for key in transaction.partitions()}
+    for item in transaction.messages:
+        by_partition[item.topic, item.partition].append(_to_record(transaction, item))
     return by_partition
 
 
-def _to_record(state: Transaction, staged: StagedRecord) -> Record:
+def _to_record(transaction: Transaction, staged: StagedRecord) -> Record:
     message = staged.message
     return Record(
         topic=_encode(staged.topic),
@@ -65,15 +65,15 @@ def _to_record(state: Transaction, staged: StagedRecord) -> Record:
         aggregate_version=message.aggregate_version,
         metadata=_encode(message.metadata),
         key=_encode(message.key),
-        transactional_id=_encode(state.id),
+        transactional_id=_encode(transaction.id),
         transaction_state=b"open",
     )
 
 
-def staged_offsets(state: Transaction) -> dict[tuple[str, str, int], dict[int, int]]:
+def staged_offsets(transaction: Transaction) -> dict[tuple[str, str, int], dict[int, int]]:
     """Return the staged offsets of each (group, topic, registration epoch), by partition."""
     by_group: dict[tuple[str, str, int], dict[int, int]] = {}
-    for item in state.offsets:
+    for item in transaction.offsets:
         key = (item.group, item.topic, item.registration_epoch)
         offsets = by_group.setdefault(key, {})
         partition, offset = item.partition, item.offset
@@ -86,10 +86,10 @@ def due_records(records: Sequence[Record], producers: Idempotence) -> list[Recor
 
     Raises :class:`FormatError` if the partition rejects a record.
     """
-    return [item for item in records if _admit(item, producers)]
+    return [item for item in records if _admit_record(item, producers)]
 
 
-def _admit(record: Record, producers: Idempotence, *, strict: bool = True) -> bool:
+def _admit_record(record: Record, producers: Idempotence, *, strict: bool = True) -> bool:
     """Check a record, and add it to ``producers``. Returns False for a duplicate.
 
     With ``strict``, raises :class:`FormatError` if the partition rejects the record.
@@ -109,7 +109,9 @@ def _admit(record: Record, producers: Idempotence, *, strict: bool = True) -> bo
 
 
 def missing_reference(
-    state: Transaction, declared: Mapping[str, int] | None, groups: Mapping[str, object] | None
+    transaction: Transaction,
+    declared: Mapping[str, int] | None,
+    groups: Mapping[str, object] | None,
 ) -> str:
     """Describe a missing topic or group that a transaction needs.
 
@@ -118,8 +120,8 @@ def missing_reference(
     groups are not checked.
     """
     if declared is not None:
-        partitions = [(m.topic, m.partition) for m in state.messages]
-        partitions += [(o.topic, o.partition) for o in state.offsets]
+        partitions = [(m.topic, m.partition) for m in transaction.messages]
+        partitions += [(o.topic, o.partition) for o in transaction.offsets]
         for topic, partition in partitions:
             if topic not in declared:
                 return f'topic "{shorten(topic)}", which the manifest does not declare'
@@ -128,7 +130,7 @@ def missing_reference(
                     f'partition {partition} of topic "{topic}", which the manifest does not declare'
                 )
     if groups is not None:
-        for offset in state.offsets:
+        for offset in transaction.offsets:
             if offset.group not in groups:
                 return f'group "{shorten(offset.group)}", which does not exist any more'
     return ""
@@ -177,48 +179,49 @@ class CommitPlanner:
         live: bool = False,
     ) -> None:
         self._storage = storage
-        self._written = written
+        self._log_contents = written
         self._as_of = as_of
         self._groups_known = groups_known
-        self._live = live
+        self._broker_running = live
         self._producers: dict[PartitionKey, Idempotence] = {}
 
-    def writes(self, state: Transaction) -> CommitWrites:
+    def writes(self, transaction: Transaction) -> CommitWrites:
         """Plan one commit. Raises :class:`FormatError` with the code of the first problem."""
         appends = [
-            self._append(state, key, staged) for key, staged in staged_records(state).items()
+            self._plan_append(transaction, key, staged)
+            for key, staged in staged_records(transaction).items()
         ]
-        snapshots = self._plan_snapshots(state) if self._groups_known else []
+        snapshots = self._plan_snapshots(transaction) if self._groups_known else []
         finished = structs.replace(
-            state,
+            transaction,
             state="committed",
-            # ``raised`` adds 1, and fails if the counter is exhausted.
-            revision=raised(state.revision, "the revision of the transaction"),
+            revision=raised(transaction.revision, "the revision of the transaction"),
             # The clock may have been set back. A broker refuses to start if `updated_at` is before
             # `created_at`.
-            updated_at=max(self._as_of, state.updated_at),
+            updated_at=max(self._as_of, transaction.updated_at),
         )
         frame = self._storage.journal.append(finished)
         return CommitWrites(tuple(filter(None, appends)), tuple(snapshots), finished, frame)
 
     # -- records and markers -----------------------------------------------------------
 
-    def _append(
-        self, state: Transaction, key: PartitionKey, staged: Sequence[Record]
+    def _plan_append(
+        self, transaction: Transaction, key: PartitionKey, staged: Sequence[Record]
     ) -> LogAppend | None:
         """Plan the missing records and the marker of one partition, or return ``None``."""
-        if key[0] == layout.INTERNAL_TOPIC:
-            text = f"it has a record for {key[0]}, where no transaction may write"
+        topic, partition = key
+        if topic == layout.INTERNAL_TOPIC:
+            text = f"it has a record for {topic}, where no transaction may write"
             raise FormatError("txn_internal_topic_reference", text)
-        marker = control_record.commit_marker(state.id, state.epoch, *key)
+        marker = control_record.commit_marker(transaction.id, transaction.epoch, topic, partition)
         # Only to raise an error now if a record cannot be encoded.
         for record in (*staged, marker):
             record_format.encode(record)
-        if key not in self._storage.logs or key not in self._written:
+        if key not in self._storage.logs or key not in self._log_contents:
             return None  # another finding reports that the partition cannot be opened
-        index = self._written[key].transactions
-        to_write = self._check_sequences(key, index.missing(staged))
-        if to_write or not index.is_committed((_encode(state.id), state.epoch)):
+        index = self._log_contents[key].transactions
+        to_write = self._check_sequences(key, index.find_missing_records(staged))
+        if to_write or not index.is_committed((_encode(transaction.id), transaction.epoch)):
             to_write.append(marker)
         if not to_write:
             return None
@@ -233,27 +236,26 @@ class CommitPlanner:
         """
         producers = self._producers.get(key)
         if producers is None:
-            producers = self._producers[key] = Idempotence(dict(self._written[key].producers))
+            producers = self._producers[key] = Idempotence(dict(self._log_contents[key].producers))
         distinct: dict[tuple[bytes, int, int], Record] = {}
         for item in missing:
             distinct.setdefault((item.producer_id, item.epoch, item.sequence), item)
         # A record with a lower sequence number must also be written if it is missing from the log.
         for item in distinct.values():
-            _admit(item, producers, strict=not self._live)
+            _admit_record(item, producers, strict=not self._broker_running)
         return list(distinct.values())
 
     # -- offsets -----------------------------------------------------------------------
 
-    def _plan_snapshots(self, state: Transaction) -> list[LogAppend]:
+    def _plan_snapshots(self, transaction: Transaction) -> list[LogAppend]:
         """Plan an offset snapshot for each group and topic whose offsets the commit raises."""
         appends = []
-        for (name, topic, epoch), offsets in staged_offsets(state).items():
+        for (name, topic, epoch), offsets in staged_offsets(transaction).items():
             group = _require_group(self._storage.groups, name, topic, epoch, offsets)
             current = group.offsets.get(topic, {})
-            merged = {
-                **current,
-                **{p: max(offset, current.get(p, 0)) for p, offset in offsets.items()},
-            }
+            merged = dict(current)
+            for partition, offset in offsets.items():
+                merged[partition] = max(offset, current.get(partition, 0))
             if merged == current:
                 continue
             revision = raised(group.revisions.get(topic, 0), f'the offset revision of "{name}"')
@@ -291,10 +293,10 @@ def _require_group(
     short_name = shorten(name)
     if group is None or epoch == 0 or epoch != group.epoch:
         epoch_text = f"epoch {epoch}" if epoch else "an unknown epoch"
+        group_text = f"has epoch {group.epoch} now" if group else "does not exist any more"
         raise FormatError(
             "group_incarnation_mismatch",
-            f'its offsets are for {epoch_text} of group "{short_name}", '
-            f"which {f'has epoch {group.epoch} now' if group else 'does not exist any more'}",
+            f'its offsets are for {epoch_text} of group "{short_name}", which {group_text}',
         )
     if not topic_matches(group.topic, topic):
         raise FormatError(

@@ -5,7 +5,7 @@ to it immediately, in memory only, so that the next change can be planned. At th
 opens its storage with this state.
 
 A *frame* is the encoded form of one record or journal entry. A *torn tail* is an unfinished last
-frame; ``cut`` describes it in the results of the checks.
+frame.
 
 Source: docs/spec/journal.md, section 2.2; docs/spec/README.md, decisions 59 and 63.
 """
@@ -20,11 +20,11 @@ from msgspec import structs
 
 from cursus import layout
 from cursus.findings import FormatError
-from cursus.formats.consumer_offsets import records as cm
+from cursus.formats.consumer_offsets import records as consumer_records
 from cursus.formats.consumer_offsets.keys import partition_of
 from cursus.formats.consumer_offsets.records import ConsumerRecord
 from cursus.formats.json.canonical import UINT64
-from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata import journal as journal_format
 from cursus.formats.metadata.checkpoints import ProducerCheckpoint, ProducerEntry
 from cursus.formats.metadata.journal import Transaction
 from cursus.formats.metadata.journal_compaction import JournalCopy, require_writable_times
@@ -44,9 +44,9 @@ class LogState:
 
     ``bases`` contains the base offsets of the segments, in ascending order. ``gaps`` contains the
     base offsets of compacted segments. ``size`` is the size of the active segment in bytes. ``hwm``
-    is the value in the high-watermark checkpoint, or ``None``. ``unlisted`` names the ``producers``
-    below that value which the producer checkpoint lacks. The broker had forgotten them, unless a
-    crash came between the two checkpoints.
+    is the value in the high-watermark checkpoint, or ``None``. ``forgotten_producers`` have their
+    last record below that value, but are not in the producer checkpoint. A crash between the two
+    checkpoints can also cause this.
     """
 
     topic: str
@@ -69,22 +69,23 @@ class LogState:
     ) -> LogState:
         """Create the state of a log after its torn tail has been removed."""
         active = log.segments[-1]
-        # A producer that is absent from the checkpoint was forgotten, except in version 4.
-        listed = (
-            checkpoint.producers if checkpoint and checkpoint.form != "version_4" else producers
-        )
-        absent = producers.keys() - listed.keys()
+        forgotten: frozenset[str] = frozenset()
+        # A producer that is absent from the checkpoint was forgotten, except in its version 4.
+        if checkpoint and checkpoint.form != "version_4":
+            absent = producers.keys() - checkpoint.producers.keys()
+            forgotten = frozenset(
+                name for name in absent if (producers[name].offset or 0) < (hwm or 0)
+            )
         return cls(
             log.topic,
             log.partition,
-            tuple(scan.segment.base for scan in log.segments),
-            frozenset(scan.segment.base for scan in log.segments if scan.segment.gaps_allowed),
-            log.next_offset,
-            # ``cut[1]`` is the size after the torn tail is removed.
-            active.segment.size if log.cut is None else log.cut[1],
-            hwm,
-            producers,
-            frozenset(name for name in absent if (producers[name].offset or 0) < (hwm or 0)),
+            bases=tuple(scan.segment.base for scan in log.segments),
+            gaps=frozenset(scan.segment.base for scan in log.segments if scan.segment.gaps_allowed),
+            next_offset=log.next_offset,
+            size=active.segment.size if log.cut is None else log.cut.position,
+            hwm=hwm,
+            producers=producers,
+            unlisted=forgotten,
         )
 
     @property
@@ -125,8 +126,7 @@ class JournalState:
     def of(cls, replay: JournalReplay) -> JournalState:
         """Create the state of the journal after its torn tail has been removed."""
         lengths = {frame.transactional_id: frame.length for frame in replay.frames}
-        # ``cut[0]`` is the position at which the torn tail begins.
-        size = replay.cut[0] if replay.cut is not None else replay.size
+        size = replay.cut.position if replay.cut is not None else replay.size
         original = JournalCopy(replay.transactions, replay.positions, dict(lengths))
         states, positions = dict(replay.transactions), dict(replay.positions)
         return cls(states, lengths, len(replay.frames), size, positions, original)
@@ -134,7 +134,7 @@ class JournalState:
     def append(self, state: Transaction) -> bytes:
         """Add one frame. Returns the bytes to append. Raises :class:`FormatError`."""
         require_writable_times(state)
-        frame = tj.encode_frame(state)
+        frame = journal_format.encode_frame(state)
         self.transactions[state.id] = state
         self.lengths[state.id], self.positions[state.id] = len(frame), self.size
         self.frames += 1
@@ -200,15 +200,17 @@ class StorageState:
         This method never creates a new segment. If the segment is full, the next append after
         startup creates one.
         """
+        topic_name, partition = key
         log = self.logs[key]
         if log.next_offset + len(records) > layout.MAX_OFFSET:
-            text = f"partition {key[1]} of {key[0]} has no offset left"
+            text = f"partition {partition} of {topic_name} has no offset left"
             raise FormatError("counter_exhausted", text)
-        encoder = FrameEncoder(key[0].encode("utf-8", "surrogateescape"), key[1])
-        data = b"".join(encoder.frames(records, log.next_offset))
-        topic = key[0].encode("utf-8", "surrogateescape")
+        topic = topic_name.encode("utf-8", "surrogateescape")
+        data = b"".join(FrameEncoder(topic, partition).frames(records, log.next_offset))
         stored = tuple(
-            structs.replace(record, topic=topic, partition=key[1], offset=log.next_offset + index)
+            structs.replace(
+                record, topic=topic, partition=partition, offset=log.next_offset + index
+            )
             for index, record in enumerate(records)
         )
         self.logs[key] = replace(
@@ -244,7 +246,11 @@ class StorageState:
         partition_key = (layout.INTERNAL_TOPIC, partition_of(key, count))
         if partition_key not in self.logs:
             return []
-        return [self.append(partition_key, [Record(key=key.encode(), payload=cm.encode(record))])]
+        return [
+            self.append(
+                partition_key, [Record(key=key.encode(), payload=consumer_records.encode(record))]
+            )
+        ]
 
 
 def raised(counter: int, what: str) -> int:
@@ -252,6 +258,7 @@ def raised(counter: int, what: str) -> int:
 
     Raises :class:`FormatError` ``counter_exhausted`` at the highest value.
     """
-    if counter >= UINT64[1]:
+    _, highest = UINT64
+    if counter >= highest:
         raise FormatError("counter_exhausted", f"{what} is at 2^64-1 and cannot be incremented")
     return counter + 1

@@ -15,8 +15,8 @@ read only to check the checksums of later releases.
 
 A *snapshot* is the saved state of an aggregate at one version. A *finding* is a reported problem or
 fact, and its ``effect`` says what a broker does about it at startup. ``evidence`` gives read-only
-access to the log directory. ``openable`` means that the broker would open the partition, and
-``live`` that a broker is running. *Later* releases are newer releases of upstream Cursus.
+access to the log directory. ``openable`` means that the broker would open the partition. *Later*
+releases are newer releases of upstream Cursus.
 
 Source: docs/spec/journal.md, section 7; docs/spec/README.md, decision 36.
 """
@@ -37,11 +37,10 @@ from cursus import layout
 from cursus.console.terminal import counted
 from cursus.findings import Finding, FormatError, Lost, finding
 from cursus.formats.fnv1a import fnv1a64
-from cursus.formats.metadata import aggregate_files as af
-from cursus.formats.metadata import later_snapshots
+from cursus.formats.metadata import aggregate_files, later_snapshots
 from cursus.layout import FileKind
 from cursus.replay.checks.segments import CheckedLog
-from cursus.replay.finding_limits import not_a_file
+from cursus.replay.finding_limits import describe_wrong_type
 from cursus.replay.interfaces import (
     ByteSource,
     Evidence,
@@ -50,12 +49,21 @@ from cursus.replay.interfaces import (
     UnreadableError,
 )
 from cursus.replay.rows.records import AggregateEvents
+from cursus.replay.verdicts import CHECKPOINTS_STEP
 
-MAX_GAPS: Final = 100
+#: Maximum number of findings with the same code that are reported separately.
+MAX_PER_CODE: Final = 100
 #: Maximum number of keys and snapshots to read from one file. The rest is ignored.
 MAX_KEYS: Final = 1_000_000
 MAX_SNAPSHOTS: Final = 1_000_000
 _CHUNK: Final = 1 << 20
+#: An event is kept as the hash of its key, its version and its offset.
+_NUMBERS_PER_EVENT: Final = 3
+#: An entry of the key file has a hash and a length, and then the key.
+_KEY_HEADER_BYTES: Final = aggregate_files.KEY_HEAD.size
+#: A snapshot has a key length, the key, a header with version and payload length, and the payload.
+_KEY_LENGTH_BYTES: Final = 2
+_PAYLOAD_HEADER_BYTES: Final = aggregate_files.VERSION_LENGTH.size
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +86,9 @@ class SnapshotRow:
     @property
     def payload_position(self) -> int:
         """The byte position of the payload in the file."""
-        return self.position + 2 + len(self.key) + af.VERSION_LENGTH.size
+        return (
+            self.position + _KEY_LENGTH_BYTES + len(self.key) + aggregate_files.VERSION_LENGTH.size
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,16 +122,25 @@ class AggregateFiles:
     gaps: int
     snapshots: tuple[SnapshotRow, ...]
     findings: tuple[Finding, ...]
-    _found: list[FoundEvents] = field(default_factory=list, repr=False, compare=False)
+    _untaken_events: list[FoundEvents] = field(default_factory=list, repr=False, compare=False)
 
     def take_events(self) -> FoundEvents | None:
         """Return the events of an intact log, once. A plan that is kept then no longer has them."""
-        return self._found.pop() if self._found else None
+        return self._untaken_events.pop() if self._untaken_events else None
 
     @classmethod
-    def of_none(cls, log: CheckedLog) -> AggregateFiles:
+    def for_unopened_log(cls, log: CheckedLog) -> AggregateFiles:
         """Return an empty result, for a partition that the broker does not open."""
-        return cls(log.topic, log.partition, False, {}, 0, 0, (), ())
+        return cls(
+            log.topic,
+            log.partition,
+            event_sourcing=False,
+            versions={},
+            events=0,
+            gaps=0,
+            snapshots=(),
+            findings=(),
+        )
 
 
 class AggregateIndex:
@@ -135,10 +154,10 @@ class AggregateIndex:
         self.event_sourcing = event_sourcing
         self._versions: dict[bytes, int] = {}
         self._hash = cache(fnv1a64) if event_sourcing else fnv1a64
-        self._entries: array[int] = array("Q")  # three numbers per event: hash, version, offset
-        self._gaps: list[Finding] = []
+        self._entries: array[int] = array("Q")
+        self._gap_findings: list[Finding] = []
         self._gap_count = 0
-        self._begins_late = log_start > 0
+        self._log_starts_above_zero = log_start > 0
 
     def visit(self, batch: RowBatch) -> None:
         """Add the events of a batch. Only event-sourcing topics have events."""
@@ -156,15 +175,19 @@ class AggregateIndex:
         same_key = keys[1:] == keys[:-1]
         # Versions are above 0. So if ``version + 1`` overflows to 0, it is not equal to any
         # version.
-        if not bool((~same_key | (versions[1:] == versions[:-1] + np.uint64(1))).all()):
+        is_next_version = versions[1:] == versions[:-1] + np.uint64(1)
+        if (same_key & ~is_next_version).any():
             return False
-        # The first and the last event of each key.
-        heads = np.flatnonzero(np.append(True, ~same_key))
-        ends = np.append(heads[1:], len(keys)) - 1
-        for key, version in zip(keys[heads].tolist(), versions[heads].tolist(), strict=True):
-            if not self._is_next(events.keys[key], version):
+        first_of_key = np.flatnonzero(np.append(True, ~same_key))
+        last_of_key = np.append(first_of_key[1:], len(keys)) - 1
+        for key, version in zip(
+            keys[first_of_key].tolist(), versions[first_of_key].tolist(), strict=True
+        ):
+            if not self._is_next_version(events.keys[key], version):
                 return False
-        for key, version in zip(keys[ends].tolist(), versions[ends].tolist(), strict=True):
+        for key, version in zip(
+            keys[last_of_key].tolist(), versions[last_of_key].tolist(), strict=True
+        ):
             self._versions[events.keys[key]] = version
         hashes = np.array([self._hash(key) for key in events.keys], np.uint64)
         rows = np.column_stack((hashes[events.key], events.version, events.offset))
@@ -184,25 +207,25 @@ class AggregateIndex:
         )
         for code, version, offset, position, length in rows:
             key = events.keys[code]
-            known = self._versions.get(key, 0)
-            if version <= known:
+            last_version = self._versions.get(key, 0)
+            if version <= last_version:
                 continue
-            if not self._is_next(key, version):
-                self._report_gap(path, position, length, key, known + 1, version)
+            if not self._is_next_version(key, version):
+                self._report_gap(path, position, length, key, last_version + 1, version)
             self._versions[key] = version
             self._entries.extend((self._hash(key), version, offset))
 
-    def _is_next(self, key: bytes, version: int) -> bool:
-        known = self._versions.get(key, 0)
+    def _is_next_version(self, key: bytes, version: int) -> bool:
+        last_version = self._versions.get(key, 0)
         # If the log does not begin at offset 0, the first version of a key can be above 1.
-        return version == known + 1 or (not known and self._begins_late)
+        return version == last_version + 1 or (not last_version and self._log_starts_above_zero)
 
     def _report_gap(
         self, path: str, position: int, length: int, key: bytes, expected: int, version: int
     ) -> None:
         self._gap_count += 1
-        if len(self._gaps) < MAX_GAPS:
-            self._gaps.append(
+        if len(self._gap_findings) < MAX_PER_CODE:
+            self._gap_findings.append(
                 finding(
                     "stream_index_gap",
                     path,
@@ -229,23 +252,8 @@ class AggregateIndex:
         entry = evidence.get(directory)
         rows: list[SnapshotRow] = []
         if entry is not None and entry.type == "directory":
-            hashes: set[int] | None = set()
-            with _open_or_report(evidence, self._path(FileKind.AGGREGATE_KEYS), findings) as file:
-                if file is not None:
-                    hashes = _read_key_hashes(file, findings)
-            with _open_or_report(evidence, self._path(FileKind.AGGREGATE_INDEX), findings) as file:
-                if file is not None:
-                    live = bool(evidence.in_use)
-                    findings.extend(
-                        self._compare_index(file, hashes, log, openable=openable, live=live)
-                    )
-            with _open_or_report(
-                evidence, self._path(FileKind.AGGREGATE_SNAPSHOTS), findings
-            ) as file:
-                if file is not None:
-                    rows = _mark_zeroed_snapshots(file, _read_snapshots(file, findings), findings)
-                    if self.event_sourcing and openable and not evidence.in_use:
-                        findings.extend(self._ahead_of_log(file.path, rows))
+            self._check_index_files(evidence, log, findings, openable=openable)
+            rows = self._check_snapshot_file(evidence, findings, openable=openable)
         for path in layout.later_snapshot_paths(self.topic, self.partition):
             with _open_or_report(evidence, path, findings) as file:
                 if file is not None:
@@ -255,12 +263,40 @@ class AggregateIndex:
             partition=self.partition,
             event_sourcing=self.event_sourcing,
             versions=dict(sorted(self._versions.items())),
-            events=len(self._entries) // 3,
+            events=len(self._entries) // _NUMBERS_PER_EVENT,
             gaps=self._gap_count,
             snapshots=tuple(rows),
             findings=tuple(findings),
-            _found=[self._collect_events(log, rows)] if openable and self._is_complete(log) else [],
+            _untaken_events=[self._collect_events(log, rows)]
+            if openable and self._is_complete(log)
+            else [],
         )
+
+    def _check_index_files(
+        self, evidence: Evidence, log: CheckedLog, findings: list[Finding], *, openable: bool
+    ) -> None:
+        """Add the problems of the key file and the index file to ``findings``."""
+        hashes: set[int] | None = set()
+        with _open_or_report(evidence, self._path(FileKind.AGGREGATE_KEYS), findings) as file:
+            if file is not None:
+                hashes = _read_key_hashes(file, findings)
+        with _open_or_report(evidence, self._path(FileKind.AGGREGATE_INDEX), findings) as file:
+            if file is not None:
+                findings += self._compare_index(
+                    file, hashes, log, openable=openable, broker_running=bool(evidence.in_use)
+                )
+
+    def _check_snapshot_file(
+        self, evidence: Evidence, findings: list[Finding], *, openable: bool
+    ) -> list[SnapshotRow]:
+        """Return the snapshots, and add their problems to ``findings``."""
+        rows: list[SnapshotRow] = []
+        with _open_or_report(evidence, self._path(FileKind.AGGREGATE_SNAPSHOTS), findings) as file:
+            if file is not None:
+                rows = _mark_zeroed_snapshots(file, _read_snapshots(file, findings), findings)
+                if self.event_sourcing and openable and not evidence.in_use:
+                    findings.extend(self._report_snapshots_ahead_of_log(file.path, rows))
+        return rows
 
     def _is_complete(self, log: CheckedLog) -> bool:
         """Would a broker that reads the log find the same events, and no error?"""
@@ -268,22 +304,25 @@ class AggregateIndex:
 
     def _collect_events(self, log: CheckedLog, rows: Iterable[SnapshotRow]) -> FoundEvents:
         """Collect the events for the broker, so that it need not read the log again."""
-        known, entries = self._versions, self._entries
-        stale = (row.key for row in rows if row.current and row.version > known.get(row.key, 0))
+        versions = self._versions
+        entries = self._entries
+        stale = (row.key for row in rows if row.current and row.version > versions.get(row.key, 0))
         # The events of the commits that startup completes follow the end of the log.
         end = max(log.next_offset, entries[-1] + 1 if entries else 0)
-        return FoundEvents(log.log_start, end, tuple(known), entries, frozenset(stale))
+        return FoundEvents(log.log_start, end, tuple(versions), entries, frozenset(stale))
 
     def _path(self, kind: FileKind) -> str:
         return layout.aggregate_path(self.topic, self.partition, kind)
 
-    def _ahead_of_log(self, path: str, rows: Iterable[SnapshotRow]) -> Iterable[Finding]:
+    def _report_snapshots_ahead_of_log(
+        self, path: str, rows: Iterable[SnapshotRow]
+    ) -> Iterable[Finding]:
         """Report snapshots with a higher version than the last event of the same key in the log."""
-        known = self._versions
+        versions = self._versions
         current = (row for row in rows if row.current and row.sound)
-        ahead = [row for row in current if row.version > known.get(row.key, 0)]
-        for row in ahead[:MAX_GAPS]:
-            last = known.get(row.key, 0)
+        ahead = [row for row in current if row.version > versions.get(row.key, 0)]
+        for row in ahead[:MAX_PER_CODE]:
+            last = versions.get(row.key, 0)
             yield finding(
                 "aggregate_snapshot_ahead_of_log",
                 path,
@@ -295,13 +334,13 @@ class AggregateIndex:
                 partition=self.partition,
                 key=row.key,
             )
-        if len(ahead) > MAX_GAPS:
-            text = f"the file has {counted(len(ahead) - MAX_GAPS, 'more snapshot')} like these"
+        if len(ahead) > MAX_PER_CODE:
+            text = f"the file has {counted(len(ahead) - MAX_PER_CODE, 'more snapshot')} like these"
             yield finding("aggregate_snapshot_ahead_of_log", path, message=text)
 
     def _list_gap_findings(self) -> list[Finding]:
         """Return the findings about gaps, and one that counts the gaps beyond the limit."""
-        findings = list(self._gaps)
+        findings = list(self._gap_findings)
         if self._gap_count > len(findings):
             last = findings[-1]
             more = self._gap_count - len(findings)
@@ -321,11 +360,11 @@ class AggregateIndex:
         log: CheckedLog,
         *,
         openable: bool,
-        live: bool,
+        broker_running: bool,
     ) -> Iterable[Finding]:
         """Compare the index with the log. ``hashes`` is ``None`` if some keys are unknown."""
-        complete_bytes = file.size - file.size % af.INDEX_ENTRY_BYTES
-        if complete_bytes != file.size and not live:
+        complete_bytes = file.size - file.size % aggregate_files.INDEX_ENTRY_BYTES
+        if complete_bytes != file.size and not broker_running:
             yield finding(
                 "stream_index_entry_torn",
                 file.path,
@@ -334,12 +373,11 @@ class AggregateIndex:
             )
         check_hashes = hashes is not None
         check_events = self.event_sourcing and openable
-        next_event, count = (
-            self._count_matching_entries(file, hashes, log) if check_events else 0,
-            len(self._entries) // 3,
-        )
+        # Skip the entries that a fast comparison accepts, and check the rest one by one.
+        next_event = self._count_matching_entries(file, hashes, log) if check_events else 0
+        event_count = len(self._entries) // _NUMBERS_PER_EVENT
         for position, key_hash, version, offset in _read_index(
-            file, next_event * af.INDEX_ENTRY_BYTES, complete_bytes
+            file, next_event * aggregate_files.INDEX_ENTRY_BYTES, complete_bytes
         ):
             if not version:
                 # Version 0 is invalid. The rest of the file can be a huge sparse region, so stop
@@ -348,25 +386,33 @@ class AggregateIndex:
             if not check_hashes and not check_events:
                 return
             if check_hashes and hashes is not None and key_hash not in hashes:
-                yield finding("stream_index_hash_unknown", file.path, position=position, length=32)
+                yield finding(
+                    "stream_index_hash_unknown",
+                    file.path,
+                    position=position,
+                    length=aggregate_files.INDEX_ENTRY_BYTES,
+                )
                 check_hashes = False
             if not check_events or (version and offset < log.log_start):
                 continue  # retention has removed the event but not its index entry
-            if next_event < count:
-                expected = tuple(self._entries[3 * next_event : 3 * next_event + 3])
-                same, what = expected == (key_hash, version, offset), "another event"
+            if next_event < event_count:
+                start = _NUMBERS_PER_EVENT * next_event
+                expected = tuple(self._entries[start : start + _NUMBERS_PER_EVENT])
+                agrees = expected == (key_hash, version, offset)
+                in_log = "another event"
             else:
-                same, what = live and version > 0, "no event"
+                agrees = broker_running and version > 0  # appended after the log was read
+                in_log = "no event"
             next_event += 1
-            if not same:
+            if not agrees:
                 check_events = False
                 yield finding(
                     "stream_index_diverges_from_log",
                     file.path,
                     position=position,
-                    length=32,
+                    length=aggregate_files.INDEX_ENTRY_BYTES,
                     message=f"an entry says that offset {offset} has version {version}, but the "
-                    f"log has {what} there",
+                    f"log has {in_log} there",
                     topic=self.topic,
                     partition=self.partition,
                 )
@@ -375,19 +421,23 @@ class AggregateIndex:
         self, file: _BufferedFile, hashes: set[int] | None, log: CheckedLog
     ) -> int:
         """Count the leading index entries that match the log. Only whole chunks are counted."""
-        expected = np.frombuffer(self._entries, np.uint64).reshape(-1, 3)
-        step = _CHUNK // af.INDEX_ENTRY_BYTES
-        count = min(len(expected), file.size // af.INDEX_ENTRY_BYTES)
+        expected = np.frombuffer(self._entries, np.uint64).reshape(-1, _NUMBERS_PER_EVENT)
+        step = _CHUNK // aggregate_files.INDEX_ENTRY_BYTES
+        count = min(len(expected), file.size // aggregate_files.INDEX_ENTRY_BYTES)
         for start in range(0, count, step):
             part = expected[start : min(start + step, count)]
-            data = file.get(start * af.INDEX_ENTRY_BYTES, len(part) * af.INDEX_ENTRY_BYTES)
-            if not (
-                len(data) == len(part) * af.INDEX_ENTRY_BYTES
-                # Compare hash, version and offset: three of an entry's four numbers.
-                and np.array_equal(np.frombuffer(data, ">u8").reshape(-1, 4)[:, :3], part)
-                and int(part[:, 2].min()) >= log.log_start
-                and (hashes is None or hashes.issuperset(part[:, 0].tolist()))
-            ):
+            data = file.get(
+                start * aggregate_files.INDEX_ENTRY_BYTES,
+                len(part) * aggregate_files.INDEX_ENTRY_BYTES,
+            )
+            if len(data) != len(part) * aggregate_files.INDEX_ENTRY_BYTES:
+                return start
+            # The fourth number of an entry is not compared.
+            stored = np.frombuffer(data, ">u8").reshape(-1, 4)[:, :_NUMBERS_PER_EVENT]
+            key_hashes, _, offsets = part.T
+            if not np.array_equal(stored, part) or int(offsets.min()) < log.log_start:
+                return start
+            if hashes is not None and not hashes.issuperset(key_hashes.tolist()):
                 return start
         return count
 
@@ -421,7 +471,7 @@ def _open_or_report(
         yield None
         return
     if entry.type != "file":
-        text = not_a_file("a file of the aggregates", entry.type)
+        text = describe_wrong_type("a file of the aggregates", entry.type)
         problem = finding("checkpoint_not_regular", path, message=text)
         findings.append(replace(problem, effect="ignores", severity="warning"))
         yield None
@@ -429,7 +479,7 @@ def _open_or_report(
     try:
         source = evidence.open(path)
     except UnreadableError as error:
-        findings.append(replace(error.finding, step=5))
+        findings.append(replace(error.finding, step=CHECKPOINTS_STEP))
         yield None
         return
     with source:
@@ -437,7 +487,9 @@ def _open_or_report(
             yield _BufferedFile(path, source)
         except OSError as error:
             text = f"cannot be read: {error.strerror or error}"
-            problem = finding("file_unreadable", path, message=text, effect="recovers", step=5)
+            problem = finding(
+                "file_unreadable", path, message=text, effect="recovers", step=CHECKPOINTS_STEP
+            )
             findings.append(problem)
 
 
@@ -447,10 +499,10 @@ def _read_index(
     """Return the position, hash, version and offset of every complete entry from ``first`` on."""
     for start in range(first, complete_bytes, _CHUNK):
         data = file.get(start, min(_CHUNK, complete_bytes - start))
-        usable = len(data) - len(data) % af.INDEX_ENTRY_BYTES
-        entries = af.INDEX_ENTRY.iter_unpack(data[:usable])
+        usable = len(data) - len(data) % aggregate_files.INDEX_ENTRY_BYTES
+        entries = aggregate_files.INDEX_ENTRY.iter_unpack(data[:usable])
         for number, (key_hash, version, offset, _) in enumerate(entries):
-            yield start + af.INDEX_ENTRY_BYTES * number, key_hash, version, offset
+            yield start + aggregate_files.INDEX_ENTRY_BYTES * number, key_hash, version, offset
 
 
 def _read_key_hashes(file: _BufferedFile, findings: list[Finding]) -> set[int] | None:
@@ -458,24 +510,23 @@ def _read_key_hashes(file: _BufferedFile, findings: list[Finding]) -> set[int] |
     hashes: set[int] = set()
     reported = False
     position = count = 0
-    # Each entry has an 8-byte hash, a 2-byte length, and the key.
-    while position + 10 <= file.size:
-        head = file.get(position, 10)
-        if len(head) < 10:
+    while position + _KEY_HEADER_BYTES <= file.size:
+        head = file.get(position, _KEY_HEADER_BYTES)
+        if len(head) < _KEY_HEADER_BYTES:
             return hashes
-        stored_hash, length = af.KEY_HEAD.unpack(head)
-        if position + 10 + length > file.size:
+        stored_hash, length = aggregate_files.KEY_HEAD.unpack(head)
+        if position + _KEY_HEADER_BYTES + length > file.size:
             break
         if count >= MAX_KEYS:
             return None
         count += 1
-        if not reported and fnv1a64(file.get(position + 10, length)) != stored_hash:
+        if not reported and fnv1a64(file.get(position + _KEY_HEADER_BYTES, length)) != stored_hash:
             reported = True
             findings.append(
                 finding("stream_keys_hash_mismatch", file.path, position=position, length=8)
             )
         hashes.add(stored_hash)
-        position += 10 + length
+        position += _KEY_HEADER_BYTES + length
     if position != file.size:
         findings.append(
             finding("stream_keys_torn", file.path, position=position, length=file.size - position)
@@ -488,25 +539,26 @@ def _read_snapshots(file: _BufferedFile, findings: list[Finding]) -> list[Snapsh
     rows: list[SnapshotRow] = []
     last_row_of_key: dict[bytes, int] = {}
     position = 0
-    # Each snapshot has a 2-byte key length, the key, 12 bytes for its version and payload length,
-    # and the payload.
-    while position + 2 <= file.size:
-        key_length = int.from_bytes(file.get(position, 2), "big")
-        key_end = position + 2 + key_length
-        if key_end + 12 > file.size:
+    while position + _KEY_LENGTH_BYTES <= file.size:
+        key_length = int.from_bytes(file.get(position, _KEY_LENGTH_BYTES), "big")
+        key_end = position + _KEY_LENGTH_BYTES + key_length
+        if key_end + _PAYLOAD_HEADER_BYTES > file.size:
             break
-        key, rest = file.get(position + 2, key_length), file.get(key_end, 12)
-        if len(key) < key_length or len(rest) < 12 or len(rows) >= MAX_SNAPSHOTS:
+        key, rest = (
+            file.get(position + _KEY_LENGTH_BYTES, key_length),
+            file.get(key_end, _PAYLOAD_HEADER_BYTES),
+        )
+        if len(key) < key_length or len(rest) < _PAYLOAD_HEADER_BYTES or len(rows) >= MAX_SNAPSHOTS:
             return rows
-        version, size = af.VERSION_LENGTH.unpack(rest)
-        end = key_end + 12 + size
+        version, size = aggregate_files.VERSION_LENGTH.unpack(rest)
+        end = key_end + _PAYLOAD_HEADER_BYTES + size
         if end > file.size:
             break
         earlier = last_row_of_key.get(key)
         if earlier is not None:
             rows[earlier] = replace(rows[earlier], current=False)
         last_row_of_key[key] = len(rows)
-        rows.append(SnapshotRow(key, version, size, position, end - position, True))
+        rows.append(SnapshotRow(key, version, size, position, end - position, current=True))
         position = end
     if position != file.size:
         left = file.size - position
@@ -536,7 +588,7 @@ def _mark_zeroed_snapshots(
     end = sum(row.length for row in intact)
     if end == file.size:
         return rows
-    zeroed = len(intact) < len(rows) or file.get(end, 2) == bytes(2)
+    zeroed = len(intact) < len(rows) or file.get(end, _KEY_LENGTH_BYTES) == bytes(_KEY_LENGTH_BYTES)
     zeros_from = end + rows[len(intact)].length if len(intact) < len(rows) else end
     if intact and file.get(end - 1, 1) == b"\0":
         end = intact.pop().position  # the zeros may begin in its payload
@@ -562,8 +614,16 @@ def _read_later_snapshots(file: _BufferedFile, findings: list[Finding]) -> Itera
     for item in islice(later_snapshots.read(file.get, file.size), MAX_SNAPSHOTS):
         if not isinstance(item, FormatError):
             size = len(item.payload)
-            yield SnapshotRow(item.key, item.version, size, item.at, item.length, True, file.path)
-        elif (problems := problems + 1) <= MAX_GAPS:
+            yield SnapshotRow(
+                item.key,
+                item.version,
+                size,
+                item.at,
+                item.length,
+                current=True,
+                later_path=file.path,
+            )
+        elif (problems := problems + 1) <= MAX_PER_CODE:
             length = cast(int, item.detail["length"])
             position, text = item.position, item.message
             findings.append(

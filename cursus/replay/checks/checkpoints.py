@@ -14,8 +14,8 @@ above, records are missing:
 If the broker cannot open a log, its high watermark is not checked.
 
 A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
-startup. A *torn tail* is an unfinished last record; ``log.cut`` is its file, position and length.
-``evidence`` gives read-only access to the log directory.
+startup. A *torn tail* is an unfinished last record. ``evidence`` gives read-only access to the log
+directory.
 
 Source: docs/spec/journal.md, section 6.1; docs/spec/README.md, decisions 11, 23, 25 and 29.
 """
@@ -30,8 +30,9 @@ from cursus.console.terminal import counted
 from cursus.findings import Finding, FormatError, Lost, finding
 from cursus.formats.metadata import checkpoints
 from cursus.replay.checks.segments import CheckedLog
-from cursus.replay.finding_limits import not_a_file
+from cursus.replay.finding_limits import describe_wrong_type
 from cursus.replay.interfaces import Evidence, UnreadableError
+from cursus.replay.verdicts import CHECKPOINTS_STEP
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,10 +60,12 @@ class HwmCheckpoint:
         return self.later if self.stored is None else self.stored
 
     @classmethod
-    def of_none(cls, log: CheckedLog) -> HwmCheckpoint:
+    def for_unopened_log(cls, log: CheckedLog) -> HwmCheckpoint:
         """Return an empty result, for a partition that the broker does not open."""
         path = layout.topic_file(log.topic, layout.hwm(log.partition))
-        return cls(log.topic, log.partition, path, False, None, None, ())
+        return cls(
+            log.topic, log.partition, path, present=False, stored=None, effective=None, findings=()
+        )
 
 
 def judge_hwm(evidence: Evidence, log: CheckedLog, *, openable: bool) -> HwmCheckpoint:
@@ -86,7 +89,15 @@ def judge_hwm(evidence: Evidence, log: CheckedLog, *, openable: bool) -> HwmChec
                     f"{log.next_offset}",
                 ),
             )
-        return HwmCheckpoint(log.topic, log.partition, path, False, None, effective, missing)
+        return HwmCheckpoint(
+            log.topic,
+            log.partition,
+            path,
+            present=False,
+            stored=None,
+            effective=effective,
+            findings=missing,
+        )
     stored, problem = _read_hwm(evidence, log, path, entry.type)
     if problem is None and stored is not None and effective is not None:
         # The highest value in a checkpoint is 2^64-1, even if the next offset is higher.
@@ -94,9 +105,18 @@ def judge_hwm(evidence: Evidence, log: CheckedLog, *, openable: bool) -> HwmChec
             evidence, log, path, stored, min(effective, layout.MAX_OFFSET)
         )
     findings = () if problem is None else (problem,)
-    later = problem.detail.get("later_hwm") if problem is not None else None
-    assert later is None or isinstance(later, int)
-    return HwmCheckpoint(log.topic, log.partition, path, True, stored, effective, findings, later)
+    later_release_hwm = problem.detail.get("later_hwm") if problem is not None else None
+    assert later_release_hwm is None or isinstance(later_release_hwm, int)
+    return HwmCheckpoint(
+        log.topic,
+        log.partition,
+        path,
+        present=True,
+        stored=stored,
+        effective=effective,
+        findings=findings,
+        later=later_release_hwm,
+    )
 
 
 def explain_torn_tail(log: CheckedLog, hwm: HwmCheckpoint) -> tuple[list[Finding], HwmCheckpoint]:
@@ -123,23 +143,25 @@ def explain_torn_tail(log: CheckedLog, hwm: HwmCheckpoint) -> tuple[list[Finding
 
 
 def _read_hwm(
-    evidence: Evidence, log: CheckedLog, path: str, kind: str
+    evidence: Evidence, log: CheckedLog, path: str, entry_type: str
 ) -> tuple[int | None, Finding | None]:
     """Return the stored high watermark, or the finding that says why there is none."""
-    if kind != "file":
-        text = not_a_file("the high-watermark checkpoint", kind)
+    if entry_type != "file":
+        text = describe_wrong_type("the high-watermark checkpoint", entry_type)
         return None, _make_finding("checkpoint_not_regular", log, path, text)
     try:
         data = evidence.read(path, checkpoints.MAX_NUMBER_BYTES)
         return checkpoints.decode_hwm(data), None
     except UnreadableError as error:
-        return None, replace(error.finding, step=5)
+        return None, replace(error.finding, step=CHECKPOINTS_STEP)
     except FormatError as error:
-        if (later := checkpoints.decode_later_hwm(data)) is not None:
-            text = f"the checkpoint says {later} in JSON, which this broker does not read"
+        if (later_release_hwm := checkpoints.decode_later_hwm(data)) is not None:
+            text = (
+                f"the checkpoint says {later_release_hwm} in JSON, which this broker does not read"
+            )
             form = "JSON high watermarks"
             return None, _make_finding(
-                error.code, log, path, text, later_hwm=later, later_format=form
+                error.code, log, path, text, later_hwm=later_release_hwm, later_format=form
             )
         return None, finding(
             error.code,

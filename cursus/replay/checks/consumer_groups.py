@@ -29,7 +29,7 @@ from functools import cache, partial
 from typing import Final
 
 from cursus.findings import FormatError
-from cursus.formats.consumer_offsets import records as cm
+from cursus.formats.consumer_offsets import records as consumer_records
 from cursus.formats.consumer_offsets.foreign_records import LaterRecord, UnversionedRecord
 from cursus.formats.consumer_offsets.keys import INTERNAL_PARTITIONS, TOMBSTONE, offset_key
 from cursus.formats.consumer_offsets.records import ConsumerRecord, quoted
@@ -51,17 +51,17 @@ from cursus.replay.checks.consumer_state import (
     GroupState,
     Outcome,
     Snapshots,
-    infrastructure_failure,
+    describe_storage_failure,
 )
 from cursus.replay.checks.consumer_status import RecordLocation, StatusTracker
 from cursus.replay.interfaces import RecordBatch
 from cursus.replay.rows.snapshot_runs import ConsumerBatch, OtherRecord, Run
 
-_KEPT_PAYLOAD: Final = 4096
+_MAX_KEPT_PAYLOAD_BYTES: Final = 4096
 #: Maximum number of partitions to try when checking whether a record is in the right partition.
-_MOST_PARTITIONS: Final = 10_000
+_MAX_TRIED_PARTITIONS: Final = 10_000
 #: Message about a record without a version.
-OLD_OFFSETS: Final = "an older build wrote these committed offsets; no broker reads them"
+_UNVERSIONED_MESSAGE: Final = "an older build wrote these committed offsets; no broker reads them"
 _CURRENT: Final[Outcome] = ("snapshot_current", None)
 _DUPLICATE: Final[Outcome] = ("snapshot_duplicate", None)
 _CONFLICT: Final[Outcome] = ("rejected", "offset_snapshot_conflict")
@@ -78,25 +78,26 @@ class ConsumerReplay:
         self.partitions = partitions
         self._tracker = StatusTracker()
         # The rows of all records that are not valid snapshots.
-        self._others: list[ConsumerRow] = []
+        self._non_snapshot_rows: list[ConsumerRow] = []
         self._snapshots = Snapshots()
         self._live_records = 0
         self._next_offsets: dict[int, int] = {}
         self._first_offsets: dict[int, int] = {}
-        # For each group: the lifecycle record that counts, and the highest epoch in any record.
-        self._lifecycles: dict[str, ConsumerRow] = {}
-        self._highest: dict[str, int] = {}
+        # For each group, the registration or tombstone with the highest epoch.
+        self._defining_rows: dict[str, ConsumerRow] = {}
+        self._highest_epochs: dict[str, int] = {}
         # The highest offset of each (group, topic, partition) in records of older builds.
-        self._historical: dict[tuple[str, str, int], int] = {}
-        self._adopted: tuple[ConsumerRecord, ...] = ()
+        self._unversioned_offsets: dict[tuple[str, str, int], int] = {}
+        self._migrated_records: tuple[ConsumerRecord, ...] = ()
         # Do the snapshots of (group, topic) belong in this partition of the internal topic?
-        self._belongs = cache(partial(_snapshots_belong, partitions))
+        self._is_right_partition = cache(partial(_snapshots_belong, partitions))
 
     # -- scan ----------------------------------------------------------------------
 
     def visit(self, batch: RecordBatch) -> None:
         """Replay the records of a batch. Records in deleted segments do not change the state."""
-        segment, records = batch.segment, batch.to_rows(aggregates=False).consumers
+        segment = batch.segment
+        records = batch.to_rows(aggregates=False).consumers
         if records is None or not len(batch):
             return
         segments = self._snapshots.segments
@@ -112,7 +113,7 @@ class ConsumerReplay:
         can_keep_runs = in_order and records.last_offset < MAX_OFFSET
         runs_to_split: list[Run] = []
         for run in records.runs():
-            if can_keep_runs and self._belongs(run.group, run.topic, partition):
+            if can_keep_runs and self._is_right_partition(run.group, run.topic, partition):
                 self._store_run(run, "live", replayed=True)
             else:
                 runs_to_split.append(run)
@@ -129,10 +130,11 @@ class ConsumerReplay:
 
     def _store_run(self, run: Run, state: RecordState, *, replayed: bool) -> StoredRun:
         """Add a run to the history of its group, topic and epoch, for :meth:`finish`."""
-        snapshots, name = self._snapshots, (run.group, run.topic, run.epoch)
-        history = snapshots.histories.get(name)
+        snapshots = self._snapshots
+        history_key = (run.group, run.topic, run.epoch)
+        history = snapshots.histories.get(history_key)
         if history is None:
-            history = snapshots.histories[name] = History()
+            history = snapshots.histories[history_key] = History()
         stored = StoredRun(run, len(snapshots.segments) - 1, self._live_records, state, replayed)
         history.add(stored)
         if replayed:
@@ -140,12 +142,12 @@ class ConsumerReplay:
         return stored
 
     def _note_epoch(self, group: str, epoch: int) -> None:
-        if epoch > self._highest.get(group, 0):
-            self._highest[group] = epoch
+        if epoch > self._highest_epochs.get(group, 0):
+            self._highest_epochs[group] = epoch
 
     def _add_row(self, item: OtherRecord, state: RecordState) -> ConsumerRow:
         row = ConsumerRow.at(self._snapshots.segments[-1], item.address, state, item.key)
-        self._others.append(row)
+        self._non_snapshot_rows.append(row)
         return row
 
     def _keep_unapplied(self, records: ConsumerBatch, state: RecordState) -> None:
@@ -158,12 +160,14 @@ class ConsumerReplay:
             if state == "unreachable" and row.code == "unversioned_record":
                 # An older build wrote this record. If its frame also has an old format, the
                 # scan of the segment stopped at this frame. Add a finding that explains why.
-                self._tracker.add_finding(self._locate(item), row.code, OLD_OFFSETS, shape=row.form)
+                self._tracker.add_finding(
+                    self._locate(item), row.code, _UNVERSIONED_MESSAGE, shape=row.form
+                )
 
     def _decode_only(self, row: ConsumerRow, payload: bytes) -> None:
         """Decode a record without applying it or adding a finding."""
         try:
-            row.record = cm.decode(payload)
+            row.record = consumer_records.decode(payload)
         except FormatError as error:
             row.code = error.code
             self._keep_undecodable(row, error, payload)
@@ -171,7 +175,7 @@ class ConsumerReplay:
         if row.key == row.record.key().encode():
             row.decoded = row.record
         else:
-            row.payload = payload[:_KEPT_PAYLOAD]
+            row.payload = payload[:_MAX_KEPT_PAYLOAD_BYTES]
 
     def _replay_record(self, item: Run | OtherRecord) -> None:
         """Replay a single record."""
@@ -183,12 +187,12 @@ class ConsumerReplay:
             return
         self._next_offsets[partition] = offset + 1
         if isinstance(item, Run):
-            if not self._belongs(item.group, item.topic, partition):
+            if not self._is_right_partition(item.group, item.topic, partition):
                 self._report_wrong_partition(location)
             self._store_run(item, "live", replayed=True)
         else:
             row = self._add_row(item, "live")
-            record = self._decode_checked(row, location, item.payload)
+            record = self._decode_and_check(row, location, item.payload)
             if record is None:
                 return
             if not _key_belongs(self.partitions, row.key, partition):
@@ -198,8 +202,8 @@ class ConsumerReplay:
             text = (
                 f"internal metadata reader made no progress partition={partition} offset={offset}"
             )
-            self._tracker.fail(location, "log_reader_no_progress", text)
-            self._tracker.add_finding(location, "log_reader_no_progress", None)
+            self._tracker.note_failure(location, "log_reader_no_progress", text)
+            self._tracker.add_finding(location, "log_reader_no_progress", text=None)
 
     def _reject_out_of_order(
         self, item: Run | OtherRecord, location: RecordLocation, expected: int
@@ -208,7 +212,6 @@ class ConsumerReplay:
         code, offset = "record_offset_not_increasing", item.address.offset
         if isinstance(item, Run):
             stored = self._store_run(item, "live", replayed=False)
-            # ``own`` has the outcomes of single snapshots, by (segment, position).
             self._snapshots.own[stored.order] = ("rejected", code)
         else:
             row = self._add_row(item, "live")
@@ -218,23 +221,23 @@ class ConsumerReplay:
         text = f"internal metadata partition {partition} returned offset {offset} before {expected}"
         self._tracker.reject(location, code, text, found=offset, previous=expected - 1)
 
-    def _decode_checked(
+    def _decode_and_check(
         self, row: ConsumerRow, location: RecordLocation, payload: bytes
     ) -> ConsumerRecord | None:
         """Decode a record and check its key. Returns ``None`` if a broker rejects the record."""
         where = f"partition={row.log_partition} offset={row.log_offset}"
         try:
-            record = cm.decode(payload)
+            record = consumer_records.decode(payload)
         except FormatError as error:
             self._keep_undecodable(row, error, payload)
-            self._tracker.fail(
+            self._tracker.note_failure(
                 location, error.code, f"decode internal metadata {where}: {error.message}"
             )
             self._report_undecodable(row, location, error)
             return None
         if row.key != record.key().encode():
             row.disposition, row.code = "rejected", "record_key_mismatch"
-            row.payload = payload[:_KEPT_PAYLOAD]
+            row.payload = payload[:_MAX_KEPT_PAYLOAD_BYTES]
             text = f"internal metadata key mismatch {where}"
             self._tracker.reject(
                 location, row.code, text, group=record.group, expected=record.key()
@@ -250,7 +253,7 @@ class ConsumerReplay:
         row.disposition, row.code = "rejected", error.code
         reason = error.message.removeprefix("decode consumer metadata ")
         text = f"the record at offset {row.log_offset} is not valid: {reason}"
-        text = text if row.unversioned is None else OLD_OFFSETS
+        text = text if row.unversioned is None else _UNVERSIONED_MESSAGE
         self._tracker.add_finding(location, error.code, text, **facts)
         self._report_later_version(row, location)
 
@@ -268,15 +271,17 @@ class ConsumerReplay:
 
     def _keep_undecodable(self, row: ConsumerRow, error: FormatError, payload: bytes) -> None:
         """Keep what can be read from a record that this release cannot decode."""
-        row.payload = payload[:_KEPT_PAYLOAD]
-        later, old = error.detail.get("later"), error.detail.get("unversioned")
+        row.payload = payload[:_MAX_KEPT_PAYLOAD_BYTES]
+        later, unversioned = error.detail.get("later"), error.detail.get("unversioned")
         if isinstance(later, LaterRecord):
             row.later = later
-        if isinstance(old, UnversionedRecord):
-            row.unversioned = old
-            for item in old.offsets:
-                key = (old.group, old.topic, item.partition)
-                self._historical[key] = max(self._historical.get(key, 0), item.offset)
+        if isinstance(unversioned, UnversionedRecord):
+            row.unversioned = unversioned
+            for item in unversioned.offsets:
+                key = (unversioned.group, unversioned.topic, item.partition)
+                self._unversioned_offsets[key] = max(
+                    self._unversioned_offsets.get(key, 0), item.offset
+                )
 
     def _report_wrong_partition(self, location: RecordLocation) -> None:
         text = "no partition count assigns this key to this partition"
@@ -290,13 +295,13 @@ class ConsumerReplay:
         """Apply a registration or a tombstone. The one with the highest epoch wins."""
         self._tracker.count_lifecycle(location)
         self._note_epoch(record.group, record.epoch)
-        previous = self._lifecycles.get(record.group)
+        previous = self._defining_rows.get(record.group)
         if previous is None or previous.record is None:
-            self._lifecycles[record.group] = row
+            self._defining_rows[record.group] = row
             row.disposition = "lifecycle_current"
             return
         if record.epoch > previous.record.epoch:
-            self._lifecycles[record.group] = row
+            self._defining_rows[record.group] = row
             previous.disposition, row.disposition = "lifecycle_superseded", "lifecycle_current"
         elif record.epoch < previous.record.epoch:
             row.disposition = "lifecycle_stale"
@@ -311,37 +316,56 @@ class ConsumerReplay:
 
     def adopt(self, records: tuple[ConsumerRecord, ...]) -> None:
         """After the last batch, add lifecycle records that an older release kept in a file."""
-        self._adopted = records
+        self._migrated_records = records
         for record in records:
-            previous = self._lifecycles.get(record.group)
+            previous = self._defining_rows.get(record.group)
             if previous is None or previous.record is None or previous.record.epoch < record.epoch:
                 self._note_epoch(record.group, record.epoch)
-                self._lifecycles[record.group] = ConsumerRow("", 0, 0, 0, 0, 0, "live", b"", record)
+                # The record is in no log, so its row has no location.
+                self._defining_rows[record.group] = ConsumerRow(
+                    path="",
+                    position=0,
+                    length=0,
+                    segment_base=0,
+                    log_partition=0,
+                    log_offset=0,
+                    state="live",
+                    key=b"",
+                    record=record,
+                )
 
     def _locate_run(self, stored: StoredRun) -> RecordLocation:
-        segment = self._snapshots.segments[stored.segment]
-        return RecordLocation(stored.segment, segment, stored.before, stored.run.address)
+        segment = self._snapshots.segments[stored.segment_index]
+        return RecordLocation(
+            stored.segment_index, segment, stored.records_before_batch, stored.run.address
+        )
 
     def _check_repeated_revisions(self) -> None:
         """Mark duplicate and conflicting snapshots of one revision. The first one read counts."""
-        outcomes, code = self._snapshots.own, "offset_snapshot_conflict"
+        outcomes = self._snapshots.own
         conflicts: list[tuple[RecordLocation, HistoryKey, int]] = []
-        for name, history in self._snapshots.histories.items():
-            # If the revisions of a history only ascend, none is repeated.
-            for first, *later in () if history.ascending else history.by_revision(_was_replayed):
-                for stored in later:
+        for history_key, history in self._snapshots.histories.items():
+            if history.ascending:
+                continue  # no revision is repeated
+            for first, *repeats in history.by_revision(_was_replayed):
+                for stored in repeats:
                     if same_offsets(stored.run, first.run):
                         outcomes[stored.order] = _DUPLICATE
                         self._tracker.count_orphan(self._locate_run(stored))
                     else:
                         outcomes[stored.order] = _CONFLICT
-                        conflicts.append((self._locate_run(stored), name, stored.run.revision))
-        conflicts.sort(key=lambda conflict: conflict[0].order())
+                        conflicts.append(
+                            (self._locate_run(stored), history_key, stored.run.revision)
+                        )
+        conflicts.sort(key=lambda conflict: conflict[0].sort_key())
         for location, (group, topic, epoch), revision in conflicts:
             facts = {"group": group, "topic": topic, "epoch": epoch, "revision": revision}
             description = " ".join(f"{fact}={value}" for fact, value in facts.items())
             self._tracker.reject(
-                location, code, f"conflicting offset snapshots {description}", **facts
+                location,
+                "offset_snapshot_conflict",
+                f"conflicting offset snapshots {description}",
+                **facts,
             )
 
     # -- the result --------------------------------------------------------------------
@@ -368,7 +392,7 @@ class ConsumerReplay:
         groups, deleted = self._build_groups()
         status.phase = "committed_offset_replay"
         orphans = self._apply_snapshots(groups)
-        epochs = {name: row.record.epoch for name, row in self._lifecycles.items() if row.record}
+        epochs = {name: row.record.epoch for name, row in self._defining_rows.items() if row.record}
         failure = tracker.failure
         if failure is None:
             status.phase = "ready"
@@ -381,13 +405,13 @@ class ConsumerReplay:
             status.phase = failure.phase
             status.failure = FAILURE_PREFIX + failure.text
         if storage_failure is not None:
-            status, failure = infrastructure_failure("internal_topic_invalid", storage_failure)
+            status, failure = describe_storage_failure("internal_topic_invalid", storage_failure)
         # The lowest epoch that a new registration of each group may use.
-        floors = {name: epoch + 1 for name, epoch in self._highest.items()}
+        next_epochs = {name: epoch + 1 for name, epoch in self._highest_epochs.items()}
         findings = [
-            *tracker.findings(),
+            *tracker.list_findings(),
             *check_log_starts(self._first_offsets),
-            *report_orphan_offsets(orphans, floors),
+            *report_orphan_offsets(orphans, next_epochs),
         ]
         superseded = self._find_superseded(groups)
         for group in groups.values():
@@ -397,20 +421,20 @@ class ConsumerReplay:
             groups=groups,
             epochs=dict(sorted(epochs.items(), key=lambda item: name_order(item[0]))),
             deleted=deleted,
-            floors=floors,
-            others=tuple(self._others),
+            floors=next_epochs,
+            others=tuple(self._non_snapshot_rows),
             snapshots=self._snapshots,
             status=status,
             failure=failure,
             findings=tuple(findings),
-            historical=self._historical,
-            adopted=self._adopted,
+            historical=self._unversioned_offsets,
+            adopted=self._migrated_records,
             superseded=superseded,
         )
 
     def _find_superseded(self, groups: Mapping[str, GroupState]) -> frozenset[str]:
         """Return the groups that an unreachable record deletes or registers again."""
-        records = (row.decoded for row in self._others if row.state == "unreachable")
+        records = (row.decoded for row in self._non_snapshot_rows if row.state == "unreachable")
         return frozenset(
             record.group
             for record in records
@@ -423,8 +447,8 @@ class ConsumerReplay:
         """Return the existing groups, and the epoch of each deleted group."""
         groups: dict[str, GroupState] = {}
         deleted: dict[str, int] = {}
-        for name in sorted(self._lifecycles, key=name_order):
-            record = self._lifecycles[name].record
+        for name in sorted(self._defining_rows, key=name_order):
+            record = self._defining_rows[name].record
             assert record is not None
             if record.type == TOMBSTONE:
                 deleted[name] = record.epoch
@@ -440,26 +464,21 @@ class ConsumerReplay:
         """Apply the snapshots in order. Returns each (group, topic) without a lifecycle record."""
         orphans: set[tuple[str, str]] = set()
         snapshots = self._snapshots
-        for key in sorted(
-            snapshots.histories,
-            key=lambda key_parts: (
-                name_order(key_parts[0]),
-                name_order(key_parts[1]),
-                key_parts[2],
-            ),
-        ):
+        for key in sorted(snapshots.histories, key=_history_order):
             name, topic, epoch = key
             group = groups.get(name)
             # Of several snapshots with the same revision, only the first counts.
-            runs = (same[0] for same in snapshots.histories[key].by_revision(_was_replayed))
+            runs = (
+                same_revision[0]
+                for same_revision in snapshots.histories[key].by_revision(_was_replayed)
+            )
             if group is not None and epoch == group.epoch:
-                # ``usual`` is the disposition of all snapshots without an entry in ``own``.
                 snapshots.usual[key] = "snapshot_superseded"
                 self._apply_runs(CommittedOffsets(group, topic), runs)
                 continue
             count = sum(stored.run.count for stored in runs)
             self._tracker.count_unused(count)
-            if name in self._lifecycles:
+            if name in self._defining_rows:  # the group was registered again, or deleted
                 snapshots.usual[key] = (
                     "snapshot_fenced_epoch" if group else "snapshot_fenced_deleted"
                 )
@@ -485,7 +504,7 @@ class ConsumerReplay:
             committed.store()
             run = current.run
             position = run.last_position or run.address.position
-            self._snapshots.own[current.segment, position] = _CURRENT
+            self._snapshots.own[current.segment_index, position] = _CURRENT
             self._snapshots.committed_at[run.group, run.topic] = run.ended
 
     def _check_snapshot(self, committed: CommittedOffsets, stored: StoredRun) -> bool:
@@ -510,14 +529,19 @@ def _snapshots_belong(partitions: int, group: str, topic: str, partition: int) -
 
 def _key_belongs(partitions: int, key: bytes, partition: int) -> bool:
     """Is ``partition`` right for this key, now or when the topic had fewer ``partitions``?"""
-    value = fnv1a64(key)
-    most = max(partitions, INTERNAL_PARTITIONS)
-    if value % most == partition:
+    key_hash = fnv1a64(key)
+    current_count = max(partitions, INTERNAL_PARTITIONS)
+    if key_hash % current_count == partition:
         return True
     # The declared number of partitions is from a file and can be very large. So limit the loop.
-    fewest = max(INTERNAL_PARTITIONS, partition + 1)
-    counts = range(fewest, min(most, _MOST_PARTITIONS) + 1)
-    return any(value % count == partition for count in counts)
+    lowest_count = max(INTERNAL_PARTITIONS, partition + 1)
+    counts = range(lowest_count, min(current_count, _MAX_TRIED_PARTITIONS) + 1)
+    return any(key_hash % count == partition for count in counts)
+
+
+def _history_order(key: HistoryKey) -> tuple[bytes, bytes, int]:
+    group, topic, epoch = key
+    return name_order(group), name_order(topic), epoch
 
 
 def _was_replayed(stored: StoredRun) -> bool:

@@ -32,26 +32,27 @@ RecordState = Literal["live", "deleted", "unreachable"]
 class StoredRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A run of snapshots, with the position at which the replay read it.
 
-    ``segment`` counts the segments in the order in which they were read. ``before`` is the number
-    of live records before the batch. ``replayed`` is false if the replay has skipped the run,
-    because it is not live or its offset in the log does not increase.
+    Segments are indexed in the order in which they were read. ``replayed`` is false if the replay
+    has skipped the run, because it is not live or its offset in the log does not increase.
     """
 
     run: Run
-    segment: int
-    before: int
+    segment_index: int
+    records_before_batch: int
     state: RecordState
     replayed: bool
 
     @property
     def order(self) -> tuple[int, int]:
         """Sorts runs in the order in which a broker reads their first snapshots."""
-        return self.segment, self.run.address.position
+        return self.segment_index, self.run.address.position
 
     def singles(self) -> Iterator[StoredRun]:
         """Split the run into one run for each snapshot."""
         for run in self.run.singles():
-            yield StoredRun(run, self.segment, self.before, self.state, self.replayed)
+            yield StoredRun(
+                run, self.segment_index, self.records_before_batch, self.state, self.replayed
+            )
 
 
 _decode: Final = msgspec.msgpack.Decoder(StoredRun).decode
@@ -64,42 +65,42 @@ class History:
     it. No revision then occurs twice.
     """
 
-    __slots__ = ("_highest", "_runs", "ascending")
+    __slots__ = ("_highest_revision", "_runs", "ascending")
 
     def __init__(self) -> None:
         self._runs: list[bytes] = []
-        self._highest = 0
+        self._highest_revision = 0
         self.ascending = True
 
     def add(self, stored: StoredRun) -> None:
         """Add a run."""
         self._runs.append(encode_compactly(stored))
-        if stored.run.revision <= self._highest:
+        if stored.run.revision <= self._highest_revision:
             self.ascending = False
-        self._highest = max(self._highest, stored.run.last_revision)
+        self._highest_revision = max(self._highest_revision, stored.run.last_revision)
 
     def __iter__(self) -> Iterator[StoredRun]:
         """The runs in the order in which they were added."""
         return map(_decode, self._runs)
 
-    def by_revision(self, wanted: Callable[[StoredRun], bool]) -> Iterator[list[StoredRun]]:
-        """The ``wanted`` runs in the order of their revisions.
+    def by_revision(self, include: Callable[[StoredRun], bool]) -> Iterator[list[StoredRun]]:
+        """Yield the runs for which ``include`` is true, in the order of their revisions.
 
         Each list contains either one run, or all snapshots that have the same revision, in the
         order in which a broker reads them.
         """
-        runs: Iterable[StoredRun] = filter(wanted, self)
+        runs: Iterable[StoredRun] = filter(include, self)
         if self.ascending:
             yield from ([stored] for stored in runs)
             return
         overlapping: list[StoredRun] = []
-        highest = 0
+        highest_revision = 0
         for stored in sorted(runs, key=lambda stored: stored.run.revision):
-            if stored.run.revision > highest:
+            if stored.run.revision > highest_revision:
                 yield from _split_overlapping(overlapping)
                 overlapping = []
             overlapping.append(stored)
-            highest = max(highest, stored.run.last_revision)
+            highest_revision = max(highest_revision, stored.run.last_revision)
         yield from _split_overlapping(overlapping)
 
 
@@ -112,10 +113,10 @@ def _split_overlapping(overlapping: list[StoredRun]) -> Iterator[list[StoredRun]
         *(stored.singles() for stored in overlapping),
         key=lambda stored: (stored.run.revision, stored.order),
     )
-    for _, same in groupby(singles, key=lambda stored: stored.run.revision):
-        yield list(same)
+    for _, same_revision in groupby(singles, key=lambda stored: stored.run.revision):
+        yield list(same_revision)
 
 
-def same_offsets(one: Run, other: Run) -> bool:
+def same_offsets(run: Run, other: Run) -> bool:
     """Do the first snapshots of two runs commit the same offsets?"""
-    return one.first == other.first and one.sparse == other.sparse
+    return run.first == other.first and run.sparse == other.sparse

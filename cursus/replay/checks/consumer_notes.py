@@ -18,6 +18,7 @@ from cursus.findings import Finding, finding
 from cursus.formats.consumer_offsets.records import quoted
 from cursus.layout import INTERNAL_TOPIC, name_order
 from cursus.replay.checks.consumer_state import GroupState
+from cursus.replay.verdicts import CONSUMERS_STEP
 
 #: Log start and log end of each partition that the broker can open.
 Bounds = Mapping[tuple[str, int], tuple[int, int]]
@@ -36,22 +37,22 @@ def check_log_starts(first_offsets: Mapping[int, int]) -> Iterator[Finding]:
 
 
 def report_orphan_offsets(
-    orphans: Iterable[tuple[str, str]], floors: Mapping[str, int]
+    orphans: Iterable[tuple[str, str]], next_epochs: Mapping[str, int]
 ) -> Iterator[Finding]:
     """Report committed offsets of groups without a registration.
 
-    ``orphans`` contains pairs of group and topic. ``floors`` contains the lowest epoch that each
-    group has never used.
+    ``orphans`` contains pairs of group and topic. ``next_epochs`` contains the lowest epoch that
+    each group has never used.
     """
     for name, topic in sorted(orphans, key=lambda pair: tuple(map(name_order, pair))):
         yield _make_finding(
             "offsets_without_registration",
             f"group {quoted(name)} has committed offsets for topic {quoted(topic)} but no "
             "registration, so the broker does not load the group when it starts. If the group is "
-            f"registered again below epoch {floors[name]}, these old offsets return",
+            f"registered again below epoch {next_epochs[name]}, these old offsets return",
             group=name,
             topic=topic,
-            floor=floors[name],
+            floor=next_epochs[name],
         )
 
 
@@ -110,4 +111,4 @@ def _check_topic(group: GroupState, count: int | None) -> Iterator[Finding]:
 
 
 def _make_finding(code: str, text: str, **facts: object) -> Finding:
-    return finding(code, INTERNAL_TOPIC, message=text, step=3, **facts)  # type: ignore[arg-type]
+    return finding(code, INTERNAL_TOPIC, message=text, step=CONSUMERS_STEP, **facts)  # type: ignore[arg-type]

@@ -42,7 +42,7 @@ class CommittedOffsets:
         initial = group.offsets.get(topic, {})
         self.partitions: Sequence[int] = list(initial)
         self.offsets = list(initial.values())
-        self._matches = topic_matches(group.topic, topic)
+        self._is_subscribed = topic_matches(group.topic, topic)
 
     def apply(self, run: Run) -> None:
         """Apply all snapshots of a run."""
@@ -59,7 +59,7 @@ class CommittedOffsets:
         If the first snapshot can be applied, so can all the others.
         """
         group, topic = self.group, self.topic
-        if not self._matches:
+        if not self._is_subscribed:
             text = (
                 f"offset snapshot topic {quoted(topic)} does not match "
                 f"group {quoted(group.name)} topic {quoted(group.topic)}"
@@ -87,9 +87,10 @@ class CommittedOffsets:
 
     def _find_regression(self, run: Run) -> SnapshotProblem | None:
         """Find the lowest partition whose committed offset is removed or lowered."""
-        if not self.offsets or (
-            run.partitions == self.partitions and all(map(le, self.offsets, run.first))
-        ):
+        if not self.offsets:
+            return None
+        # The usual case: the same partitions, and no offset has decreased.
+        if run.partitions == self.partitions and all(map(le, self.offsets, run.first)):
             return None
         new = dict(zip(run.partitions, run.first, strict=True))
         for partition, current in zip(self.partitions, self.offsets, strict=True):

@@ -57,7 +57,7 @@ Outcome = tuple[Disposition, str | None]
 FAILURE_PREFIX: Final = f'replay internal consumer metadata from "{INTERNAL_TOPIC}": '
 
 #: For each storage failure: the message, the phase, and the number to add to ``corrupt_records``.
-_INFRASTRUCTURE: Final[Mapping[str, tuple[str, Phase, int]]] = {
+_STORAGE_FAILURES: Final[Mapping[str, tuple[str, Phase, int]]] = {
     "internal_topic_discovery_failed": (
         "discover internal consumer metadata partitions: {error}",
         "internal_topic_validation",
@@ -119,24 +119,27 @@ class ConsumerRow:
         cls, segment: SegmentRef, address: Address, state: RecordState, key: bytes
     ) -> ConsumerRow:
         """The row of a record that is not decoded yet."""
-        location = (
-            address.position,
-            address.length,
-            segment.base,
-            segment.partition,
-            address.offset,
+        return cls(
+            path=segment.path,
+            position=address.position,
+            length=address.length,
+            segment_base=segment.base,
+            log_partition=segment.partition,
+            log_offset=address.offset,
+            state=state,
+            key=key,
+            record=None,
         )
-        return cls(segment.path, *location, state, key, None)
 
 
 @dataclass(slots=True)
 class Snapshots:
     """All valid snapshots with the right key, and their effects.
 
-    ``segments`` are the segments in the order of ``StoredRun.segment``. ``usual`` has the
-    disposition of most live snapshots of each history. ``own`` has the disposition and code of each
-    other live snapshot, by segment and position. ``committed_at`` has the time of the current
-    snapshot of each group and topic, in nanoseconds since 0001-01-01.
+    ``segments`` are the segments in the order of ``StoredRun.segment_index``. A live snapshot has
+    the default disposition of its history, unless it has an individual outcome, which is stored by
+    segment and position. ``committed_at`` has the time of the current snapshot of each group and
+    topic, in nanoseconds since 0001-01-01.
     """
 
     segments: list[SegmentRef] = field(default_factory=list)
@@ -147,18 +150,18 @@ class Snapshots:
 
     def rows(self) -> Iterator[ConsumerRow]:
         """Unpack every snapshot."""
-        for name, history in self.histories.items():
+        for key, history in self.histories.items():
             for run in history:
-                yield from (self._row(name, stored) for stored in run.singles())
+                yield from (self._make_row(key, stored) for stored in run.singles())
 
-    def _row(self, name: HistoryKey, stored: StoredRun) -> ConsumerRow:
+    def _make_row(self, key: HistoryKey, stored: StoredRun) -> ConsumerRow:
         record = stored.run.record()
-        segment = self.segments[stored.segment]
+        segment = self.segments[stored.segment_index]
         row = ConsumerRow.at(segment, stored.run.address, stored.state, record.key().encode())
         row.decoded = record
         row.record = record if stored.replayed or stored.state != "live" else None
         if stored.state == "live":
-            row.disposition, row.code = self.own.get(stored.order) or (self.usual[name], None)
+            row.disposition, row.code = self.own.get(stored.order) or (self.usual[key], None)
         return row
 
 
@@ -215,9 +218,9 @@ class ConsumerResult:
 
     ``groups`` contains the existing groups, including groups that a broker would not read because
     of an earlier failure. ``epochs`` contains the epoch of every group with a lifecycle record, and
-    ``deleted`` contains the epoch of every deleted group. ``floors`` contains the lowest valid
-    epoch for a new registration of each group. ``historical`` contains the highest offset of each
-    (group, topic, partition) in unversioned records. These offsets never change the state.
+    ``deleted`` contains the epoch of every deleted group. ``next_epochs`` contains the lowest valid
+    epoch for a new registration of each group. ``unversioned_offsets`` contains the highest offset
+    of each (group, topic, partition) in unversioned records. These offsets never change the state.
     ``others`` contains the records that are not in ``snapshots``, in the order of the log.
     ``adopted`` contains the lifecycle records from the migration file of an older release.
     ``superseded`` are those of the ``groups`` that a record after damage deletes or registers
@@ -253,7 +256,7 @@ class ConsumerResult:
         return highest
 
 
-def infrastructure_failure(
+def describe_storage_failure(
     code: str,
     error: str,
     *,
@@ -268,10 +271,10 @@ def infrastructure_failure(
 
     Source: docs/spec/consumer-metadata.md, section 5.6.
     """
-    form, phase, corrupt = _INFRASTRUCTURE[code]
-    text = form.format(error=error, partition=partition, offset=offset)
+    template, phase, corrupt_records = _STORAGE_FAILURES[code]
+    text = template.format(error=error, partition=partition, offset=offset)
     status = RecoveryStatus() if reached is None else replace(reached)
     status.phase, status.ready, status.failure = phase, False, text
-    status.corrupt_records += corrupt
+    status.corrupt_records += corrupt_records
     status.restored_groups = status.restored_offsets = 0
     return status, Failure(code, phase, text.removeprefix(FAILURE_PREFIX))

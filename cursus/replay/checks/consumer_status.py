@@ -24,6 +24,7 @@ from cursus.replay.checks.consumer_state import Failure, RecoveryStatus
 from cursus.replay.finding_limits import Limit
 from cursus.replay.interfaces import SegmentRef
 from cursus.replay.rows.snapshot_runs import Address
+from cursus.replay.verdicts import CONSUMERS_STEP
 
 #: Messages of the findings about rejected records. The status of the broker uses the wording of the
 #: specification instead.
@@ -41,8 +42,12 @@ _MESSAGES: Final[Mapping[str, str]] = {
     "snapshot_offset_regression": 'this snapshot moves group "{group}" back from offset {current} '
     'to offset {recovered} in partition {partition} of topic "{topic}"',
 }
-#: A broker makes three checks of each record, in this order. Any code not listed is the second.
-_STAGES: Final = {"unexpected_partition": 0, "log_reader_no_progress": 2}
+#: A broker makes three checks of each record, in this order. Most codes come from the second.
+_PARTITION_STAGE, _CONTENT_STAGE, _PROGRESS_STAGE = range(3)
+_STAGES: Final = {
+    "unexpected_partition": _PARTITION_STAGE,
+    "log_reader_no_progress": _PROGRESS_STAGE,
+}
 #: Failures that a broker notices only after it has counted the record by its type.
 _AFTER_COUNTING: Final = {
     "lifecycle_conflict",
@@ -51,24 +56,23 @@ _AFTER_COUNTING: Final = {
 }
 
 # The index of the segment, the byte position in it, and the stage of the check.
-_Order = tuple[int, int, int]
+_SortKey = tuple[int, int, int]
 
 
 class RecordLocation(NamedTuple):
     """The location of a record in ``__consumer_offsets``.
 
-    ``number`` is the index of the segment in reading order. ``before`` is the number of live
-    records before the record's batch.
+    Segments are indexed in reading order, and only live records are counted.
     """
 
-    number: int
+    segment_index: int
     segment: SegmentRef
-    before: int
+    records_before_batch: int
     address: Address
 
-    def order(self, code: str = "") -> _Order:
+    def sort_key(self, code: str = "") -> _SortKey:
         """Return a key that sorts events in the order in which a broker meets them."""
-        return self.number, self.address.position, _STAGES.get(code, 1)
+        return self.segment_index, self.address.position, _STAGES.get(code, _CONTENT_STAGE)
 
 
 class StatusTracker:
@@ -79,36 +83,39 @@ class StatusTracker:
         self.failure: Failure | None = None
         self._failed_at: RecordLocation | None = None
         self._scanning = True
-        self._lifecycles: list[_Order] = []
-        self._orphans: list[_Order] = []
-        self._findings: list[tuple[_Order, Finding]] = []
+        self._lifecycles: list[_SortKey] = []
+        self._orphans: list[_SortKey] = []
+        self._findings: list[tuple[_SortKey, Finding]] = []
         self._limit = Limit()
 
     def count_lifecycle(self, location: RecordLocation) -> None:
         """Count a registration or a tombstone."""
-        self._lifecycles.append(location.order())
+        self._lifecycles.append(location.sort_key())
 
     def count_orphan(self, location: RecordLocation) -> None:
         """Count a record that the scan finds outdated or repeated."""
-        self._orphans.append(location.order())
+        self._orphans.append(location.sort_key())
 
-    def end_scan(self, records: int) -> None:
-        """Count the events up to the first failure. ``records`` is the number of live records."""
+    def end_scan(self, live_records: int) -> None:
+        """Count the events up to the first failure."""
         self._scanning = False
         self._findings.sort(key=lambda entry: entry[0])
-        # ``untyped`` is 1 if the failed record counts as replayed, but not by its type.
-        status, location, untyped = self.status, self._failed_at, 0
+        status = self.status
+        location = self._failed_at
+        records_without_type = 0
         if self.failure is not None and location is not None:
-            code, end = self.failure.code, location.order(self.failure.code)
-            self._lifecycles = [order for order in self._lifecycles if order <= end]
-            self._orphans = [order for order in self._orphans if order <= end]
-            records = location.before + location.address.row
+            code = self.failure.code
+            failure_key = location.sort_key(code)
+            self._lifecycles = [key for key in self._lifecycles if key <= failure_key]
+            self._orphans = [key for key in self._orphans if key <= failure_key]
+            live_records = location.records_before_batch + location.address.row
             if code != "record_offset_not_increasing":
-                records += 1
-                untyped = code not in _AFTER_COUNTING
-        status.replayed_records = records
+                live_records += 1  # a broker has already counted the failed record as replayed
+                if code not in _AFTER_COUNTING:
+                    records_without_type = 1
+        status.replayed_records = live_records
         status.registration_records = len(self._lifecycles)
-        status.offset_records = records - len(self._lifecycles) - untyped
+        status.offset_records = live_records - len(self._lifecycles) - records_without_type
         status.orphan_records = len(self._orphans)
 
     def count_unused(self, count: int) -> None:
@@ -116,11 +123,11 @@ class StatusTracker:
         if self.failure is None:
             self.status.orphan_records += count
 
-    def fail(self, location: RecordLocation, code: str, text: str) -> None:
+    def note_failure(self, location: RecordLocation, code: str, text: str) -> None:
         """Note a failure. Only the one that a broker meets first is kept."""
         if self.failure is not None and self._failed_at is not None:
-            first = self._failed_at.order(self.failure.code)
-            if not self._scanning or first <= location.order(code):
+            first = self._failed_at.sort_key(self.failure.code)
+            if not self._scanning or first <= location.sort_key(code):
                 return
         self.status.corrupt_records = 1
         self.failure, self._failed_at = Failure(code, self.status.phase, text), location
@@ -131,8 +138,8 @@ class StatusTracker:
         ``text`` is the failure message in the status of the broker. The finding has the same
         message, unless there is a clearer one for its code.
         """
-        self.fail(location, code, text)
-        if code in _MESSAGES and self._limit.room(code, location.segment.path):
+        self.note_failure(location, code, text)
+        if code in _MESSAGES and self._limit.remaining_capacity(code, location.segment.path):
             shown = {name: shorten(str(value)) for name, value in facts.items()}
             text = _MESSAGES[code].format(**shown)
         self.add_finding(location, code, text, **facts)
@@ -142,7 +149,7 @@ class StatusTracker:
     ) -> None:
         """Add a finding. Of those with the same code and file, only the first ones are kept."""
         segment, address = location.segment, location.address
-        if not self._limit.admits(code, segment.path):
+        if not self._limit.try_add(code, segment.path):
             return
         facts = {"log_partition": segment.partition, "offset": address.offset, **facts}
         item = finding(
@@ -151,21 +158,20 @@ class StatusTracker:
             position=address.position,
             length=address.length,
             message=text,
-            step=3,
+            step=CONSUMERS_STEP,
             **facts,  # type: ignore[arg-type]
         )
-        self._findings.append((location.order(code), item))
+        self._findings.append((location.sort_key(code), item))
 
-    def findings(self) -> list[Finding]:
+    def list_findings(self) -> list[Finding]:
         """All findings, followed by the number of those that exceeded the limit."""
         findings = [item for _, item in self._findings]
-        # The index of the first finding of each (code, path).
-        first = {
-            (item.code, item.path): index for index, item in reversed(list(enumerate(findings)))
-        }
-        for code, path, more in sorted(
-            self._limit.hidden(), key=lambda entry: first[entry[0], entry[1]]
-        ):
+        omitted = {(code, path): count for code, path, count in self._limit.list_omitted()}
+        # The summaries have the same order as the first findings of their kinds.
+        for code, path in dict.fromkeys((item.code, item.path) for item in findings):
+            more = omitted.get((code, path))
+            if more is None:
+                continue
             text = f"this file has {more:,} more findings of this kind"
-            findings.append(finding(code, path, message=text, step=3, repeated=more))
+            findings.append(finding(code, path, message=text, step=CONSUMERS_STEP, repeated=more))
         return findings

@@ -25,8 +25,8 @@ class Idempotence:
     def check(self, producer: str, epoch: int, sequence: int, *, active: bool, force: bool) -> str:
         """Check a record. Returns ``append``, ``duplicate`` or the code of the rejection.
 
-        With ``active``, records that have a sequence number are checked. With ``force``, a sequence
-        number is also required. With neither, every record is accepted.
+        With ``idempotent``, records that have a sequence number are checked. ``require_sequence``
+        also rejects those that have none. With neither, every record is accepted.
         """
         if not (active or force) or not producer:
             return "append"

@@ -55,14 +55,17 @@ class GroupCommits:
         return epoch_of_commit(self.epoch) > consumers.deleted.get(name, 0)
 
 
-def add_commit(groups: dict[str, GroupCommits], state: Transaction, position: int) -> None:
+def add_commit(groups: dict[str, GroupCommits], transaction: Transaction, position: int) -> None:
     """Add the offsets of the frame at ``position``, if it is a finished commit."""
+    if transaction.state != "committed":
+        return
     # Only the commits for the highest epoch of each group are kept.
-    for item in state.offsets if state.state == "committed" else ():
+    for item in transaction.offsets:
         group = groups.get(item.group)
         if group is None or group.epoch < item.registration_epoch:
             group = groups[item.group] = GroupCommits(item.registration_epoch)
         if group.epoch == item.registration_epoch:
-            key, group.position = (item.topic, item.partition), position
+            group.position = position
+            key = (item.topic, item.partition)
             if item.offset > group.offsets.get(key, -1):
                 group.offsets[key] = item.offset

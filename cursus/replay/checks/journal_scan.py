@@ -1,8 +1,8 @@
 """Read the transaction journal frame by frame, and search for valid frames after damage.
 
 ``transactions`` calls :func:`scan_journal`. A *frame* is a length field, a JSON payload with the
-state of one transaction, and a checksum. Profile A is the format of this broker, and profile B also
-includes the formats of later upstream releases.
+state of one transaction, and a checksum. A scan can follow the rules of this broker, or also accept
+the formats of later upstream releases.
 
 At startup, the broker removes the last frame if it is incomplete or has a wrong checksum. If there
 is any other problem, it refuses to start. It also refuses to start if the length field of the last
@@ -25,20 +25,23 @@ from cursus.console.terminal import counted
 from cursus.findings import FormatError
 from cursus.formats import crlf, timestamps
 from cursus.formats.json import canonical as canonical_json
-from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata import journal as journal_format
 from cursus.formats.metadata.journal import Transaction
 from cursus.replay.checks.journal_commits import GroupCommits, add_commit
 from cursus.replay.interfaces import ByteSource
 
+#: Whose rules a scan follows. The letters are those of the specification.
 Profile = Literal["A", "B"]
+THIS_RELEASE: Final = "A"
+LATER_RELEASES: Final = "B"
 #: The payload versions that a broker reads, by profile.
 VERSIONS: Final[Mapping[Profile, frozenset[int]]] = {
-    "A": frozenset({1}),
-    "B": frozenset({1, 2, 3}),
+    THIS_RELEASE: frozenset({1}),
+    LATER_RELEASES: frozenset({1, 2, 3}),
 }
 STATES: Final[Mapping[Profile, frozenset[str]]] = {
-    "A": frozenset({"open", "committing", "committed", "aborted"}),
-    "B": frozenset(
+    THIS_RELEASE: frozenset({"open", "committing", "committed", "aborted"}),
+    LATER_RELEASES: frozenset(
         {"open", "committing", "committed", "aborted", "prepare_commit", "prepare_abort"}
     ),
 }
@@ -87,23 +90,22 @@ class JournalScan:
     """The result of a scan.
 
     ``latest`` contains the last state of each transactional ID, and ``positions`` the position of
-    its frame. ``commits`` has the offsets that transactions have committed, by group. ``searched``
-    is True if all bytes after the problem were searched for valid frames. With ``outline``,
-    finished transactions do not keep the content of their records.
+    its frame. ``commits`` has the offsets that transactions have committed, by group. With
+    ``summarize_finished``, finished transactions do not keep the content of their records.
 
     ``next_epoch`` is the next unused producer epoch. Later releases store a lower bound for it in
     the journal, which is the ``watermark``.
     """
 
     size: int
-    outline: bool = False
+    summarize_finished: bool = False
     frames: list[JournalFrame] = field(default_factory=list)
     latest: dict[str, Transaction] = field(default_factory=dict)
     positions: dict[str, int] = field(default_factory=dict)
     commits: dict[str, GroupCommits] = field(default_factory=dict)
     problem: JournalProblem | None = None
     salvage: list[JournalFrame] = field(default_factory=list)
-    searched: bool = False
+    searched_to_end: bool = False
     watermark: int | None = None
     next_epoch: int = 0
 
@@ -118,20 +120,24 @@ class _FileShrankError(Exception):
 
 
 def scan_journal(
-    source: ByteSource, size: int, profile: Profile = "A", *, outline: bool = False
+    source: ByteSource,
+    size: int,
+    profile: Profile = THIS_RELEASE,
+    *,
+    summarize_finished: bool = False,
 ) -> JournalScan:
     """Scan a journal of ``size`` bytes. Damage in the journal never raises an exception.
 
-    With ``outline``, finished transactions do not keep the content of their records.
+    With ``summarize_finished``, finished transactions do not keep the content of their records.
     """
-    scan = JournalScan(size, outline)
+    scan = JournalScan(size, summarize_finished)
     position = 0
     try:
         while position < size:
-            following = _read_frame(source, scan, position, profile)
-            if following is None:
+            next_position = _read_frame(source, scan, position, profile)
+            if next_position is None:
                 break
-            position = following
+            position = next_position
         if scan.problem is not None:
             _find_frames_after_problem(source, scan)
             if not _detect_text_mode_copy(source, scan):
@@ -141,7 +147,7 @@ def scan_journal(
             "file_changed_while_reading",
             position,
             "the journal became shorter while it was being read",
-            False,
+            repair=False,
         )
     return scan
 
@@ -161,24 +167,25 @@ def _read_exactly(source: ByteSource, length: int, position: int) -> bytes:
 
 def _read_length(source: ByteSource, size: int, position: int) -> int | JournalProblem:
     """Read the length field at ``position``, and check that the frame is complete."""
-    left = size - position
-    if left < 4:
-        text = f"the journal ends after {counted(left, 'byte')} of a length field"
-        return JournalProblem("journal_frame_truncated", position, text, True)
+    remaining = size - position
+    if remaining < 4:
+        text = f"the journal ends after {counted(remaining, 'byte')} of a length field"
+        return JournalProblem("journal_frame_truncated", position, text, repair=True)
     length = int.from_bytes(_read_exactly(source, 4, position), "big")
-    if not 0 < length <= tj.MAX_PAYLOAD_BYTES:
-        tail = left == 4
-        code = "journal_frame_truncated" if tail else "journal_frame_length_invalid"
+    if not 0 < length <= journal_format.MAX_PAYLOAD_BYTES:
+        ends_file = remaining == 4
+        code = "journal_frame_truncated" if ends_file else "journal_frame_length_invalid"
+        limit = journal_format.MAX_PAYLOAD_BYTES
+        text = f"the length field says {length:,} bytes, but a frame has 1 to {limit:,}"
+        return JournalProblem(code, position, text, repair=ends_file, found_length=length)
+    if journal_format.OVERHEAD + length > remaining:
         text = (
-            f"the length field says {length:,} bytes, but a frame has 1 to {tj.MAX_PAYLOAD_BYTES:,}"
+            f"the length field says {counted(length, 'byte')}, but only {remaining - 4:,} "
+            "remain in the file"
         )
-        return JournalProblem(code, position, text, tail, length)
-    if tj.OVERHEAD + length > left:
-        text = (
-            f"the length field says {counted(length, 'byte')}, but only {left - 4:,} remain in the "
-            "file"
+        return JournalProblem(
+            "journal_frame_truncated", position, text, repair=True, found_length=length
         )
-        return JournalProblem("journal_frame_truncated", position, text, True, length)
     return length
 
 
@@ -192,19 +199,19 @@ def _read_frame(
         return None
     payload = _read_payload(source, position, length)
     if payload is None:
-        last = position + tj.OVERHEAD + length == scan.size
+        is_last_frame = position + journal_format.OVERHEAD + length == scan.size
         scan.problem = JournalProblem(
             "journal_frame_checksum_mismatch",
             position,
             "the last frame does not match its checksum"
-            if last
+            if is_last_frame
             else "a frame does not match its checksum",
-            last and profile == "A",
-            length,
+            repair=is_last_frame and profile == THIS_RELEASE,
+            found_length=length,
         )
         return None
     try:
-        envelope = tj.decode(payload, versions=VERSIONS[profile])
+        envelope = journal_format.decode(payload, versions=VERSIONS[profile])
         _apply_frame(scan, envelope, position, length)
     except FormatError as error:
         version = error.detail.get("version")
@@ -212,55 +219,64 @@ def _read_frame(
             error.code,
             position,
             error.message,
-            False,
-            length,
-            version if isinstance(version, int) else None,
+            repair=False,
+            found_length=length,
+            version=version if isinstance(version, int) else None,
         )
         return None
-    return position + tj.OVERHEAD + length
+    return position + journal_format.OVERHEAD + length
 
 
-def _apply_frame(scan: JournalScan, envelope: tj.Envelope, position: int, length: int) -> None:
+def _apply_frame(
+    scan: JournalScan, envelope: journal_format.Envelope, position: int, length: int
+) -> None:
     """Apply a decoded frame (``envelope``) to ``scan``.
 
     A frame has a whole transaction. In later releases, it can instead have a *delta*, which changes
     the previous state, or a watermark.
     """
-    state = envelope.transaction
+    transaction = envelope.transaction
     if envelope.kind == "delta" and envelope.delta is not None:
         # Not packed, because the next delta would have to unpack all records again.
-        state = tj.merge(scan.latest, envelope.delta)
-    elif state is not None:
-        state = (
-            tj.summarize_finished(state)
-            if scan.outline and state.state in tj.FINISHED
-            else tj.pack_staged(state)
+        transaction = journal_format.merge(scan.latest, envelope.delta)
+    elif transaction is not None:
+        transaction = (
+            journal_format.summarize_finished(transaction)
+            if scan.summarize_finished and transaction.state in journal_format.FINISHED
+            else journal_format.pack_staged(transaction)
         )
     if envelope.watermark is not None:
         scan.watermark = max(scan.watermark or 0, envelope.watermark)
         scan.next_epoch = max(scan.next_epoch, envelope.watermark)
-    if state is not None:
-        scan.latest[state.id] = state
-        scan.positions[state.id] = position
-        add_commit(scan.commits, envelope.transaction or state, position)  # not the packed form
-        scan.next_epoch = max(scan.next_epoch, state.epoch + 1)
-    scan.frames.append(_describe_frame(envelope, state, position, length, salvage=False))
+    if transaction is not None:
+        scan.latest[transaction.id] = transaction
+        scan.positions[transaction.id] = position
+        add_commit(
+            scan.commits, envelope.transaction or transaction, position
+        )  # not the packed form
+        scan.next_epoch = max(scan.next_epoch, transaction.epoch + 1)
+    scan.frames.append(_describe_frame(envelope, transaction, position, length, salvage=False))
 
 
 def _describe_frame(
-    envelope: tj.Envelope, state: Transaction | None, position: int, length: int, *, salvage: bool
+    envelope: journal_format.Envelope,
+    transaction: Transaction | None,
+    position: int,
+    length: int,
+    *,
+    salvage: bool,
 ) -> JournalFrame:
     return JournalFrame(
         position=position,
-        length=length + tj.OVERHEAD,
+        length=length + journal_format.OVERHEAD,
         version=envelope.version,
         kind=envelope.kind,
         # Many frames have the same ID and state, so their rows share the strings.
-        transactional_id=sys.intern(state.id) if state else "",
-        state=sys.intern(state.state) if state else "",
-        epoch=state.epoch if state else (envelope.watermark or 0),
-        revision=state.revision if state else 0,
-        updated_at=state.updated_at if state else timestamps.ZERO,
+        transactional_id=sys.intern(transaction.id) if transaction else "",
+        state=sys.intern(transaction.state) if transaction else "",
+        epoch=transaction.epoch if transaction else (envelope.watermark or 0),
+        revision=transaction.revision if transaction else 0,
+        updated_at=transaction.updated_at if transaction else timestamps.ZERO,
         salvage=salvage,
         unknown_members=envelope.unknown_members,
     )
@@ -272,11 +288,11 @@ def _detect_text_mode_copy(source: ByteSource, scan: JournalScan) -> bool:
     assert problem is not None
     data = _read_exactly(source, min(scan.size - problem.position, _CHUNK), problem.position)
     frame = crlf.undo_text_mode(data)
-    if frame is None or len(frame) < tj.OVERHEAD:
+    if frame is None or len(frame) < journal_format.OVERHEAD:
         return False
     end = 4 + int.from_bytes(frame[:4], "big")
-    stored = int.from_bytes(frame[end : end + 4], "big")
-    if end + 4 > len(frame) or stored != tj.checksum(frame[4:end]):
+    stored_checksum = int.from_bytes(frame[end : end + 4], "big")
+    if end + 4 > len(frame) or stored_checksum != journal_format.checksum(frame[4:end]):
         return False
     scan.problem = replace(
         problem,
@@ -294,7 +310,7 @@ def _check_torn_tail(source: ByteSource, scan: JournalScan, profile: Profile) ->
     This is possible only if the last frame is incomplete and no valid frame follows.
     """
     problem = scan.problem
-    if problem is None or not problem.repair or profile != "A":
+    if problem is None or not problem.repair or profile != THIS_RELEASE:
         return
     position = problem.position
     reason = ""
@@ -302,13 +318,15 @@ def _check_torn_tail(source: ByteSource, scan: JournalScan, profile: Profile) ->
         first = scan.salvage[0].position
         frames = counted(len(scan.salvage), "complete frame")
         reason = f"{frames} can be read after this point, the first at byte {first}"
-    elif not scan.searched:
+    elif not scan.searched_to_end:
         reason = "The rest of the file could not be searched completely, so a cut could lose frames"
     elif problem.code == "journal_frame_truncated" and problem.found_length is not None:
-        left = scan.size - position - 4
-        if 0 < problem.found_length <= tj.MAX_PAYLOAD_BYTES and left > 0:
+        remaining = scan.size - position - 4
+        if 0 < problem.found_length <= journal_format.MAX_PAYLOAD_BYTES and remaining > 0:
             reason = _explain_why_not_torn(
-                _read_exactly(source, min(left, tj.MAX_PAYLOAD_BYTES), position + 4),
+                _read_exactly(
+                    source, min(remaining, journal_format.MAX_PAYLOAD_BYTES), position + 4
+                ),
                 problem.found_length,
             )
     if reason:
@@ -316,14 +334,14 @@ def _check_torn_tail(source: ByteSource, scan: JournalScan, profile: Profile) ->
             "journal_corrupt_non_tail",
             position,
             f"{problem.message}. {reason}",
-            False,
-            problem.found_length,
+            repair=False,
+            found_length=problem.found_length,
         )
 
 
 def _explain_why_not_torn(data: bytes, length: int) -> str:
     """Return the reason why ``data`` is not the start of a frame, or an empty string."""
-    start = tj.PAYLOAD_START
+    start = journal_format.PAYLOAD_START
     if data[: len(start)] != start[: len(data)]:
         return "The bytes after the length field are not the beginning of a frame"
     end = canonical_json.document_end(data)
@@ -339,24 +357,27 @@ def _find_frames_after_problem(source: ByteSource, scan: JournalScan) -> None:
     may check the same bytes several times, because byte sequences that look like frames can
     overlap. To avoid quadratic time, it checks at most four times as many bytes as the file
     contains, plus the maximum size of one payload. If this limit is reached, the search stops and
-    ``searched`` stays False.
+    ``searched_to_end`` stays False.
     """
     assert scan.problem is not None
-    size, payload_start = scan.size, tj.PAYLOAD_START
-    budget = 4 * size + tj.MAX_PAYLOAD_BYTES
-    position = scan.problem.position + 5  # the first possible payload after the problem
-    start, data = position, b""
-    while position + len(payload_start) <= size:
-        if position + len(payload_start) > start + len(data):
+    size, payload_prefix = scan.size, journal_format.PAYLOAD_START
+    budget = 4 * size + journal_format.MAX_PAYLOAD_BYTES
+    position = scan.problem.position + 1 + 4  # the payload of a frame that begins one byte later
+    chunk_start, chunk = position, b""
+    while position + len(payload_prefix) <= size:
+        if position + len(payload_prefix) > chunk_start + len(chunk):
             position = source.data_from(position)
-            if position + len(payload_start) > size:
+            if position + len(payload_prefix) > size:
                 break
-            start, data = position, _read_exactly(source, min(_CHUNK, size - position), position)
-        index = data.find(payload_start, position - start)
+            chunk_start, chunk = (
+                position,
+                _read_exactly(source, min(_CHUNK, size - position), position),
+            )
+        index = chunk.find(payload_prefix, position - chunk_start)
         if index < 0:
-            position = start + len(data) - len(payload_start) + 1
+            position = chunk_start + len(chunk) - len(payload_prefix) + 1
             continue
-        position = start + index
+        position = chunk_start + index
         length = _read_plausible_length(source, size, position - 4)
         budget -= length
         if budget < 0:
@@ -367,27 +388,28 @@ def _find_frames_after_problem(source: ByteSource, scan: JournalScan) -> None:
         else:
             scan.salvage.append(frame)
             position = frame.position + frame.length + 4
-    scan.searched = True
+    scan.searched_to_end = True
 
 
 def _read_plausible_length(source: ByteSource, size: int, position: int) -> int:
     """Return the payload length of a frame at ``position``, or 0 if the length is impossible."""
     (length,) = _U32.unpack(_read_exactly(source, 4, position))
-    fits = 0 < length <= tj.MAX_PAYLOAD_BYTES and position + tj.OVERHEAD + length <= size
+    fits = (
+        0 < length <= journal_format.MAX_PAYLOAD_BYTES
+        and position + journal_format.OVERHEAD + length <= size
+    )
     return int(length) if fits else 0
 
 
 def _read_payload(source: ByteSource, position: int, length: int) -> bytes | None:
     """Read the payload of the frame at ``position``. Returns ``None`` for a wrong checksum."""
     if length > _CHUNK:  # a second read is cheaper than a copy
-        payload, stored = (
-            _read_exactly(source, length, position + 4),
-            _read_exactly(source, 4, position + 4 + length),
-        )
+        payload = _read_exactly(source, length, position + 4)
+        stored_checksum = _read_exactly(source, 4, position + 4 + length)
     else:
         data = _read_exactly(source, length + 4, position + 4)
-        payload, stored = data[:length], data[length:]
-    return payload if _U32.unpack(stored)[0] == tj.checksum(payload) else None
+        payload, stored_checksum = data[:length], data[length:]
+    return payload if _U32.unpack(stored_checksum)[0] == journal_format.checksum(payload) else None
 
 
 def _salvage_frame(
@@ -398,7 +420,7 @@ def _salvage_frame(
     if payload is None:
         return None
     try:
-        envelope = tj.decode(payload, versions=VERSIONS["B"])
+        envelope = journal_format.decode(payload, versions=VERSIONS[LATER_RELEASES])
     except FormatError:
         return None
     if envelope.transaction is not None:
@@ -406,38 +428,41 @@ def _salvage_frame(
     return _describe_frame(envelope, envelope.transaction, position, length, salvage=True)
 
 
-def import_problem(state: Transaction, profile: Profile = "A") -> tuple[str, str] | None:
+def import_problem(
+    transaction: Transaction, profile: Profile = THIS_RELEASE
+) -> tuple[str, str] | None:
     """Check whether a broker can load a transaction.
 
     Returns the code and text of the first violated rule, or ``None``.
 
     Source: docs/spec/journal.md, section 2.1.
     """
-    if not state.id or not state.producer:
+    if not transaction.id or not transaction.producer:
         return "txn_identity_invalid", "its id or its producer is empty"
-    if state.epoch < 0:
-        return "txn_epoch_negative", f"its epoch is {state.epoch}"
-    if state.revision < 1:
+    if transaction.epoch < 0:
+        return "txn_epoch_negative", f"its epoch is {transaction.epoch}"
+    if transaction.revision < 1:
         return "txn_revision_missing", "it has no revision"
     if (
-        profile == "B"
-        and state.offset_reservations_pending
-        and (
-            state.mode != "transactional_processing_v1"
-            or not state.offsets
-            or state.expired
-            or state.ready
-            or state.offsets_materialized
-        )
+        profile == LATER_RELEASES
+        and transaction.offset_reservations_pending
+        and not _may_reserve_offsets(transaction)
     ):
         return "txn_reservation_pending_invalid", "its offset reservations cannot be pending"
-    if state.state not in STATES[profile]:
+    if transaction.state not in STATES[profile]:
         return (
             "txn_state_invalid",
-            f'its state "{shorten(state.state)}" is not known',
+            f'its state "{shorten(transaction.state)}" is not known',
         )
-    problem = _check_timestamps(state.created_at, state.updated_at)
+    problem = _check_timestamps(transaction.created_at, transaction.updated_at)
     return ("txn_timestamps_invalid", problem) if problem else None
+
+
+def _may_reserve_offsets(transaction: Transaction) -> bool:
+    """Does a later release allow this transaction to have pending offset reservations?"""
+    if transaction.mode != "transactional_processing_v1" or not transaction.offsets:
+        return False
+    return not (transaction.expired or transaction.ready or transaction.offsets_materialized)
 
 
 def _check_timestamps(created: int, updated: int) -> str:

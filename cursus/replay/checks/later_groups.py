@@ -13,8 +13,7 @@ it refuses, the groups follow the rules of later releases:
 A *registration* creates a group with a new *epoch*, and a *tombstone* deletes it. A *snapshot*
 holds its committed offsets in one topic, and a *run* is a series of snapshots. A *row* describes
 one record, which is *live* if a broker reads it. *Lifecycle* and *reservations* are two record
-types of later releases. In the inherited ``_lifecycles``, however, are the registrations and
-tombstones.
+types of later releases.
 
 Source: docs/spec/later-generations.md, section 3.
 """
@@ -61,6 +60,11 @@ class LaterRow:
     problem: str | None
     current: bool = False
 
+    @property
+    def valid_record(self) -> GroupRecord | None:
+        """The record, if a later release would accept it."""
+        return None if self.problem else self.record
+
 
 @dataclass(frozen=True, slots=True)
 class LaterResult(ConsumerResult):
@@ -76,18 +80,23 @@ class LaterResult(ConsumerResult):
 class LaterReplay(ConsumerReplay):
     """Like :class:`ConsumerReplay`, and with the same result for storage of this release.
 
-    Set ``refused`` before :meth:`finish` if this broker refuses the directory for a later format.
+    The base class decodes each record, and collects in ``_defining_rows`` the latest registration
+    or tombstone of each group. The overrides below add the records that it cannot decode.
+
+    Set ``uses_later_rules`` before :meth:`finish` if this broker refuses the directory for a later
+    format.
     """
 
     def __init__(self, partitions: int) -> None:
         super().__init__(partitions)
         self.refused = False
         # The records of later versions, by (path, byte position).
-        self._later: dict[tuple[str, int], LaterRow] = {}
+        self._later_rows: dict[tuple[str, int], LaterRow] = {}
         #: The partitions of each group that has no partition count. ``None`` allows all.
-        self._declared: dict[str, set[tuple[str, int]] | None] = {}
+        self._allowed_partitions: dict[str, set[tuple[str, int]] | None] = {}
 
     def _keep_undecodable(self, row: ConsumerRow, error: FormatError, payload: bytes) -> None:
+        """Also try the decoder for later versions."""
         super()._keep_undecodable(row, error, payload)
         if row.later is None:
             return
@@ -97,28 +106,28 @@ class LaterReplay(ConsumerReplay):
                 row, payload, record, later_consumer_records.find_violated_rule(record, row.key)
             )
         except FormatError as other:
-            known = row.later.version in later_consumer_records.TYPES
-            problem = other.message if known else f"version {row.later.version} is unknown"
-            later_row = LaterRow(row, payload, None, problem)
-        self._later[row.path, row.position] = later_row
-        version_2 = later_row.record if row.later.version == 2 and not later_row.problem else None
+            is_known_version = row.later.version in later_consumer_records.TYPES
+            problem = (
+                other.message if is_known_version else f"version {row.later.version} is unknown"
+            )
+            later_row = LaterRow(row, payload, record=None, problem=problem)
+        self._later_rows[row.path, row.position] = later_row
+        version_2 = later_row.valid_record if row.later.version == 2 else None
         if version_2 is not None and version_2.type != SNAPSHOT:
             row.decoded = version_2.as_version_1()
 
-    def _decode_checked(
+    def _decode_and_check(
         self, row: ConsumerRow, location: RecordLocation, payload: bytes
     ) -> ConsumerRecord | None:
-        record = super()._decode_checked(row, location, payload)
-        later_row = self._later.get((row.path, row.position))
+        """Also accept valid later records. Snapshots are stored here, and not returned."""
+        record = super()._decode_and_check(row, location, payload)
+        later_row = self._later_rows.get((row.path, row.position))
         if later_row is None:
             return record
         self.refused = True
-        if (
-            later_row.record is not None
-            and not later_row.problem
-            and later_row.record.type == SNAPSHOT
-        ):
-            self._store_run(_to_run(later_row.record, location), "live", replayed=True)
+        later_record = later_row.valid_record
+        if later_record is not None and later_record.type == SNAPSHOT:
+            self._store_run(_to_run(later_record, location), "live", replayed=True)
         if row.decoded is not None:
             row.record, row.code = row.decoded, None
         return row.decoded
@@ -127,7 +136,7 @@ class LaterReplay(ConsumerReplay):
         self, row: ConsumerRow, location: RecordLocation, error: FormatError
     ) -> None:
         """Keep the code of this broker, but do not call a valid later record invalid."""
-        later_row = self._later.get((row.path, row.position))
+        later_row = self._later_rows.get((row.path, row.position))
         if later_row is None or later_row.record is None or later_row.problem:
             super()._report_undecodable(row, location, error)
             return
@@ -143,58 +152,74 @@ class LaterReplay(ConsumerReplay):
         groups, deleted = super()._build_groups()
         if not self.refused:
             return groups, deleted
-        for name, row in self._lifecycles.items():
-            later_row = self._later.get((row.path, row.position))
-            if (
-                later_row is not None
-                and later_row.record is not None
-                and later_row.record.type == REGISTRATION
-            ):
-                later_row.current = True
-                declared = {
-                    (item.topic, item.partition) for item in later_row.record.topic_partitions
-                }
-                self._declared[name] = declared
-                if len(later_row.record.topics) == 1 or later_row.record.topic_pattern:
-                    groups[name].partition_count = max(number for _, number in declared) + 1
+        self._apply_later_registrations(groups)
+        self._add_unregistered_groups(groups, deleted)
+        groups |= self._build_unversioned_groups()
+        return {name: groups[name] for name in sorted(groups, key=name_order)}, deleted
+
+    def _apply_later_registrations(self, groups: Mapping[str, GroupState]) -> None:
+        """Note the partitions that a later registration lists in place of a partition count."""
+        for name, row in self._defining_rows.items():
+            later_row = self._later_rows.get((row.path, row.position))
+            if later_row is None:
+                continue
+            record = later_row.record
+            if record is None or record.type != REGISTRATION:
+                continue
+            later_row.current = True
+            partitions = {(item.topic, item.partition) for item in record.topic_partitions}
+            self._allowed_partitions[name] = partitions
+            if len(record.topics) == 1 or record.topic_pattern:
+                groups[name].partition_count = max(number for _, number in partitions) + 1
+
+    def _add_unregistered_groups(
+        self, groups: dict[str, GroupState], deleted: dict[str, int]
+    ) -> None:
+        """Create each missing group that has snapshots of its highest epoch."""
         topics: dict[str, list[str]] = defaultdict(list)
         for name, topic, epoch in self._snapshots.histories:
-            # Unregistered, with snapshots of its highest epoch, and not deleted since.
-            if name not in groups and deleted.get(name, 0) < epoch == self._highest.get(name):
+            deleted_since = deleted.get(name, 0) >= epoch
+            if name not in groups and not deleted_since and epoch == self._highest_epochs.get(name):
                 topics[name].append(topic)
         for name, group_topics in topics.items():
-            groups[name] = GroupState(name, ",".join(sorted(group_topics)), 0, self._highest[name])
-            self._declared[name] = None
+            groups[name] = GroupState(
+                name,
+                ",".join(sorted(group_topics)),
+                partition_count=0,
+                epoch=self._highest_epochs[name],
+            )
+            self._allowed_partitions[name] = None
             deleted.pop(name, None)
-        groups |= self._build_unversioned_groups()
-        return dict(sorted(groups.items(), key=lambda item: name_order(item[0]))), deleted
 
     def _build_unversioned_groups(self) -> dict[str, GroupState]:
         """Create groups from unversioned commits, if a group has them for only one topic."""
         offsets: dict[str, dict[str, dict[int, int]]] = defaultdict(dict)
-        for row in self._others:
+        for row in self._non_snapshot_rows:
             unversioned = row.unversioned
             if (
                 unversioned
                 and unversioned.offsets
                 and row.state == "live"
-                and unversioned.group not in self._highest
+                and unversioned.group not in self._highest_epochs
             ):
                 committed = offsets[unversioned.group].setdefault(unversioned.topic, {})
                 for item in unversioned.offsets:
                     committed[item.partition] = max(item.offset, committed.get(item.partition, 0))
-        return {
-            name: GroupState(
-                name, next(iter(committed)), 0, 0, committed, dict.fromkeys(committed, 0)
-            )
-            for name, committed in offsets.items()
-            if len(committed) == 1
-        }
+        groups = {}
+        for name, by_topic in offsets.items():
+            if len(by_topic) == 1:
+                (topic,) = by_topic
+                groups[name] = GroupState(
+                    name, topic, partition_count=0, epoch=0, offsets=by_topic, revisions={topic: 0}
+                )
+        return groups
 
     def _apply_runs(self, committed: CommittedOffsets, runs: Iterator[StoredRun]) -> None:
         group = committed.group
-        if group.name in self._declared:
-            committed = _ListedPartitionOffsets(group, committed.topic, self._declared[group.name])
+        if group.name in self._allowed_partitions:
+            committed = _ListedPartitionOffsets(
+                group, committed.topic, self._allowed_partitions[group.name]
+            )
         super()._apply_runs(committed, runs)
 
     def finish(
@@ -206,11 +231,11 @@ class LaterReplay(ConsumerReplay):
     ) -> ConsumerResult:
         """Return a :class:`LaterResult` if anything shows a later release."""
         result = super().finish(declared=declared, bounds=bounds, storage_failure=storage_failure)
-        if not (self.refused or self._later):
+        if not (self.refused or self._later_rows):
             return result
-        # These notes assume one topic and a partition count.
+        # Most findings about a group assume one topic and a partition count. These groups differ.
         exempt_groups = {
-            *self._declared,
+            *self._allowed_partitions,
             *(name for name, group in result.groups.items() if not group.epoch),
         }
         findings = tuple(
@@ -224,32 +249,27 @@ class LaterReplay(ConsumerReplay):
             self._mark_current(kind, result.groups)
         values = {item.name: getattr(result, item.name) for item in fields(result)}
         doubt = next(self._list_uncertainties(result.groups), None)
-        later = tuple(self._later.values())
+        later = tuple(self._later_rows.values())
         return LaterResult(**values | {"findings": findings}, later=later, doubt=doubt)
 
     def _mark_current(self, kind: str, groups: Mapping[str, GroupState]) -> None:
         """Mark the record of this type that has the highest revision in each group's epoch."""
-        best: dict[str, tuple[LaterRow, GroupRecord]] = {}
-        for later_row in self._later.values():
-            record = later_row.record
-            if (
-                record is None
-                or record.type != kind
-                or later_row.problem
-                or later_row.row.state != "live"
-            ):
+        latest: dict[str, tuple[LaterRow, GroupRecord]] = {}
+        for later_row in self._later_rows.values():
+            record = later_row.valid_record
+            if record is None or record.type != kind or later_row.row.state != "live":
                 continue
             group = groups.get(record.group)
             if group is None or group.epoch != record.epoch:
                 continue
-            previous_row, previous = best.get(record.group, (later_row, record))
+            previous_row, previous = latest.get(record.group, (later_row, record))
             if record.revision >= previous.revision:
                 same_log = previous_row.row.log_partition == later_row.row.log_partition
                 later_row.problem = _explain_conflict(previous, record, same_log=same_log)
                 if not later_row.problem:
-                    best[record.group] = later_row, record
-        for later_row, record in best.values():
-            registered = record.group in self._lifecycles
+                    latest[record.group] = later_row, record
+        for later_row, record in latest.values():
+            registered = record.group in self._defining_rows
             if (
                 kind == LIFECYCLE
                 and registered
@@ -260,24 +280,24 @@ class LaterReplay(ConsumerReplay):
 
     def _list_uncertainties(self, groups: Collection[str]) -> Iterator[str]:
         """Describe each rejected record that makes the offsets of the later release uncertain."""
-        for row in self._others:
+        for row in self._non_snapshot_rows:
             if row.state == "live" and (reason := self._explain_rejection(row, groups)):
                 yield f"{row.path} at byte {row.position}: {reason}"
-        # ``own`` has the outcomes of snapshots that differ from the rest of their group.
         for (segment, position), (disposition, code) in self._snapshots.own.items():
             if disposition == "rejected":
                 yield f"{self._snapshots.segments[segment].path} at byte {position}: {code}"
 
     def _explain_rejection(self, row: ConsumerRow, groups: Collection[str]) -> str | None:
         """Return why a later release would reject this record, or ``None``."""
-        later_row, unversioned = self._later.get((row.path, row.position)), row.unversioned
+        later_row, unversioned = self._later_rows.get((row.path, row.position)), row.unversioned
         if later_row is not None and row.code not in _IN_EVERY_RELEASE:
             return later_row.problem
         if unversioned is not None and (
-            unversioned.group in groups or unversioned.group in self._highest
+            unversioned.group in groups or unversioned.group in self._highest_epochs
         ):
             return None
-        rejected = row.disposition == "rejected" and row.payload != control_record.PAYLOAD
+        is_transaction_marker = row.payload == control_record.PAYLOAD
+        rejected = row.disposition == "rejected" and not is_transaction_marker
         return row.code if rejected else None
 
 
@@ -285,16 +305,16 @@ class _ListedPartitionOffsets(CommittedOffsets):
     """The offsets of a group that lists its partitions, or of a group without a registration."""
 
     def __init__(
-        self, group: GroupState, topic: str, declared: set[tuple[str, int]] | None
+        self, group: GroupState, topic: str, allowed_partitions: set[tuple[str, int]] | None
     ) -> None:
         # The copy shares the offsets and revisions of the group.
         super().__init__(replace(group, topic="*", partition_count=MAX_PARTITION + 1), topic)
-        self._declared = declared
+        self._allowed_partitions = allowed_partitions
 
     def find_problem(self, run: Run) -> SnapshotProblem | None:
-        if self._declared is not None and run.revision >= self.revision:
+        if self._allowed_partitions is not None and run.revision >= self.revision:
             for partition in run.partitions:
-                if (self.topic, partition) not in self._declared:
+                if (self.topic, partition) not in self._allowed_partitions:
                     text = (
                         f"group {quoted(self.group.name)} does not list partition {partition} "
                         f"of topic {quoted(self.topic)}"
@@ -309,17 +329,26 @@ def _to_run(record: GroupRecord, location: RecordLocation) -> Run:
     offsets, partitions = [item.offset for item in items], [item.partition for item in items]
     # A run omits the list of partitions if they are 0, 1, 2 and so on.
     sparse = None if partitions[-1] == len(partitions) - 1 else partitions
-    name = (record.group, record.topic, record.epoch, record.revision)
-    return Run(*name, location.address, record.timestamp, offsets, sparse)
+    return Run(
+        record.group,
+        record.topic,
+        record.epoch,
+        record.revision,
+        location.address,
+        record.timestamp,
+        offsets,
+        sparse,
+    )
 
 
-def _explain_conflict(before: GroupRecord, record: GroupRecord, *, same_log: bool) -> str | None:
-    """Say why ``record`` cannot replace ``before``, whose revision is not higher."""
-    if (before.version, record.version) == (6, 4):
+def _explain_conflict(previous: GroupRecord, record: GroupRecord, *, same_log: bool) -> str | None:
+    """Say why ``record`` cannot replace ``previous``, whose revision is not higher."""
+    # Versions 4 and 6 are the two forms of a lifecycle record.
+    if (previous.version, record.version) == (6, 4):
         return "version 4 follows version 6 in the same epoch"
-    if record.revision > before.revision or (record.version == 4 and same_log):
+    if record.revision > previous.revision or (record.version == 4 and same_log):
         return None
-    if _without_times(before) == _without_times(record):
+    if _without_times(previous) == _without_times(record):
         return None
     return "another record has the same revision and a different content"
 
@@ -357,8 +386,10 @@ def with_staged_offsets(
         )
         for name, group in result.groups.items()
     }
-    for state in journal.transactions.values():
-        for item in state.offsets if state.state in states and not state.expired else ():
+    for transaction in journal.transactions.values():
+        if transaction.expired or transaction.state not in states:
+            continue
+        for item in transaction.offsets:
             group = groups.get(item.group)
             if group is not None and group.epoch == item.registration_epoch:
                 group.revisions.setdefault(item.topic, 0)

@@ -6,8 +6,8 @@ exactly once. The earliest releases put a serial number in each file name instea
 their segments are called *numbered*.
 
 The earliest records store no offsets, so these are counted. After a loss, they are only
-``estimated``. A *finding* is a reported problem or fact. ``step`` is the startup step that reads a
-file: 2 for application topics, and 3 for the *internal* topic, ``__consumer_offsets``.
+``estimated``. A *finding* is a reported problem or fact. The *internal* topic is
+``__consumer_offsets``.
 
 Source: docs/spec/older-generations.md.
 """
@@ -18,13 +18,26 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import islice, pairwise
+from typing import Final, NamedTuple
 
 from cursus import layout
 from cursus.console.terminal import spanned
 from cursus.findings import Finding, Lost, finding
 from cursus.replay.finding_limits import MAX_FINDINGS
 from cursus.replay.interfaces import SegmentRef, SegmentScan
-from cursus.replay.survey.numbered import ends_early
+from cursus.replay.survey.numbered import find_too_short_segments
+from cursus.replay.verdicts import startup_step_of_log
+
+#: Stands for the index of a segment that retention has removed.
+_DELETED: Final = -1
+
+
+class _OffsetRange(NamedTuple):
+    """Consecutive offsets, and the index of their segment among the live ones."""
+
+    first: int
+    last: int
+    segment_index: int
 
 
 def has_older_segments(scans: Sequence[SegmentScan]) -> bool:
@@ -50,7 +63,7 @@ def _make_finding(
         position=0,
         message=text,
         effect="refuses" if ref.internal else None,
-        step=3 if ref.internal else 2,
+        step=startup_step_of_log(ref.internal),
         lost=lost,
         topic=ref.topic,
         partition=ref.partition,
@@ -60,19 +73,22 @@ def _make_finding(
 
 def _report_lost_files(live: Sequence[SegmentScan]) -> Iterator[Finding]:
     """Report numbered segments that are missing or too short. Offsets may not show this."""
-    too_short_paths = ends_early([scan.segment for scan in live])
-    # The next segment number, and the offset after the previous segment.
-    expected_number, end = 0, 0
+    too_short_paths = find_too_short_segments([scan.segment for scan in live])
+    expected_number = previous_end = 0
     for scan, next_scan in zip(live, [*live[1:], None], strict=True):
         ref = scan.segment
         if ref.number is None:
             return
         # Stored offsets give a more exact finding.
-        if ref.number != expected_number and (ref.estimated or ref.base <= end):
-            first, last = (
+        if ref.number != expected_number and (ref.estimated or ref.base <= previous_end):
+            first_name, last_name = (
                 layout.numbered_log(ref.partition, n) for n in (expected_number, ref.number - 1)
             )
-            what = f"{first} is" if first == last else f"{first} to {last} are"
+            what = (
+                f"{first_name} is"
+                if first_name == last_name
+                else f"{first_name} to {last_name} are"
+            )
             text = f"{what} missing before this segment, so all later offsets are unknown"
             yield _make_finding("segment_offsets_gap", ref, text, Lost())
         if (
@@ -84,7 +100,7 @@ def _report_lost_files(live: Sequence[SegmentScan]) -> Iterator[Finding]:
             text = "the segment is too short to have been closed, so all later offsets are unknown"
             item = _make_finding("segment_ends_early", ref, text, Lost())
             yield item if ref.internal else replace(item, severity="warning", effect="data_missing")
-        expected_number, end = ref.number + 1, scan.expected_next
+        expected_number, previous_end = ref.number + 1, scan.expected_next
 
 
 def _list_offset_ranges(scan: SegmentScan) -> Sequence[tuple[int, int]]:
@@ -98,45 +114,59 @@ def _report_gaps_and_overlaps(
     live: Sequence[SegmentScan], deleted: Sequence[SegmentScan], reported: set[str]
 ) -> Iterator[Finding]:
     """Report each gap and overlap, except for gaps before the segments in ``reported``."""
-    # Each run is (first offset, last offset, index in ``live``). Deleted segments have index -1.
-    runs = [(*run, index) for index, scan in enumerate(live) for run in _list_offset_ranges(scan)]
-    # An empty last segment adds an empty run, so that a gap before it is found.
-    if live[-1].first_offset is None and live[-1].end in {"clean", "torn"}:
-        runs.append((live[-1].segment.base, live[-1].segment.base - 1, len(live) - 1))
-    # A late record can be in a segment that retention has removed.
-    runs += ((*run, -1) for scan in deleted for run in _list_offset_ranges(scan))
     explained = _find_explained_ranges(live)
     # The releases with numbered segments had no retention, so their logs begin at offset 0.
-    end, owner = (live[0].segment.base if live[0].segment.number is None else 0), 0
-    highest = -1  # the highest offset so far; ``owner`` is the index of its live segment
-    for first, last, index in sorted(runs):
-        ref = live[max(index, 0)].segment
-        if first > end and ref.path not in reported and not _covers(explained, end, first - 1):
-            lost = Lost(records=first - end, first_offset=end, last_offset=first - 1)
-            text = (
-                f"{spanned('record', end, first - 1)} {'is' if first == end + 1 else 'are'} missing"
-            )
-            if index == owner and highest >= 0:
-                yield _make_finding(
-                    "record_offset_not_contiguous", ref, text, lost, expected=end, found=first
-                )
-            else:
-                text += " before this segment"
-                yield _make_finding(
-                    "segment_offsets_gap", ref, text, lost, first=first, previous_last=end - 1
-                )
+    expected = live[0].segment.base if live[0].segment.number is None else 0
+    highest_live_offset = -1
+    index_of_highest = 0
+    for first, last, index in _sort_offset_ranges(live, deleted):
+        is_live = index != _DELETED
+        scan = live[index] if is_live else live[0]  # a finding needs a live file
+        ref = scan.segment
+        in_same_segment = index == index_of_highest and highest_live_offset >= 0
+        last_repeated = min(last, highest_live_offset)
+        if first > expected:
+            if ref.path not in reported and not _covers(explained, expected, first - 1):
+                yield _report_gap(ref, expected, first, in_same_segment=in_same_segment)
         elif (
-            index >= 0
-            and first <= min(last, highest)
-            and not _any_compacted(live[index], live[owner])
+            is_live and first <= last_repeated and not _any_compacted(scan, live[index_of_highest])
         ):
-            last_repeated = min(last, highest)
             text = f"the log has {spanned('offset', first, last_repeated)} more than once"
-            code = "record_offset_not_contiguous" if index == owner else "segment_offsets_overlap"
+            code = "record_offset_not_contiguous" if in_same_segment else "segment_offsets_overlap"
             yield _make_finding(code, ref, text, first=first, previous_last=last_repeated)
-        end = max(end, last + 1)
-        if index >= 0 and last > highest:
-            highest, owner = last, index
+        expected = max(expected, last + 1)
+        if is_live and last > highest_live_offset:
+            highest_live_offset, index_of_highest = last, index
+
+
+def _sort_offset_ranges(
+    live: Sequence[SegmentScan], deleted: Sequence[SegmentScan]
+) -> list[_OffsetRange]:
+    """Return the ranges of all segments, sorted by their first offsets."""
+    ranges: list[_OffsetRange] = []
+    for index, scan in enumerate(live):
+        ranges += (_OffsetRange(*bounds, index) for bounds in _list_offset_ranges(scan))
+    # An empty last segment adds an empty range, so that a gap before it is found.
+    if live[-1].first_offset is None and live[-1].end in {"clean", "torn"}:
+        base = live[-1].segment.base
+        ranges.append(_OffsetRange(first=base, last=base - 1, segment_index=len(live) - 1))
+    # A late record can be in a segment that retention has removed.
+    for scan in deleted:
+        ranges += (_OffsetRange(*bounds, _DELETED) for bounds in _list_offset_ranges(scan))
+    return sorted(ranges)
+
+
+def _report_gap(ref: SegmentRef, start: int, end: int, *, in_same_segment: bool) -> Finding:
+    """Report that the offsets from ``start`` up to, but without, ``end`` are missing."""
+    lost = Lost(records=end - start, first_offset=start, last_offset=end - 1)
+    verb = "is" if lost.records == 1 else "are"
+    text = f"{spanned('record', start, end - 1)} {verb} missing"
+    if in_same_segment:
+        return _make_finding(
+            "record_offset_not_contiguous", ref, text, lost, expected=start, found=end
+        )
+    text += " before this segment"
+    return _make_finding("segment_offsets_gap", ref, text, lost, first=end, previous_last=start - 1)
 
 
 def _any_compacted(*scans: SegmentScan) -> bool:
@@ -156,7 +186,8 @@ def _find_explained_ranges(live: Sequence[SegmentScan]) -> list[tuple[int, int]]
 
 def _covers(ranges: Sequence[tuple[int, int]], first: int, last: int) -> bool:
     """Do ``ranges``, whose ends are exclusive, cover the offsets ``first`` to ``last``?"""
-    for begin, end in ranges[max(bisect_right(ranges, (first, first)) - 1, 0) :]:
+    first_candidate = max(bisect_right(ranges, (first, first)) - 1, 0)
+    for begin, end in ranges[first_candidate:]:
         if begin > first:
             break
         first = max(first, end)

@@ -27,8 +27,9 @@ from cursus.findings import Finding, FormatError, finding
 from cursus.formats.metadata import checkpoints
 from cursus.formats.metadata.checkpoints import ProducerCheckpoint, ProducerEntry
 from cursus.replay.checks.segments import CheckedLog
-from cursus.replay.finding_limits import listed, not_a_file
+from cursus.replay.finding_limits import describe_wrong_type, listed
 from cursus.replay.interfaces import Evidence, RowBatch, UnreadableError
+from cursus.replay.verdicts import CHECKPOINTS_STEP
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,12 +53,21 @@ class ProducerState:
     in_gap: tuple[str, ...] = ()
 
     @classmethod
-    def of_none(cls, log: CheckedLog) -> ProducerState:
+    def for_unopened_log(cls, log: CheckedLog) -> ProducerState:
         """Return an empty result, for a partition that the broker does not open."""
         path = layout.topic_file(log.topic, layout.producers(log.partition))
-        return cls(log.topic, log.partition, path, False, {}, None, {}, ())
+        return cls(
+            log.topic,
+            log.partition,
+            path,
+            present=False,
+            from_log={},
+            checkpoint=None,
+            effective={},
+            findings=(),
+        )
 
-    def missing(self, name: str) -> Iterator[tuple[int, int]]:
+    def list_missing_sequences(self, name: str) -> Iterator[tuple[int, int]]:
         """Return the records of a producer that the checkpoint covers but the log lacks.
 
         The result contains pairs of epoch and sequence, but none from earlier epochs.
@@ -76,9 +86,9 @@ class ProducerIndex:
     def __init__(self, topic: str, partition: int) -> None:
         self.topic = topic
         self.partition = partition
-        self._last: dict[bytes, ProducerEntry] = {}
+        self._last_records: dict[bytes, ProducerEntry] = {}
         #: The highest epoch and sequence, if a later record of the producer had a lower one.
-        self._above_last: dict[bytes, tuple[int, int]] = {}
+        self._earlier_peaks: dict[bytes, tuple[int, int]] = {}
 
     def visit(self, batch: RowBatch) -> None:
         """Add the records of a batch.
@@ -91,23 +101,25 @@ class ProducerIndex:
             return
         # For each producer, the index of the run with its last record and with its highest one.
         last, highest = runs.last_and_highest()
-        last_columns = (runs.epoch[last], runs.last_sequence[last], runs.last_offset[last])
-        highest_columns = (runs.epoch[highest], runs.last_sequence[highest])
         for name, epoch, sequence, offset, top_epoch, top_sequence in zip(
             runs.producers,
-            *(column.tolist() for column in (*last_columns, *highest_columns)),
+            runs.epoch[last].tolist(),
+            runs.last_sequence[last].tolist(),
+            runs.last_offset[last].tolist(),
+            runs.epoch[highest].tolist(),
+            runs.last_sequence[highest].tolist(),
             strict=True,
         ):
-            before = self._highest(name)
-            self._last[name] = ProducerEntry(epoch, sequence, offset)
-            if (reached := max(before, (top_epoch, top_sequence))) > (epoch, sequence):
-                self._above_last[name] = reached
+            highest_before = self._highest_epoch_and_sequence(name)
+            self._last_records[name] = ProducerEntry(epoch, sequence, offset)
+            if (highest_now := max(highest_before, (top_epoch, top_sequence))) > (epoch, sequence):
+                self._earlier_peaks[name] = highest_now
 
-    def _highest(self, name: bytes) -> tuple[int, int]:
+    def _highest_epoch_and_sequence(self, name: bytes) -> tuple[int, int]:
         """The highest epoch and sequence of a producer, or zeros."""
-        last = self._last.get(name)
+        last = self._last_records.get(name)
         latest = (0, 0) if last is None else (last.epoch, last.sequence)
-        return max(latest, self._above_last.get(name, (0, 0)))
+        return max(latest, self._earlier_peaks.get(name, (0, 0)))
 
     def finish(self, evidence: Evidence, log: CheckedLog, *, openable: bool) -> ProducerState:
         """Combine the state from the log with the checkpoint.
@@ -122,29 +134,30 @@ class ProducerIndex:
         if entry is not None:
             checkpoint, findings = _read_checkpoint(evidence, path, entry.type)
         from_log = {
-            name.decode("utf-8", "surrogateescape"): item for name, item in self._last.items()
+            name.decode("utf-8", "surrogateescape"): item
+            for name, item in self._last_records.items()
         }
-        stored = dict(checkpoint.producers) if checkpoint else {}
+        checkpointed = dict(checkpoint.producers) if checkpoint else {}
         if checkpoint and checkpoint.form == "version_4" and openable:
-            stored = _select_still_in_log(stored, log)
-        effective = dict(stored)
+            checkpointed = _select_still_in_log(checkpointed, log)
+        effective = dict(checkpointed)
         in_gap: list[str] = []
         # While a broker is running, the checkpoint can be newer than the scanned log.
         if openable and not evidence.in_use:
-            ahead = self._ahead(stored, log)
+            ahead = self._find_ahead_of_log(checkpointed, log)
             if log.gap is not None:
                 in_gap = ahead
             elif ahead:
-                findings.append(_report_ahead_of_log(path, ahead, stored, log.next_offset))
+                findings.append(_report_ahead_of_log(path, ahead, checkpointed, log.next_offset))
                 for name in ahead:
                     del effective[name]
         # The broker writes the checkpoint before it compacts, so the checkpoint has every producer
         # below this offset that it still knew.
-        covered = _compacted_end(log) if checkpoint and checkpoint.form != "version_4" else 0
+        compacted_end = _compacted_end(log) if checkpoint and checkpoint.form != "version_4" else 0
         for name, item in from_log.items():
             previous = effective.get(name)
-            if previous is None and item.sequence and (item.offset or 0) < covered:
-                continue
+            if previous is None and item.sequence and (item.offset or 0) < compacted_end:
+                continue  # forgotten
             if previous is None or (item.epoch, item.sequence) >= (
                 previous.epoch,
                 previous.sequence,
@@ -162,7 +175,9 @@ class ProducerIndex:
             in_gap=tuple(in_gap),
         )
 
-    def _ahead(self, stored: Mapping[str, ProducerEntry], log: CheckedLog) -> list[str]:
+    def _find_ahead_of_log(
+        self, checkpointed: Mapping[str, ProducerEntry], log: CheckedLog
+    ) -> list[str]:
         """Return the producers whose checkpoint is ahead of the log.
 
         The result is empty if compaction could explain the difference.
@@ -170,12 +185,14 @@ class ProducerIndex:
         if log.was_compacted:
             return []
         highest = {
-            name.decode("utf-8", "surrogateescape"): self._highest(name) for name in self._last
+            name.decode("utf-8", "surrogateescape"): self._highest_epoch_and_sequence(name)
+            for name in self._last_records
         }
         return [
             name
-            for name, item in stored.items()
+            for name, item in checkpointed.items()
             if item.sequence
+            # Retention may have removed all records of a producer.
             and (name in highest or log.log_start == 0)
             and (item.epoch, item.sequence) > highest.get(name, (-1, 0))
         ]
@@ -188,9 +205,9 @@ def _compacted_end(log: CheckedLog) -> int:
 
 
 def _report_ahead_of_log(
-    path: str, names: Sequence[str], stored: Mapping[str, ProducerEntry], end: int
+    path: str, names: Sequence[str], checkpointed: Mapping[str, ProducerEntry], end: int
 ) -> Finding:
-    last = {name: f" (sequence {stored[name].sequence})" for name in names}
+    last = {name: f" (sequence {checkpointed[name].sequence})" for name in names}
     return finding(
         "producer_checkpoint_ahead_of_log",
         path,
@@ -201,27 +218,27 @@ def _report_ahead_of_log(
 
 
 def _read_checkpoint(
-    evidence: Evidence, path: str, kind: str
+    evidence: Evidence, path: str, entry_type: str
 ) -> tuple[ProducerCheckpoint | None, list[Finding]]:
-    if kind != "file":
-        text = not_a_file("the producer checkpoint", kind)
+    if entry_type != "file":
+        text = describe_wrong_type("the producer checkpoint", entry_type)
         return None, [finding("checkpoint_not_regular", path, message=text)]
     try:
         data = evidence.read(path, checkpoints.MAX_PRODUCERS_BYTES)
         return checkpoints.decode_producers(data), []
     except UnreadableError as error:
-        return None, [replace(error.finding, step=5)]
+        return None, [replace(error.finding, step=CHECKPOINTS_STEP)]
     except FormatError as error:
         return None, [finding(error.code, path, position=error.position, message=error.message)]
 
 
 def _select_still_in_log(
-    stored: Mapping[str, ProducerEntry], log: CheckedLog
+    checkpointed: Mapping[str, ProducerEntry], log: CheckedLog
 ) -> dict[str, ProducerEntry]:
     """From a version 4 checkpoint, return the producers whose last record is still in the log."""
     first = log.log_start if log.first_offset is None else log.first_offset
     return {
         name: item
-        for name, item in stored.items()
+        for name, item in checkpointed.items()
         if item.offset is not None and first <= item.offset < log.next_offset
     }

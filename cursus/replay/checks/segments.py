@@ -5,11 +5,10 @@ between them means that records are missing, and an overlap means that offsets a
 gap or overlap is in an application topic, the broker starts anyway. If it is in
 ``__consumer_offsets``, the broker refuses to start.
 
-A *finding* is a reported problem or fact. ``step`` is the startup step that reads a file: 2 for
-application topics, and 3 for the *internal* topic, ``__consumer_offsets``. A segment is *live*
-unless retention has renamed it for deletion. ``gaps_allowed`` means that it was compacted. A *torn
-tail* is an unfinished last record. *Older* and *later* refer to releases of upstream Cursus, whose
-formats this broker refuses.
+A *finding* is a reported problem or fact. The *internal* topic is ``__consumer_offsets``. A segment
+is *live* unless retention has renamed it for deletion. ``gaps_allowed`` means that it was
+compacted. A *torn tail* is an unfinished last record. *Older* and *later* refer to releases of
+upstream Cursus, whose formats this broker refuses.
 
 Source: docs/spec/segments.md, sections 9, 11, 12 and 18; docs/spec/README.md, decisions 22, 27 and
 28.
@@ -20,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
+from typing import NamedTuple
 
 from cursus import layout
 from cursus.console.terminal import spanned
@@ -30,6 +30,15 @@ from cursus.replay.checks.older_offsets import check_older_offsets, has_older_se
 from cursus.replay.interfaces import SegmentScan
 from cursus.replay.scan import SegmentReport
 from cursus.replay.survey.partition_files import SurveyedPartition
+from cursus.replay.verdicts import startup_step_of_log
+
+
+class TornTail(NamedTuple):
+    """The bytes at the end of the active segment that the broker truncates at startup."""
+
+    path: str
+    position: int
+    length: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,10 +47,9 @@ class CheckedLog:
 
     ``log_start`` is the base offset of the first segment. ``first_offset`` is the offset of the
     first record, or ``None``. ``log_end`` is the last offset plus 1, or the first base offset if
-    there are no records. ``next_offset`` is the next offset that a broker assigns after startup. If
-    the active segment has a torn tail, ``cut`` contains its path, the position at which the broker
-    truncates it, and the number of removed bytes. ``readable`` is False if a segment could not be
-    read. In that case, ``record_count``, ``log_end`` and ``next_offset`` are unknown.
+    there are no records. ``next_offset`` is the next offset that a broker assigns after startup.
+    ``readable`` is False if a segment could not be read. In that case, ``record_count``,
+    ``log_end`` and ``next_offset`` are unknown.
     """
 
     topic: str
@@ -55,7 +63,7 @@ class CheckedLog:
     segments: tuple[SegmentScan, ...]
     deleted: tuple[SegmentScan, ...]
     findings: tuple[Finding, ...]
-    cut: tuple[str, int, int] | None
+    cut: TornTail | None
     readable: bool
     damaged: bool
 
@@ -95,43 +103,42 @@ class CheckedLog:
         return self.log_start == 0 and not self.was_compacted
 
 
-def judge_partition(files: SurveyedPartition, reports: Sequence[SegmentReport]) -> CheckedLog:
+def judge_partition(surveyed: SurveyedPartition, reports: Sequence[SegmentReport]) -> CheckedLog:
     """Check all segments of a partition. ``reports`` contains one report per segment, in order."""
-    step: Step = 3 if files.internal else 2
-    findings = list(files.findings)
-    live = [item for item in reports if not item.scan.segment.deleted]
-    for item in live:
+    step = startup_step_of_log(surveyed.internal)
+    findings = list(surveyed.findings)
+    live_reports = [item for item in reports if not item.scan.segment.deleted]
+    for item in live_reports:
         findings.extend(item.scan.findings)
         findings.extend(item.index)
-    scans = [item.scan for item in live]
+    scans = [item.scan for item in live_reports]
     findings = _explain_swapped_names(
         [_explain_wrong_name(item, scans) for item in findings], scans
     )
-    bases = {entry.base for entry in files.files.logs}
-    # A crash can interrupt retention, or the first start before it writes the manifest.
-    deleted_bases = {entry.base for entry in files.files.deleted}
-    # Here, ``files.live`` means that the broker opens the partition.
-    never_created = files.internal and not files.live
-    findings.extend(
-        finding(
-            "index_without_log",
-            entry.path,
-            step=step,
-            explained=never_created or base in deleted_bases,
-        )
-        for base, entry in sorted(files.files.indexes.items())
-        if base not in bases
-    )
-    deleted = [item.scan for item in reports[len(live) :]]
+    findings.extend(_report_indexes_without_log(surveyed, step))
+    deleted = [item.scan for item in reports[len(live_reports) :]]
     if has_older_segments(scans):
         findings.extend(check_older_offsets(scans, deleted))
     else:
         findings.extend(
-            list(_check_boundaries(scans, files.internal)) or _report_short_segments(scans, step)
+            list(_check_boundaries(scans, surveyed.internal)) or _report_short_segments(scans, step)
         )
     for scan in deleted:
         findings.extend(scan.findings)
-    return _combine_scans(files, scans, deleted, findings)
+    return _combine_scans(surveyed, scans, deleted, findings)
+
+
+def _report_indexes_without_log(surveyed: SurveyedPartition, step: Step) -> Iterable[Finding]:
+    """Report each index whose log is missing, and whether a crash explains that."""
+    log_bases = {entry.base for entry in surveyed.files.logs}
+    # A crash can interrupt retention, or the first start before it writes the manifest.
+    deleted_bases = {entry.base for entry in surveyed.files.deleted}
+    broker_opens_partition = surveyed.live
+    never_created = surveyed.internal and not broker_opens_partition
+    for base, entry in sorted(surveyed.files.indexes.items()):
+        if base not in log_bases:
+            explained = never_created or base in deleted_bases
+            yield finding("index_without_log", entry.path, step=step, explained=explained)
 
 
 def _explain_wrong_name(item: Finding, scans: Sequence[SegmentScan]) -> Finding:
@@ -159,24 +166,25 @@ def _explain_swapped_names(findings: list[Finding], scans: Sequence[SegmentScan]
     }
     if len({other.segment.path for _, other in pairs.values()}) != len(misnamed):
         return findings  # the names cannot be assigned uniquely
-    whole = _is_contiguous(scans)
-    return [
-        _with_right_name(item, *pairs[item.path], whole=whole)
-        if item.code == "segment_first_offset_mismatch" and item.path in pairs
-        else item
-        for item in findings
-    ]
+    nothing_missing = _is_contiguous(scans)
+    explained = []
+    for item in findings:
+        if item.code == "segment_first_offset_mismatch" and item.path in pairs:
+            scan, other = pairs[item.path]
+            item = _with_right_name(item, scan, other, nothing_missing=nothing_missing)
+        explained.append(item)
+    return explained
 
 
 def _is_contiguous(scans: Sequence[SegmentScan]) -> bool:
     """Do the offsets of all segments together form one range without gaps?"""
     ranges = sorted((scan.first_offset or 0, scan.expected_next) for scan in scans)
-    joined = all(one[1] == other[0] for one, other in pairwise(ranges))
+    joined = all(end == next_start for (_, end), (next_start, _) in pairwise(ranges))
     return joined and all(scan.end == "clean" for scan in scans)
 
 
 def _with_right_name(
-    item: Finding, scan: SegmentScan, other: SegmentScan, *, whole: bool
+    item: Finding, scan: SegmentScan, other: SegmentScan, *, nothing_missing: bool
 ) -> Finding:
     """Explain in a finding that the file of ``scan`` should have the name of ``other``."""
     name = _file_name(other)
@@ -185,7 +193,7 @@ def _with_right_name(
         text = f"the names of this file and {name} were swapped"
     return replace(
         item,
-        message=f"{text}: {item.message}{'. No record is missing' if whole else ''}",
+        message=f"{text}: {item.message}{'. No record is missing' if nothing_missing else ''}",
         detail={**item.detail, "names_exchanged_with": other.segment.path},
     )
 
@@ -203,34 +211,41 @@ def _check_boundaries(scans: Sequence[SegmentScan], internal: bool) -> Iterable[
     A new segment is named after the offset of the next record. So even the name of an empty segment
     shows whether earlier records are missing.
     """
-    last: int | None = None
-    previous_name = ""  # the name of the file that ends at ``last``
-    damaged = False
-    may_gap = False
+    previous_offset: int | None = None
+    previous_name = ""  # the name of the file that ends at ``previous_offset``
+    follows_damage = False
+    gap_allowed = False
     for scan in scans:
         compacted = scan.segment.gaps_allowed
         if scan.end == "unreadable" or _is_misnamed(scan):
-            last, damaged, may_gap = None, False, False
+            previous_offset = None  # the next segment has nothing to be compared with
+            follows_damage = gap_allowed = False
             continue
-        first = scan.first_offset
-        if first is None and scan.segment.active and scan.end in {"clean", "torn"}:
+        first_offset = scan.first_offset
+        if first_offset is None and scan.segment.active and scan.end in {"clean", "torn"}:
             # After the broker has removed the torn tail, the segment is empty.
-            first = scan.segment.base
-        if first is None:
-            may_gap = may_gap or compacted
-            damaged = damaged or scan.end == "damaged"
-            if last is None and not compacted and scan.end == "clean":
-                last, previous_name = scan.segment.base - 1, _file_name(scan)
+            first_offset = scan.segment.base
+        if first_offset is None:
+            gap_allowed = gap_allowed or compacted
+            follows_damage = follows_damage or scan.end == "damaged"
+            if previous_offset is None and not compacted and scan.end == "clean":
+                previous_offset, previous_name = scan.segment.base - 1, _file_name(scan)
             continue
-        if last is not None and (first <= last or not damaged):
+        if previous_offset is not None and (first_offset <= previous_offset or not follows_damage):
             # If the previous segment is damaged, the finding about the damage already reports the
             # missing records.
             yield from _check_boundary(
-                last, previous_name, first, scan, internal, may_gap or compacted
+                previous_offset,
+                previous_name,
+                first_offset,
+                scan,
+                internal,
+                gap_allowed or compacted,
             )
         if scan.last_offset is not None:
-            last, previous_name, may_gap = scan.last_offset, _file_name(scan), compacted
-            damaged = scan.end == "damaged"
+            previous_offset, previous_name = scan.last_offset, _file_name(scan)
+            gap_allowed = compacted
+            follows_damage = scan.end == "damaged"
 
 
 def _report_short_segments(scans: Sequence[SegmentScan], step: Step) -> Iterable[Finding]:
@@ -249,7 +264,7 @@ def _is_misnamed(scan: SegmentScan) -> bool:
     return any(item.code == "segment_first_offset_mismatch" for item in scan.findings)
 
 
-def seam_problem(last: int, first: int, *, gaps: bool) -> str | None:
+def find_gap_or_overlap(last: int, first: int, *, gaps: bool) -> str | None:
     """Compare the ``first`` offset of a segment with the ``last`` offset before the segment.
 
     Returns the code of the problem, or ``None``.
@@ -260,45 +275,53 @@ def seam_problem(last: int, first: int, *, gaps: bool) -> str | None:
 
 
 def _check_boundary(
-    last: int, previous_name: str, first: int, scan: SegmentScan, internal: bool, may_gap: bool
+    previous_offset: int,
+    previous_name: str,
+    first_offset: int,
+    scan: SegmentScan,
+    internal: bool,
+    gap_allowed: bool,
 ) -> Iterable[Finding]:
-    """Report a gap or an overlap between the offset ``last`` and the segment ``scan``.
-
-    ``previous_name`` is the name of the previous segment, and ``first`` is the first offset of
-    ``scan``.
-    """
-    code = seam_problem(last, first, gaps=may_gap)
+    """Report a gap or an overlap between ``previous_offset`` and the segment ``scan``."""
+    code = find_gap_or_overlap(previous_offset, first_offset, gaps=gap_allowed)
     if code is None:
         return
     empty = scan.first_offset is None
     lost = None
     if code == "segment_offsets_overlap":
-        begins = f"is empty but named {first}" if empty else f"begins at offset {first}"
+        begins = (
+            f"is empty but named {first_offset}" if empty else f"begins at offset {first_offset}"
+        )
         text = (
             f"this segment {begins}, but the segment before it, {previous_name}, "
-            f"ends at offset {last}"
+            f"ends at offset {previous_offset}"
         )
     else:
-        lost = Lost(records=first - last - 1, first_offset=last + 1, last_offset=first - 1)
-        what, are = spanned("record", last + 1, first - 1), "is" if first == last + 2 else "are"
-        text = f"{what} {are} missing before this segment"
+        lost = Lost(
+            records=first_offset - previous_offset - 1,
+            first_offset=previous_offset + 1,
+            last_offset=first_offset - 1,
+        )
+        verb = "is" if lost.records == 1 else "are"
+        records = spanned("record", previous_offset + 1, first_offset - 1)
+        text = f"{records} {verb} missing before this segment"
     yield finding(
         code,
         scan.segment.path,
         position=0,
         message=text,
         effect="refuses" if internal else None,
-        step=3 if internal else 2,
+        step=startup_step_of_log(internal),
         lost=lost,
         topic=scan.segment.topic,
         partition=scan.segment.partition,
-        first=first,
-        previous_last=last,
+        first=first_offset,
+        previous_last=previous_offset,
     )
 
 
 def _combine_scans(
-    files: SurveyedPartition,
+    surveyed: SurveyedPartition,
     scans: list[SegmentScan],
     deleted: list[SegmentScan],
     findings: list[Finding],
@@ -306,29 +329,29 @@ def _combine_scans(
     """Compute the offsets and the torn tail of the whole log from its segments."""
     first: int | None = None
     end = start = scans[0].segment.base if scans else 0
-    older = has_older_segments(scans)
+    has_older_records = has_older_segments(scans)
     for scan in scans:
         if scan.first_offset is not None and scan.last_offset is not None:
             if first is None:
                 first = scan.first_offset
-            if older:  # a late record can be in the next segment
+            if has_older_records:  # a late record can be in the next segment
                 first, end = min(first, scan.first_offset), max(end, scan.last_offset + 1)
             else:
                 end = scan.last_offset + 1
-    if older and first is not None:
+    if has_older_records and first is not None:
         start = min(start, first)
-    cut = None
+    torn_tail = None
     next_offset = end
     if scans:
         active = scans[-1]
-        next_offset = max(active.expected_next, end if older else 0)
+        next_offset = max(active.expected_next, end if has_older_records else 0)
         if active.end == "torn":
-            left = active.segment.size - active.end_position
-            cut = (active.segment.path, active.end_position, left)
+            torn_bytes = active.segment.size - active.end_position
+            torn_tail = TornTail(active.segment.path, active.end_position, torn_bytes)
     return CheckedLog(
-        topic=files.topic,
-        partition=files.partition,
-        internal=files.internal,
+        topic=surveyed.topic,
+        partition=surveyed.partition,
+        internal=surveyed.internal,
         log_start=start,
         first_offset=first,
         log_end=end,
@@ -337,7 +360,7 @@ def _combine_scans(
         segments=tuple(scans),
         deleted=tuple(deleted),
         findings=tuple(findings),
-        cut=cut,
+        cut=torn_tail,
         readable=all(scan.end != "unreadable" for scan in scans),
         damaged=any(scan.end == "damaged" for scan in scans),
     )

@@ -34,7 +34,9 @@ from cursus.replay.rows.completed_transactions import (
 from cursus.replay.rows.records import MarkerRow
 
 #: Higher than any pair of ID and epoch, so that a search always ends at an element.
-_LAST_KEY: Final = (1 << 63) - 1
+_SENTINEL_KEY: Final = (1 << 63) - 1
+_EPOCH_LIMIT: Final = 1 << EPOCH_BITS
+_NO_EPOCH: Final = -1
 
 
 def named_epochs(journal: JournalReplay) -> dict[bytes, set[int]]:
@@ -53,11 +55,11 @@ class TransactionIndexBuilder:
 
     def __init__(self, index: TransactionIndex) -> None:
         self._index = index
-        self._codes: dict[bytes, int] = {}
+        self._id_codes: dict[bytes, int] = {}
         #: The path of each batch. A batch is known by its index in this list.
-        self._paths: list[str] = []
+        self._batch_paths: list[str] = []
         #: The number of a batch, the code of each of its IDs, and its transactions.
-        self._packed: list[tuple[int, Int64s, Settled]] = []
+        self._packed_batches: list[tuple[int, Int64s, Settled]] = []
         #: Transactions that came as rows: the fields of ``SettledColumns``, then the batch.
         self._packed_rows = array("q")
 
@@ -65,45 +67,56 @@ class TransactionIndexBuilder:
         """Add the transactional records of a batch."""
         if not (batch.transactions or batch.settled):
             return
-        number = len(self._paths)
-        self._paths.append(batch.segment.path)
+        batch_number = len(self._batch_paths)
+        self._batch_paths.append(batch.segment.path)
         if batch.settled:
             codes = np.array([self._encode_id(name) for name in batch.settled.ids], np.int64)
-            self._packed.append((number, codes, structs.replace(batch.settled, ids=())))
-        self._index.add_rows(batch.transactions, batch.segment.path, number)
+            self._packed_batches.append(
+                (batch_number, codes, structs.replace(batch.settled, ids=()))
+            )
+        self._index.add_rows(batch.transactions, batch.segment.path, batch_number)
         for row in batch.transactions:
             if isinstance(row, MarkerRow):
                 self._pack_if_settled((row.transactional_id, row.epoch))
 
     def _encode_id(self, name: bytes) -> int:
         """Return the number that stands for a transactional ID in this partition's columns."""
-        return self._codes.setdefault(name, len(self._codes))
+        return self._id_codes.setdefault(name, len(self._id_codes))
 
     def _pack_if_settled(self, key: TransactionKey) -> None:
         """Move a transaction from the index to the columns, if its marker has settled it.
 
         This happens if it began in an earlier batch, or is in a batch of few records.
         """
-        index, (name, epoch) = self._index, key
-        # ``open`` has the data records of each transaction, and ``reused`` the keys with several
-        # markers.
+        index = self._index
+        name, epoch = key
         records = index.open.get(key)
         if records is None or key in index.reused or not index.is_committed(key):
             return
-        # The columns can hold only consecutive sequences, and numbers that fit their types.
-        marker, (first_sequence, last_sequence) = index.markers[key], records.sequences[0]
-        if (
+        marker = index.markers[key]
+        first_sequence, last_sequence = records.sequences[0]
+        is_regular = (
             last_sequence - first_sequence + 1 == records.count
             and marker.coordinator_epoch == epoch
-            and not epoch >> EPOCH_BITS
             and records.first_offset + records.count <= marker.offset
-            and max(last_sequence, marker.offset) < NUMBER_LIMIT
-        ):
+        )
+        fits_columns = (
+            0 <= epoch < _EPOCH_LIMIT and max(last_sequence, marker.offset) < NUMBER_LIMIT
+        )
+        if is_regular and fits_columns:
             del index.open[key], index.markers[key]
             self._packed_rows.extend(
-                (self._encode_id(name), epoch, records.first_offset, records.count)
+                (
+                    self._encode_id(name),
+                    epoch,
+                    records.first_offset,
+                    records.count,
+                    first_sequence,
+                    marker.offset,
+                    marker.position,
+                    marker.batch_number,
+                )
             )
-            self._packed_rows.extend((first_sequence, marker.offset, marker.position, marker.batch))
 
     def finish(self, journal_epochs: Mapping[bytes, Set[int]], high_watermark: int) -> None:
         """Complete the index. ``high_watermark`` is the high watermark after startup.
@@ -111,51 +124,61 @@ class TransactionIndexBuilder:
         A transaction becomes an object if its epoch is in ``journal_epochs``, if its ID and epoch
         occur elsewhere in the log too, or if its marker is not below ``high_watermark``.
         """
-        index, names = self._index, list(self._codes)
+        index, names = self._index, list(self._id_codes)
         if not names:
             return
-        wanted = self._list_needed_keys(journal_epochs)
-        offsets, highest = [], np.full(len(names), -1, np.int64)
-        for columns, batches in self._iter_columns():
+        needed_keys = self._list_needed_keys(journal_epochs)
+        # Of the other transactions, only these two summaries remain.
+        marker_offsets = []
+        highest_epochs = np.full(len(names), _NO_EPOCH, np.int64)
+        for columns, batch_numbers in self._iter_columns():
             keys = _combine_keys(columns)
-            needed = wanted[np.searchsorted(wanted, keys)] == keys
-            needed |= columns.marker_offset >= min(high_watermark, NUMBER_LIMIT)
-            if needed.any():
-                rows = zip(
-                    *(column[needed].tolist() for column in (batches, *columns)), strict=True
-                )
+            # Like ``np.isin``, but by a binary search.
+            is_needed = needed_keys[np.searchsorted(needed_keys, keys)] == keys
+            is_needed |= columns.marker_offset >= min(high_watermark, NUMBER_LIMIT)
+            if is_needed.any():
+                needed_columns = [
+                    column[is_needed].tolist() for column in (batch_numbers, *columns)
+                ]
+                rows = zip(*needed_columns, strict=True)
                 for batch, code, epoch, *numbers in rows:
-                    index.add_settled((names[code], epoch), numbers, self._paths[batch], batch)
-            offsets.append(columns.marker_offset[~needed])
-            np.maximum.at(highest, columns.id[~needed], columns.epoch[~needed])
-        index.settled_offsets = np.concatenate(offsets).view(np.uint64)
+                    index.add_settled(
+                        (names[code], epoch), numbers, self._batch_paths[batch], batch
+                    )
+            marker_offsets.append(columns.marker_offset[~is_needed])
+            np.maximum.at(highest_epochs, columns.id[~is_needed], columns.epoch[~is_needed])
+        index.settled_offsets = np.concatenate(marker_offsets).view(np.uint64)
         index.settled_offsets.sort()
-        pairs = zip(names, highest.tolist(), strict=True)
-        index.settled_epochs = {name: epoch for name, epoch in pairs if epoch >= 0}
+        pairs = zip(names, highest_epochs.tolist(), strict=True)
+        index.settled_epochs = {name: epoch for name, epoch in pairs if epoch != _NO_EPOCH}
 
     def _list_needed_keys(self, journal_epochs: Mapping[bytes, Set[int]]) -> Int64s:
         """The sorted keys that the journal names, that are objects already, or that occur twice."""
-        index, codes = self._index, self._codes
+        index, codes = self._index, self._id_codes
         in_journal = ((name, epoch) for name in codes for epoch in journal_epochs.get(name, ()))
-        wanted = [
+        needed_keys = [
             codes[name] << EPOCH_BITS | epoch
             for keys in (in_journal, index.open, index.markers, index.unindexed)
             for name, epoch in keys
-            if name in codes and not epoch >> EPOCH_BITS
+            if name in codes and 0 <= epoch < _EPOCH_LIMIT
         ]
         all_keys = np.concatenate([_combine_keys(columns) for columns, _ in self._iter_columns()])
         all_keys.sort()
         duplicates = all_keys[1:][all_keys[1:] == all_keys[:-1]]
-        return np.sort(np.append(duplicates, np.array([*wanted, _LAST_KEY], np.int64)))
+        return np.sort(np.append(duplicates, np.array([*needed_keys, _SENTINEL_KEY], np.int64)))
 
     def _iter_columns(self) -> Iterator[tuple[SettledColumns, Int64s]]:
         """All settled transactions with this partition's codes, and the batch of each."""
-        for number, codes, packed in self._packed:
+        for batch_number, codes, packed in self._packed_batches:
             columns = packed.columns()
-            yield columns._replace(id=codes[columns.id]), np.full(len(packed), number, np.int64)
+            yield (
+                columns._replace(id=codes[columns.id]),
+                np.full(len(packed), batch_number, np.int64),
+            )
         width = len(SettledColumns._fields) + 1
-        *gathered, batches = np.frombuffer(self._packed_rows, np.int64).reshape(-1, width).T
-        yield SettledColumns(*gathered), batches
+        table = np.frombuffer(self._packed_rows, np.int64).reshape(-1, width)
+        *fields, batch_numbers = table.T
+        yield SettledColumns(*fields), batch_numbers
 
 
 def _combine_keys(columns: SettledColumns) -> Int64s:

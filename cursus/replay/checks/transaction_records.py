@@ -23,7 +23,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
-from operator import itemgetter
 from typing import Final
 
 import numpy as np
@@ -44,6 +43,7 @@ from cursus.replay.rows.records import (
     add_sequences,
     add_unindexed,
 )
+from cursus.replay.verdicts import JOURNAL_STEP
 
 #: Transactional ID and epoch.
 TransactionKey = tuple[bytes, int]
@@ -59,7 +59,7 @@ class Marker:
     coordinator_epoch: int
     path: str = ""
     position: int = 0
-    batch: int = 0  # see TransactionIndex.add_rows
+    batch_number: int = 0  # see TransactionIndex.add_rows
 
 
 @dataclass(slots=True)
@@ -75,26 +75,29 @@ class OpenRecords:
     addresses: list[tuple[str, int, int, int]] = field(default_factory=list)
     sequences: list[tuple[int, int]] = field(default_factory=list)
     decided: bool = False  # True if a marker follows the last record
-    batch: int = 0  # of the last record
+    batch_number: int = 0  # of the last record
 
     def holds(self, sequences: Iterable[int]) -> set[int]:
         """Return the ``sequences`` that exist in the log."""
-        runs: list[tuple[int, int]] = []
+        # Merge overlapping ranges, so that a binary search finds the only possible one.
+        starts: list[int] = []
+        ends: list[int] = []
         for first, last in sorted(self.sequences):
-            if runs and first <= runs[-1][1]:
-                runs[-1] = (runs[-1][0], max(last, runs[-1][1]))
+            if ends and first <= ends[-1]:
+                ends[-1] = max(last, ends[-1])
             else:
-                runs.append((first, last))
+                starts.append(first)
+                ends.append(last)
         present = set()
         for sequence in sequences:
-            index = bisect_right(runs, sequence, key=itemgetter(0)) - 1
-            if index >= 0 and runs[index][0] <= sequence <= runs[index][1]:
+            index = bisect_right(starts, sequence) - 1
+            if index >= 0 and sequence <= ends[index]:
                 present.add(sequence)
         return present
 
 
 #: States in which the markers have not been written yet.
-_UNDER_WAY: Final = frozenset({"open", "committing", "prepare_commit", "prepare_abort"})
+_UNFINISHED_STATES: Final = frozenset({"open", "committing", "prepare_commit", "prepare_abort"})
 #: Journal states that contradict each kind of marker. The broker writes a marker only after the
 #: decision is in the journal.
 _CONTRADICTS: Final = {
@@ -106,8 +109,8 @@ _CONTRADICTS: Final = {
 class TransactionIndex:
     """The transactional records and markers of one partition (docs/spec/journal.md, section 5).
 
-    In a plan, ``open`` and ``markers`` lack the settled transactions: those that have one commit
-    marker after their records, and that the journal does not name. Only the offsets of their
+    In a plan, ``data_records`` and ``markers`` lack the settled transactions: those that have one
+    commit marker after their records, and that the journal does not name. Only the offsets of their
     markers and the highest epoch of each ID remain.
     """
 
@@ -132,52 +135,69 @@ class TransactionIndex:
         There are no rows for deleted segments, or for records that follow a damaged part of a file.
         """
         path, ids = batch.segment.path, batch.settled.ids
-        self.add_rows(batch.transactions, path, 0)
+        self.add_rows(batch.transactions, path, batch_number=0)
         columns = (column.tolist() for column in batch.settled.columns())
         for code, epoch, *numbers in zip(*columns, strict=True):
-            self.add_settled((ids[code], epoch), numbers, path, 0)
+            self.add_settled((ids[code], epoch), numbers, path, batch_number=0)
 
-    def add_rows(self, rows: Iterable[TransactionRow], path: str, batch: int) -> None:
-        """Add rows in file order. Those of a ``batch`` with a lower number may be added later."""
+    def add_rows(self, rows: Iterable[TransactionRow], path: str, batch_number: int) -> None:
+        """Add the rows of one batch of the scan, in file order.
+
+        Batches are numbered in the order of the log, because they can be added out of order.
+        """
         for row in rows:
             key = (row.transactional_id, row.epoch)
             if isinstance(row, MarkerRow):
-                self._add_marker(key, row, path, batch)
+                self._add_marker(key, row, path, batch_number)
             elif isinstance(row, OpenRun):
-                self._add_open_run(key, row, path, batch)
+                self._add_open_run(key, row, path, batch_number)
             else:
                 add_unindexed(self.unindexed, row)
 
     def add_settled(
-        self, key: TransactionKey, numbers: Sequence[int], path: str, batch: int
+        self, key: TransactionKey, numbers: Sequence[int], path: str, batch_number: int
     ) -> None:
-        """Add a transaction with the last five fields of ``SettledColumns``."""
-        first, count, sequence, offset, position = numbers
-        run = OpenRun(*key, first, count, [], [(sequence, sequence + count - 1)])
-        self._add_open_run(key, run, path, batch)
-        self._add_marker(key, MarkerRow(*key, b"commit", offset, key[1], position), path, batch)
+        """Add the records and the commit marker of a transaction that was packed into columns."""
+        first_offset, count, first_sequence, marker_offset, marker_position = numbers
+        name, epoch = key
+        sequences = [(first_sequence, first_sequence + count - 1)]
+        run = OpenRun(name, epoch, first_offset, count, sequences=sequences)
+        self._add_open_run(key, run, path, batch_number)
+        marker = MarkerRow(
+            name, epoch, b"commit", marker_offset, coordinator_epoch=epoch, position=marker_position
+        )
+        self._add_marker(key, marker, path, batch_number)
 
-    def _add_marker(self, key: TransactionKey, row: MarkerRow, path: str, batch: int) -> None:
+    def _add_marker(
+        self, key: TransactionKey, row: MarkerRow, path: str, batch_number: int
+    ) -> None:
         previous = self.markers.get(key)
         if previous is not None:
             self.reused.add(key)
         # The higher offset wins. With equal offsets, the earlier batch wins.
-        if previous is None or (row.offset, previous.batch) > (previous.offset, batch):
+        if previous is None or (row.offset, previous.batch_number) > (
+            previous.offset,
+            batch_number,
+        ):
             kind = sys.intern(row.kind.decode("utf-8", "replace"))
-            marker = Marker(kind, row.offset, row.coordinator_epoch, path, row.position, batch)
+            marker = Marker(
+                kind, row.offset, row.coordinator_epoch, path, row.position, batch_number
+            )
             self.markers[key] = marker
         if records := self.open.get(key):
             records.addresses.clear()  # not needed after a marker
-            records.decided |= batch >= records.batch
+            records.decided |= batch_number >= records.batch_number
 
-    def _add_open_run(self, key: TransactionKey, row: OpenRun, path: str, batch: int) -> None:
+    def _add_open_run(
+        self, key: TransactionKey, row: OpenRun, path: str, batch_number: int
+    ) -> None:
         records = self.open.get(key)
         if records is None:
             records = self.open[key] = OpenRecords(row.first_offset)
         records.first_offset = min(records.first_offset, row.first_offset)
         records.count += row.count
-        if batch >= records.batch:
-            records.decided, records.batch = False, batch
+        if batch_number >= records.batch_number:
+            records.decided, records.batch_number = False, batch_number
         add_sequences(records.sequences, row.sequences)
         if key not in self.markers:
             capacity = MAX_ADDRESSES - len(records.addresses)
@@ -210,29 +230,30 @@ class TransactionIndex:
     def highest_epochs(self, *, committed: bool = False) -> dict[bytes, int]:
         """The highest epoch of each ID. With ``committed``, only those with a commit marker."""
         highest = dict(self.settled_epochs)
-        marked = (key for key, marker in self.markers.items() if marker.kind == "commit")
-        for name, epoch in marked if committed else chain(self.open, self.markers):
+        committed_keys = (key for key, marker in self.markers.items() if marker.kind == "commit")
+        for name, epoch in committed_keys if committed else chain(self.open, self.markers):
             highest[name] = max(epoch, highest.get(name, epoch))
         return highest
 
     def is_settled(self, key: TransactionKey, offset: int) -> bool:
         """Is this record of the log, whose state is ``open``, part of a settled transaction?"""
+        transactional_id, _ = key
         return (
             key not in self.open
-            and key[0] in self.settled_epochs
+            and transactional_id in self.settled_epochs
             and offset < int(self.settled_offsets[-1])
         )
 
-    def missing(self, records: Iterable[Record]) -> list[Record]:
+    def find_missing_records(self, records: Iterable[Record]) -> list[Record]:
         """Return the staged ``records`` that are missing from the log."""
-        wanted: dict[tuple[bytes, int], list[int]] = {}
+        staged_sequences: dict[tuple[bytes, int], list[int]] = {}
         staged = list(records)
         for record in staged:
             key = (record.transactional_id, record.epoch)
-            wanted.setdefault(key, []).append(record.sequence)
+            staged_sequences.setdefault(key, []).append(record.sequence)
         in_log = {
             key: open_records.holds(sequences)
-            for key, sequences in wanted.items()
+            for key, sequences in staged_sequences.items()
             if (open_records := self.open.get(key)) is not None
         }
         return [
@@ -256,8 +277,8 @@ class TransactionIndex:
             if decision is not None and decision in _CONTRADICTS.get(marker.kind, ()):
                 # The commit marker proves that the transaction was committed. So the journal is
                 # outdated or belongs to another log directory.
-                # ``journal.live`` means that a running broker may have written in between.
-                lost = marker.kind == "commit" and not journal.live
+                # That is not certain if a running broker may have written in between.
+                lost = marker.kind == "commit" and not journal.broker_running
                 yield finding(
                     "txn_marker_decision_conflict",
                     marker.path,
@@ -266,7 +287,7 @@ class TransactionIndex:
                     message=f"offset {marker.offset} has a {marker.kind} marker for transaction "
                     f'"{shorten(id_text)}" epoch {epoch}, but the journal says '
                     f"{decision}",
-                    step=4,
+                    step=JOURNAL_STEP,
                     transactional_id=id_text,
                     epoch=epoch,
                 )
@@ -281,13 +302,13 @@ class TransactionIndex:
         """Report the records of a transaction that has no marker and is no longer in progress."""
         id_text = name.decode("utf-8", "surrogateescape")
         decision = journal.decision(id_text, epoch)
-        if (name, epoch) in self.markers or decision in _UNDER_WAY:
+        if (name, epoch) in self.markers or decision in _UNFINISHED_STATES:
             return
         journal_text = "and the journal does not know the transaction"
         if decision:
             journal_text = f"although the journal says {decision}"
         severity: Severity = "warning"
-        if journal.live:
+        if journal.broker_running:
             severity = "info"
             journal_text += (
                 ". A broker is using the directory and may have written the marker since"
@@ -301,7 +322,7 @@ class TransactionIndex:
                 message=f"the record at offset {offset} belongs to transaction "
                 f'"{shorten(id_text)}" epoch {epoch}. No marker decides it, {journal_text}',
                 severity=severity,
-                step=4,
+                step=JOURNAL_STEP,
                 topic=self.topic,
                 partition=self.partition,
                 offset=offset,
@@ -318,7 +339,7 @@ class TransactionIndex:
                 length=length,
                 message=f"this transaction has {counted(omitted, 'more record')} without a marker",
                 severity=severity,
-                step=4,
+                step=JOURNAL_STEP,
                 repeated=omitted,
             )
 
@@ -379,7 +400,8 @@ def is_visible(
     """
     if marker:
         return False
-    if not key[0] and not state:
+    transactional_id, _ = key
+    if not transactional_id and not state:
         return True
     if state == b"aborted":
         return False

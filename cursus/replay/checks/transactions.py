@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec import structs
 
@@ -25,23 +25,33 @@ from cursus.console.display import shorten
 from cursus.console.terminal import counted
 from cursus.findings import Finding, FormatError, Lost, finding
 from cursus.formats.json.canonical import UINT64
-from cursus.formats.metadata import journal as tj
+from cursus.formats.metadata import journal as journal_format
 from cursus.formats.metadata.journal import Transaction
 from cursus.replay.checks.journal_commits import GroupCommits
 from cursus.replay.checks.journal_scan import (
+    LATER_RELEASES,
     JournalFrame,
     JournalScan,
     import_problem,
     scan_journal,
 )
-from cursus.replay.finding_limits import not_a_file
+from cursus.replay.finding_limits import describe_wrong_type
 from cursus.replay.interfaces import Evidence, UnreadableError
 from cursus.replay.startup_config import DEFAULT_EXPIRATION_MS
+from cursus.replay.verdicts import JOURNAL_STEP
 
 #: Expiry time that means "never". It is later than any valid time.
 NEVER: Final = 2**127
+_MAX_REVISION: Final = max(UINT64)
 #: States of unfinished transactions. Their topics and groups are still needed.
 UNDER_WAY: Final = frozenset({"open", "committing"})
+
+
+class TornJournalTail(NamedTuple):
+    """The bytes at the end of the journal that the broker truncates at startup."""
+
+    position: int
+    length: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,9 +61,8 @@ class JournalReplay:
     ``transactions`` contains the last accepted state of each transactional ID, including
     tombstones. ``positions`` contains the position of the last frame of each ID. ``complete`` is
     False if later states may be unreadable because of a problem that the broker does not repair.
-    ``cut`` is the position and length of a torn tail. ``salvage`` has the valid frames after
-    damage. ``live`` is True if a broker was using the directory. Markers for the latest decisions
-    may then be missing, because the logs were read before the journal.
+    ``salvage`` has the valid frames after damage. With ``broker_running``, markers for the latest
+    decisions may be missing, because the logs were read before the journal.
     """
 
     present: bool
@@ -63,10 +72,10 @@ class JournalReplay:
     salvage: tuple[JournalFrame, ...]
     transactions: dict[str, Transaction]
     findings: tuple[Finding, ...]
-    cut: tuple[int, int] | None
+    cut: TornJournalTail | None
     positions: dict[str, int] = field(default_factory=dict)
     later_versions: tuple[int, ...] = ()
-    live: bool = False
+    broker_running: bool = False
     #: Has every frame of a later release's journal been read?
     later_complete: bool = False
     #: What all frames prove about each group, also those after damage. Empty for a later release.
@@ -74,18 +83,22 @@ class JournalReplay:
 
     def decision(self, transactional_id: str, epoch: int) -> str | None:
         """Return the state of a transaction, or ``None`` if it is unknown or has expired."""
-        state = self.transactions.get(transactional_id)
-        return None if state is None or state.expired else self.state_of(transactional_id, epoch)
+        transaction = self.transactions.get(transactional_id)
+        return (
+            None
+            if transaction is None or transaction.expired
+            else self.state_of(transactional_id, epoch)
+        )
 
     def state_of(self, transactional_id: str, epoch: int) -> str | None:
         """Return the state of a transaction, or ``None`` if it is unknown.
 
         For a tombstone, this is the state before the transaction expired.
         """
-        state = self.transactions.get(transactional_id)
-        return None if state is None or state.epoch != epoch else state.state
+        transaction = self.transactions.get(transactional_id)
+        return None if transaction is None or transaction.epoch != epoch else transaction.state
 
-    def of(self, transactional_id: str) -> dict[str, Any]:
+    def finding_fields(self, transactional_id: str) -> dict[str, Any]:
         """Return the fields of a finding that identify a transaction and its last frame."""
         return {
             "path": layout.JOURNAL,
@@ -95,73 +108,90 @@ class JournalReplay:
         }
 
 
-def _make_empty_replay(present: bool, complete: bool, findings: Iterable[Finding]) -> JournalReplay:
-    return JournalReplay(present, complete, 0, (), (), {}, tuple(findings), None)
+def _make_empty_replay(read_problem: Finding | None = None) -> JournalReplay:
+    """Return the result for a journal that is absent, or with ``read_problem`` unreadable."""
+    return JournalReplay(
+        present=read_problem is not None,
+        complete=read_problem is None,
+        size=0,
+        frames=(),
+        salvage=(),
+        transactions={},
+        findings=() if read_problem is None else (read_problem,),
+        cut=None,
+    )
 
 
-def replay_journal(evidence: Evidence, *, outline: bool = False) -> JournalReplay:
+def replay_journal(evidence: Evidence, *, summarize_finished: bool = False) -> JournalReplay:
     """Read and check the journal, without comparing it with other files.
 
-    With ``outline``, finished transactions do not keep the content of their records.
+    With ``summarize_finished``, finished transactions do not keep the content of their records.
     """
     path = layout.JOURNAL
     entry = evidence.get(path)
     if entry is None:
-        return _make_empty_replay(False, True, ())
+        return _make_empty_replay()
     if entry.type != "file":
-        text = not_a_file("the transaction journal", entry.type)
-        return _make_empty_replay(
-            True, False, (finding("journal_not_regular", path, message=text),)
-        )
+        text = describe_wrong_type("the transaction journal", entry.type)
+        return _make_empty_replay(finding("journal_not_regular", path, message=text))
     try:
         with evidence.open(path) as source:
             # A running broker may have compacted the journal since the directory was listed.
             size = source.size if evidence.in_use else entry.size
-            scan = scan_journal(source, size, outline=outline)
-            # Profile "B" also accepts the frame versions of later releases.
-            later = scan_journal(source, size, "B", outline=outline) if _is_later(scan) else None
+            scan = scan_journal(source, size, summarize_finished=summarize_finished)
+            later_scan = None
+            if _stopped_at_later_version(scan):
+                later_scan = scan_journal(
+                    source, size, LATER_RELEASES, summarize_finished=summarize_finished
+                )
     except UnreadableError as error:
-        return _make_empty_replay(True, False, (replace(error.finding, step=4),))
+        return _make_empty_replay(replace(error.finding, step=JOURNAL_STEP))
     except OSError as error:
         text = f"cannot be read: {error.strerror or error}"
-        return _make_empty_replay(
-            True, False, (finding("file_unreadable", path, message=text, step=4),)
-        )
+        return _make_empty_replay(finding("file_unreadable", path, message=text, step=JOURNAL_STEP))
+    return _build_replay(evidence, scan, later_scan)
+
+
+def _build_replay(
+    evidence: Evidence, scan: JournalScan, later_scan: JournalScan | None
+) -> JournalReplay:
+    """Combine the scan by this broker's rules with the one by a later release's rules, if any."""
+    furthest_scan = later_scan or scan
     findings: list[Finding] = []
-    cut = None
+    torn_tail = None
     if scan.problem is not None and scan.problem.repair and evidence.in_use:
         findings.append(_report_write_in_progress(scan))
     elif scan.problem is not None:
         findings.append(problem_finding(scan))
         if scan.problem.repair:
-            cut = (scan.problem.position, scan.size - scan.problem.position)
-    findings.extend(_report_unknown_fields(later.frames if later else scan.frames))
-    if later is not None:
-        if later.problem is not None:
+            torn_tail = TornJournalTail(scan.problem.position, scan.size - scan.problem.position)
+    findings.extend(_report_unknown_fields(furthest_scan.frames))
+    if later_scan is not None:
+        if later_scan.problem is not None:
             # This broker never reads this far, so it does not repair anything.
-            findings.append(replace(problem_finding(later), effect="refuses"))
-        findings.extend(_check_manifest_file(evidence, later))
+            findings.append(replace(problem_finding(later_scan), effect="refuses"))
+        findings.extend(_check_manifest_file(evidence, later_scan))
     findings.extend(_check_states(scan))
     complete = scan.problem is None or scan.problem.repair
-    frames = later.frames if later is not None else scan.frames
+    frames = furthest_scan.frames
     return JournalReplay(
         present=True,
         complete=complete,
         size=scan.size,
         frames=tuple(frames),
-        salvage=tuple(scan.salvage) if later is None else tuple(later.salvage),
-        transactions=dict(sorted((later or scan).latest.items())),
+        salvage=tuple(furthest_scan.salvage),
+        transactions=dict(sorted(furthest_scan.latest.items())),
         findings=tuple(findings),
-        cut=cut,
+        cut=torn_tail,
         positions=scan.positions,
         later_versions=tuple(sorted({f.version for f in frames if f.version != 1})),
-        live=bool(evidence.in_use),
-        later_complete=later is not None and later.problem is None,
-        commits=scan.commits if later is None else {},
+        broker_running=bool(evidence.in_use),
+        later_complete=later_scan is not None and later_scan.problem is None,
+        commits=scan.commits if later_scan is None else {},
     )
 
 
-def _is_later(scan: JournalScan) -> bool:
+def _stopped_at_later_version(scan: JournalScan) -> bool:
     """Did the scan stop at a frame version of a later release?"""
     problem = scan.problem
     return (
@@ -185,7 +215,7 @@ def problem_finding(scan: JournalScan) -> Finding:
     if scan.salvage and not problem.repair and problem.code != "journal_corrupt_non_tail":
         message += f". {counted(len(scan.salvage), 'complete frame')} can be read after this point"
     if problem.code == "file_changed_while_reading":
-        return finding(problem.code, layout.JOURNAL, position=problem.position, step=4)
+        return finding(problem.code, layout.JOURNAL, position=problem.position, step=JOURNAL_STEP)
     item = finding(
         problem.code,
         layout.JOURNAL,
@@ -194,7 +224,7 @@ def problem_finding(scan: JournalScan) -> Finding:
         message=message,
         effect="repairs" if problem.repair else "refuses",
         severity="warning" if problem.repair else "error",
-        step=4,
+        step=JOURNAL_STEP,
         lost=Lost(bytes=left),
         **facts,
     )
@@ -211,7 +241,7 @@ def _report_write_in_progress(scan: JournalScan) -> Finding:
         position=problem.position,
         length=scan.size - problem.position,
         message=f"{problem.message}. A broker is using the directory and may be writing this frame",
-        step=4,
+        step=JOURNAL_STEP,
     )
 
 
@@ -238,19 +268,21 @@ def _check_manifest_file(evidence: Evidence, scan: JournalScan) -> Iterable[Find
         yield finding("journal_manifest_missing", path)
         return
     try:
-        manifest = tj.decode_manifest(evidence.read(path, 1 << 20))
+        manifest = journal_format.decode_manifest(evidence.read(path, 1 << 20))
     except UnreadableError as error:
         yield error.finding
         return
     except FormatError as error:
         yield finding(error.code, path, position=error.position, message=error.message)
         return
-    code = judge_manifest(manifest, scan)
+    code = check_journal_manifest(manifest, scan)
     if code is not None:
         yield finding(code, path)
 
 
-def judge_manifest(manifest: tj.JournalManifest, scan: JournalScan) -> str | None:
+def check_journal_manifest(
+    manifest: journal_format.JournalManifest, scan: JournalScan
+) -> str | None:
     """Check the journal manifest. Returns the code of the first failed check, or ``None``.
 
     Source: docs/spec/journal.md, section 1.10.
@@ -292,7 +324,7 @@ def _check_states(scan: JournalScan) -> Iterable[Finding]:
                 layout.JOURNAL,
                 position=scan.positions[name],
                 message=f'transaction "{shorten(name)}": {text}',
-                step=4,
+                step=JOURNAL_STEP,
                 transactional_id=name,
             )
 
@@ -306,58 +338,62 @@ def expire(
     a transaction cannot be incremented, the transaction is not changed (docs/spec/README.md,
     decision 59). ``now`` is in nanoseconds since 0001-01-01T00:00:00Z.
     """
-    kept = dict(states)
+    remaining = dict(states)
     changed = []
-    cleared = {"messages": [], "offsets": [], "ready": False, "expired": True}
+    tombstone_fields = {"messages": [], "offsets": [], "ready": False, "expired": True}
     for name in sorted(states, key=layout.name_order):
-        state = states[name]
-        if now < expires_at(state, expiration_ms):
+        transaction = states[name]
+        if now < expires_at(transaction, expiration_ms):
             continue
-        if state.expired:
-            del kept[name]
-        elif state.revision < UINT64[1]:
-            kept[name] = _with_next_revision(state, **cleared, updated_at=now)
+        if transaction.expired:
+            del remaining[name]
+        elif transaction.revision < _MAX_REVISION:
+            remaining[name] = _with_next_revision(transaction, **tombstone_fields, updated_at=now)
         else:
             continue
         changed.append(name)
-    return kept, tuple(changed)
+    return remaining, tuple(changed)
 
 
-def expires_at(state: Transaction, expiration_ms: int) -> int:
+def expires_at(transaction: Transaction, expiration_ms: int) -> int:
     """Return the time at which a transaction or tombstone expires.
 
     Source: docs/spec/journal.md, section 2.5.
     """
-    if state.state not in tj.FINISHED and not state.expired:
+    if transaction.state not in journal_format.FINISHED and not transaction.expired:
         return NEVER
     period = (expiration_ms if expiration_ms > 0 else DEFAULT_EXPIRATION_MS) * 1_000_000
-    return state.updated_at + period + 1
+    return transaction.updated_at + period + 1
 
 
-def refers_to(state: Transaction, topic: str) -> bool:
+def refers_to(transaction: Transaction, topic: str) -> bool:
     """Does the transaction have staged records or offsets for ``topic``?"""
-    return topic in state.topics()
+    return topic in transaction.topics()
 
 
-def without_topic(state: Transaction, topic: str) -> Transaction:
+def without_topic(transaction: Transaction, topic: str) -> Transaction:
     """Remove the staged records and offsets for ``topic`` from a transaction.
 
     Raises :class:`FormatError` ``counter_exhausted`` if the revision cannot be incremented.
     """
-    if not refers_to(state, topic):
-        return state
-    if state.revision >= UINT64[1]:
+    if not refers_to(transaction, topic):
+        return transaction
+    if transaction.revision >= _MAX_REVISION:
         raise FormatError(
-            "counter_exhausted", f'the revision of "{state.id}" cannot be incremented'
+            "counter_exhausted", f'the revision of "{transaction.id}" cannot be incremented'
         )
     changed = _with_next_revision(
-        state,
-        messages=[item for item in state.messages if item.topic != topic],
-        offsets=[item for item in state.offsets if item.topic != topic],
+        transaction,
+        messages=[item for item in transaction.messages if item.topic != topic],
+        offsets=[item for item in transaction.offsets if item.topic != topic],
     )
-    return tj.summarize_finished(changed) if tj.is_summarized(state) else changed
+    return (
+        journal_format.summarize_finished(changed)
+        if journal_format.is_summarized(transaction)
+        else changed
+    )
 
 
-def _with_next_revision(state: Transaction, **values: object) -> Transaction:
-    """Return ``state`` with changed values and the next revision."""
-    return structs.replace(state, revision=state.revision + 1, **values)
+def _with_next_revision(transaction: Transaction, **values: object) -> Transaction:
+    """Return ``transaction`` with changed values and the next revision."""
+    return structs.replace(transaction, revision=transaction.revision + 1, **values)

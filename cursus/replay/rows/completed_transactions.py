@@ -3,8 +3,8 @@
 A log can hold millions of finished transactions, and objects would cost kilobytes for each. A
 transaction is *settled* in a batch if its (transactional ID, epoch) has only open records with
 consecutive sequences there, and then one commit marker with its own epoch. Seven numbers describe
-it completely. ``batches`` calls :func:`split`, and ``checks/transaction_index_builder.py`` decides
-later which of the transactions are needed.
+it completely. ``batches`` calls :func:`split_off_settled`, and
+``checks/transaction_index_builder.py`` decides later which of the transactions are needed.
 
 *Open* records are the data records of a transaction, which are stored with the state ``open``. A
 *marker* is its commit or abort record.
@@ -44,8 +44,8 @@ class SettledColumns(NamedTuple):
 class Settled(msgspec.Struct, frozen=True, array_like=True):
     """The settled transactions of a batch, in about twelve bytes each.
 
-    ``lowest`` has the lowest value of each column. ``above`` has the distances from it, in the
-    smallest unsigned type that holds them.
+    Each column is stored as its minimum and the distances from it, in the smallest unsigned type
+    that holds them.
     """
 
     size: int = 0
@@ -56,13 +56,13 @@ class Settled(msgspec.Struct, frozen=True, array_like=True):
     @classmethod
     def of(cls, ids: tuple[bytes, ...], columns: SettledColumns) -> Settled:
         """Pack columns that are not empty."""
-        lowest = tuple(int(column.min()) for column in columns)
-        distances = (column - low for column, low in zip(columns, lowest, strict=True))
-        above = tuple(
+        minimums = tuple(int(column.min()) for column in columns)
+        distances = (column - minimum for column, minimum in zip(columns, minimums, strict=True))
+        packed_distances = tuple(
             column_distances.astype(np.min_scalar_type(int(column_distances.max()))).tobytes()
             for column_distances in distances
         )
-        return cls(len(columns.id), ids, lowest, above)
+        return cls(len(columns.id), ids, minimums, packed_distances)
 
     def __len__(self) -> int:
         return self.size
@@ -71,18 +71,19 @@ class Settled(msgspec.Struct, frozen=True, array_like=True):
         """Unpack the columns."""
         if not self.size:
             return SettledColumns._make(np.empty(0, np.int64) for _ in SettledColumns._fields)
-        return SettledColumns._make(
-            np.frombuffer(data, f"u{len(data) // self.size}").astype(np.int64) + low
-            for low, data in zip(self.lowest, self.above, strict=True)
-        )
+        columns = []
+        for minimum, data in zip(self.lowest, self.above, strict=True):
+            bytes_per_value = len(data) // self.size
+            columns.append(np.frombuffer(data, f"u{bytes_per_value}").astype(np.int64) + minimum)
+        return SettledColumns._make(columns)
 
     def is_valid(self) -> bool:
-        """Could :func:`split` have made this? A stored value may have been changed."""
+        """Could :func:`split_off_settled` have made this? A stored value may have been changed."""
         if self.size <= 0:
             return self == NONE_SETTLED
         if not (
             len(self.lowest) == len(self.above) == len(SettledColumns._fields)
-            and all(0 <= low < NUMBER_LIMIT for low in self.lowest)
+            and all(0 <= minimum < NUMBER_LIMIT for minimum in self.lowest)
             and all(len(data) / self.size in {1, 2, 4, 8} for data in self.above)
         ):
             return False
@@ -107,38 +108,39 @@ def split(columns: RecordColumns) -> tuple[RecordColumns, Settled]:
         return columns, NONE_SETTLED
     has_id, is_marker = columns.transactional_id.present, marker.present
     transactional = np.flatnonzero(has_id | is_marker | state.present)
-    # ``heads`` and ``tails`` are the indexes in ``rows`` at which each transaction begins and ends.
-    ids, rows, codes, heads = group_transactions(columns, transactional)
-    tails = np.append(heads[1:], len(rows)) - 1
-    sequence, offset, epoch = columns.sequence[rows], columns.offset[rows], columns.epoch[rows]
+    # ``rows`` lists the row numbers transaction by transaction. The two bounds index into it.
+    ids, rows, id_indexes, group_first = group_transactions(columns, transactional)
+    group_last = np.append(group_first[1:], len(rows)) - 1
+    sequence = columns.sequence[rows]
+    offset = columns.offset[rows]
+    epoch = columns.epoch[rows]
 
     is_next_sequence = np.append(True, sequence[1:] == sequence[:-1] + np.uint64(1))
     is_higher_offset = np.append(True, offset[1:] > offset[:-1])
-    is_next_sequence[heads] = is_higher_offset[heads] = True
+    is_next_sequence[group_first] = is_higher_offset[group_first] = True
     # A transaction is settled if all its rows are regular: open records with consecutive sequences,
     # and a commit marker as the last row.
-    is_regular = (
-        (has_id & ~is_marker & state.equals(b"open"))[rows]
-        & is_next_sequence
-        & (sequence < NUMBER_LIMIT)
-    )
-    last = rows[tails]
-    is_regular[tails] = marker.rows(last).equals(b"commit")
-    is_regular[tails] &= columns.control_coordinator_epoch[last] == epoch[tails]
+    is_data_record = has_id & ~is_marker & state.equals(b"open")
+    is_regular = is_data_record[rows] & is_next_sequence & (sequence < NUMBER_LIMIT)
+    last_rows = rows[group_last]
+    is_regular[group_last] = marker.rows(last_rows).equals(b"commit")
+    is_regular[group_last] &= columns.control_coordinator_epoch[last_rows] == epoch[group_last]
     is_regular &= is_higher_offset & (offset < NUMBER_LIMIT) & (epoch >> EPOCH_BITS == 0)
-    is_settled = np.logical_and.reduceat(is_regular, heads) & (tails > heads)
+    has_data_records = group_last > group_first
+    is_settled = np.logical_and.reduceat(is_regular, group_first) & has_data_records
     if not is_settled.any():
         return columns, NONE_SETTLED
 
-    others = np.sort(rows[~np.repeat(is_settled, tails - heads + 1)])
-    heads, tails = heads[is_settled], tails[is_settled]
+    is_settled_row = np.repeat(is_settled, group_last - group_first + 1)
+    unsettled_rows = np.sort(rows[~is_settled_row])
+    group_first, group_last = group_first[is_settled], group_last[is_settled]
     settled = SettledColumns(
-        codes[heads],
-        epoch[heads],
-        offset[heads].astype(np.int64),
-        (tails - heads).astype(np.int64),
-        sequence[heads].astype(np.int64),
-        offset[tails].astype(np.int64),
-        columns.position[rows[tails]],
+        id=id_indexes[group_first],
+        epoch=epoch[group_first],
+        first_offset=offset[group_first].astype(np.int64),
+        records=(group_last - group_first).astype(np.int64),
+        first_sequence=sequence[group_first].astype(np.int64),
+        marker_offset=offset[group_last].astype(np.int64),
+        marker_position=columns.position[rows[group_last]],
     )
-    return columns.rows(others), Settled.of(tuple(ids), settled)
+    return columns.rows(unsettled_rows), Settled.of(tuple(ids), settled)

@@ -11,8 +11,7 @@ file, or for records in deleted segments.
 
 *Columns* are arrays with one element for each record. A *marker* is the commit or abort record of a
 transaction, whose data records keep the state ``open``. An *aggregate* is the stream of events with
-one key. In the array code, a *code* is an index into a list of distinct values, and ``heads`` are
-the indexes at which groups begin.
+one key. In the array code, a *code* is an index into a list of distinct values.
 
 Source: docs/spec/journal.md, sections 5, 6.2 and 7.
 """
@@ -33,8 +32,6 @@ from cursus.formats.segment.text_column import Int64s, Mask, UInt64s
 
 #: Maximum number of addresses to store for the records of one :class:`OpenRun`.
 MAX_ADDRESSES: Final = 1000
-#: Indexes of three columns of :class:`ProducerRuns`, not counting ``producers``.
-_LAST_SEQUENCE, _LAST_OFFSET, _LAST_ROW = 3, 5, 6
 
 
 class ScannedRecord(msgspec.Struct, frozen=True, gc=False):
@@ -127,9 +124,9 @@ class ProducerRuns:
     def __len__(self) -> int:
         return len(self.producer)
 
-    def rows(self, chosen: Mask | NDArray[np.intp]) -> ProducerRuns:
+    def rows(self, selection: Mask | NDArray[np.intp]) -> ProducerRuns:
         """Return only the given runs."""
-        columns = (getattr(self, item.name)[chosen] for item in fields(self)[1:])
+        columns = (getattr(self, item.name)[selection] for item in fields(self)[1:])
         return ProducerRuns(self.producers, *columns)
 
     def last_and_highest(self) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
@@ -205,27 +202,38 @@ def add_unindexed(runs: dict[tuple[bytes, int], UnindexedRun], run: UnindexedRun
     """Add a run, or widen the run of the same ID and epoch."""
     key = (run.transactional_id, run.epoch)
     previous = runs.get(key, run)
-    first, last = (
-        min(previous.first_offset, run.first_offset),
-        max(previous.last_offset, run.last_offset),
-    )
+    first = min(previous.first_offset, run.first_offset)
+    last = max(previous.last_offset, run.last_offset)
     runs[key] = UnindexedRun(*key, first, last)
 
 
 def add_sequences(ranges: list[tuple[int, int]], more: Iterable[tuple[int, int]]) -> None:
     """Add ranges of sequences. If a range continues the last range, the last range is extended."""
     for first, last in more:
-        if ranges and first == ranges[-1][1] + 1:
-            ranges[-1] = (ranges[-1][0], last)
-        else:
-            ranges.append((first, last))
+        if ranges:
+            previous_first, previous_last = ranges[-1]
+            if first == previous_last + 1:
+                ranges[-1] = (previous_first, last)
+                continue
+        ranges.append((first, last))
+
+
+class _ProducerRun(msgspec.Struct, gc=False):
+    """One row of :class:`ProducerRuns`, while it is extended."""
+
+    producer: int
+    epoch: int
+    first_sequence: int
+    last_sequence: int
+    first_offset: int
+    last_offset: int
+    last_row: int
 
 
 def producer_runs_of(items: Iterable[ScannedRecord]) -> ProducerRuns:
     """Create producer runs from single records."""
-    # Each run is a list in the order of the columns of ProducerRuns.
-    runs: list[list[int]] = []
-    current: dict[tuple[bytes, int], list[int]] = {}
+    runs: list[_ProducerRun] = []
+    current: dict[tuple[bytes, int], _ProducerRun] = {}
     producers: dict[bytes, int] = {}
     for row, item in enumerate(items):
         record = item.record
@@ -233,48 +241,47 @@ def producer_runs_of(items: Iterable[ScannedRecord]) -> ProducerRuns:
         if not producer or not sequence:
             continue
         run = current.get((producer, epoch))
-        if run is None or sequence != run[_LAST_SEQUENCE] + 1:
+        if run is None or sequence != run.last_sequence + 1:
             code = producers.setdefault(producer, len(producers))
-            run = [code, epoch, sequence, sequence, record.offset, record.offset, row]
+            run = _ProducerRun(
+                code,
+                epoch,
+                first_sequence=sequence,
+                last_sequence=sequence,
+                first_offset=record.offset,
+                last_offset=record.offset,
+                last_row=row,
+            )
             current[producer, epoch] = run
             runs.append(run)
         else:
-            run[_LAST_SEQUENCE], run[_LAST_OFFSET], run[_LAST_ROW] = sequence, record.offset, row
-    columns = list(zip(*runs, strict=True)) or [()] * 7
+            run.last_sequence = sequence
+            run.last_offset = record.offset
+            run.last_row = row
     return ProducerRuns(
         tuple(producers),
-        np.array(columns[0], np.int64),
-        np.array(columns[1], np.int64),
-        np.array(columns[2], np.uint64),
-        np.array(columns[3], np.uint64),
-        np.array(columns[4], np.uint64),
-        np.array(columns[5], np.uint64),
-        np.array(columns[6], np.int64),
+        np.array([run.producer for run in runs], np.int64),
+        np.array([run.epoch for run in runs], np.int64),
+        np.array([run.first_sequence for run in runs], np.uint64),
+        np.array([run.last_sequence for run in runs], np.uint64),
+        np.array([run.first_offset for run in runs], np.uint64),
+        np.array([run.last_offset for run in runs], np.uint64),
+        np.array([run.last_row for run in runs], np.int64),
     )
 
 
 def aggregate_events_of(items: Iterable[ScannedRecord]) -> AggregateEvents:
     """Create events of aggregates from single records."""
     keys: dict[bytes, int] = {}
-    rows = [
-        (
-            keys.setdefault(record.key, len(keys)),
-            record.aggregate_version,
-            record.offset,
-            item.position,
-            item.length,
-        )
-        for item in items
-        if (record := item.record).key and record.aggregate_version
-    ]
-    columns: Sequence[Sequence[int]] = list(zip(*rows, strict=True)) or [()] * 5
+    events = [item for item in items if item.record.key and item.record.aggregate_version]
+    codes = [keys.setdefault(item.record.key, len(keys)) for item in events]
     return AggregateEvents(
         tuple(keys),
-        np.array(columns[0], np.int64),
-        np.array(columns[1], np.uint64),
-        np.array(columns[2], np.uint64),
-        np.array(columns[3], np.int64),
-        np.array(columns[4], np.int64),
+        np.array(codes, np.int64),
+        np.array([item.record.aggregate_version for item in events], np.uint64),
+        np.array([item.record.offset for item in events], np.uint64),
+        np.array([item.position for item in events], np.int64),
+        np.array([item.length for item in events], np.int64),
     )
 
 
@@ -288,96 +295,125 @@ NO_EVENTS: Final = aggregate_events_of(())
 
 
 def transaction_rows(columns: RecordColumns) -> list[TransactionRow]:
-    """Create the same rows as :func:`transaction_rows_of`, but from columns."""
+    """Create the same rows as :func:`transaction_rows_from_records`, but from columns."""
     marker, state = columns.transaction_marker, columns.transaction_state
     if marker.all_empty and state.all_empty and columns.transactional_id.all_empty:
         return []
     has_id = columns.transactional_id.present
     indexed = marker.present | (state.equals(b"open") & has_id)
     return [
-        *_indexed_rows(columns, np.flatnonzero(indexed)),
-        *_unindexed_runs(columns, np.flatnonzero((has_id | state.present) & ~indexed)),
+        *_build_markers_and_open_runs(columns, np.flatnonzero(indexed)),
+        *_build_unindexed_runs(columns, np.flatnonzero((has_id | state.present) & ~indexed)),
     ]
 
 
 def group_transactions(
-    columns: RecordColumns, chosen: NDArray[np.intp]
+    columns: RecordColumns, selection: NDArray[np.intp]
 ) -> tuple[list[bytes], NDArray[np.intp], Int64s, NDArray[np.intp]]:
-    """Group the ``chosen`` rows by transactional ID and epoch, in file order.
+    """Group the selected rows by transactional ID and epoch, in file order.
 
     Returns the IDs, the sorted rows, the index of each row's ID, and the start of each group.
     """
-    ids, codes = columns.transactional_id.rows(chosen).distinct()
-    order, heads = group_rows(codes, columns.epoch[chosen])
-    return ids, chosen[order], codes[order], heads
+    ids, codes = columns.transactional_id.rows(selection).distinct()
+    order, group_starts = group_rows(codes, columns.epoch[selection])
+    return ids, selection[order], codes[order], group_starts
 
 
-def _unindexed_runs(columns: RecordColumns, chosen: NDArray[np.intp]) -> list[UnindexedRun]:
-    if not len(chosen):
+def _build_unindexed_runs(
+    columns: RecordColumns, selection: NDArray[np.intp]
+) -> list[UnindexedRun]:
+    if not len(selection):
         return []
-    ids, rows, codes, heads = group_transactions(columns, chosen)
-    offsets, firsts = columns.offset[rows], rows[heads]
-    ends = np.minimum.reduceat(offsets, heads), np.maximum.reduceat(offsets, heads)
-    # For each group: its first row (for sorting), ID code, epoch, lowest and highest offset.
-    parts = (firsts, codes[heads], columns.epoch[firsts], *ends)
-    runs = sorted(zip(*(part.tolist() for part in parts), strict=True))
-    return [UnindexedRun(ids[code], *numbers) for _, code, *numbers in runs]
+    ids, rows, codes, group_starts = group_transactions(columns, selection)
+    offsets = columns.offset[rows]
+    first_rows = rows[group_starts]
+    groups = zip(
+        first_rows.tolist(),  # sorts the groups into file order
+        codes[group_starts].tolist(),
+        columns.epoch[first_rows].tolist(),
+        np.minimum.reduceat(offsets, group_starts).tolist(),
+        np.maximum.reduceat(offsets, group_starts).tolist(),
+        strict=True,
+    )
+    return [
+        UnindexedRun(ids[code], epoch, lowest, highest)
+        for _, code, epoch, lowest, highest in sorted(groups)
+    ]
 
 
-def _indexed_rows(columns: RecordColumns, chosen: NDArray[np.intp]) -> list[TransactionRow]:
-    """Create the marker rows and open runs for the ``chosen`` rows, in file order."""
-    if not len(chosen):
+def _build_markers_and_open_runs(
+    columns: RecordColumns, selection: NDArray[np.intp]
+) -> list[TransactionRow]:
+    """Create the marker rows and open runs for the selected rows, in file order."""
+    if not len(selection):
         return []
-    ids, rows, codes, heads = group_transactions(columns, chosen)
+    ids, rows, codes, group_starts = group_transactions(columns, selection)
     # Each marker is a part of its own, and so are the records of a transaction between two markers.
-    marked = columns.transaction_marker.present[rows]
-    begins = marked | np.append(True, marked[:-1])
-    begins[heads] = True
-    starts = np.flatnonzero(begins)
-    # For each part: first row, whether it is a marker, ID code, epoch, and then the last four
-    # fields of ``OpenRun``.
+    marker_mask = columns.transaction_marker.present[rows]
+    follows_marker = np.append(True, marker_mask[:-1])
+    begins_part = marker_mask | follows_marker
+    begins_part[group_starts] = True
+    starts = np.flatnonzero(begins_part)
+    first_rows = rows[starts]
+    lowest_offsets = np.minimum.reduceat(columns.offset[rows], starts)
+    record_counts = np.diff(starts, append=len(rows))
     parts = zip(
-        *(column[starts].tolist() for column in (rows, marked, codes, columns.epoch[rows])),
-        np.minimum.reduceat(columns.offset[rows], starts).tolist(),
-        np.diff(starts, append=len(rows)).tolist(),
-        _collect_addresses(columns, rows, begins),
-        _collect_sequence_ranges(columns.sequence[rows], begins),
+        first_rows.tolist(),
+        marker_mask[starts].tolist(),
+        codes[starts].tolist(),
+        columns.epoch[first_rows].tolist(),
+        lowest_offsets.tolist(),
+        record_counts.tolist(),
+        _collect_addresses(columns, rows, begins_part),
+        _collect_sequence_ranges(columns.sequence[rows], begins_part),
         strict=True,
     )
     by_row: dict[int, TransactionRow] = {}
-    for row, is_marker, code, epoch, *run in parts:
-        key = (ids[code], epoch)
-        by_row[row] = _marker_row(columns, key, row) if is_marker else OpenRun(*key, *run)
+    for row, is_marker, code, epoch, offset, count, addresses, sequences in parts:
+        if is_marker:
+            by_row[row] = _build_marker_row(columns, (ids[code], epoch), row)
+        else:
+            by_row[row] = OpenRun(ids[code], epoch, offset, count, addresses, sequences)
     return [by_row[row] for row in sorted(by_row)]
 
 
 def _collect_addresses(
-    columns: RecordColumns, rows: NDArray[np.intp], begins: Mask
+    columns: RecordColumns, rows: NDArray[np.intp], begins_part: Mask
 ) -> list[list[tuple[int, int, int]]]:
-    """The addresses of the first records of each part. ``begins`` marks the first of them."""
+    """The addresses of the first records of each part."""
     indexes = np.arange(len(rows))
-    # Each row's distance from the beginning of its part must be below the limit.
-    kept = indexes - np.maximum.accumulate(indexes * begins) < MAX_ADDRESSES
-    parts = (columns.position, columns.length, columns.offset)
-    addresses = list(zip(*(part[rows[kept]].tolist() for part in parts), strict=True))
+    start_of_part = np.maximum.accumulate(np.where(begins_part, indexes, 0))
+    within_limit = indexes - start_of_part < MAX_ADDRESSES
+    listed_rows = rows[within_limit]
+    addresses = list(
+        zip(
+            columns.position[listed_rows].tolist(),
+            columns.length[listed_rows].tolist(),
+            columns.offset[listed_rows].tolist(),
+            strict=True,
+        )
+    )
     return [
-        addresses[start:end] for start, end in spans(np.flatnonzero(begins[kept]), len(addresses))
+        addresses[start:end]
+        for start, end in spans(np.flatnonzero(begins_part[within_limit]), len(addresses))
     ]
 
 
 def _collect_sequence_ranges(
-    sequences: NDArray[np.uint64], begins: Mask
+    sequences: NDArray[np.uint64], begins_part: Mask
 ) -> list[list[tuple[int, int]]]:
     """The ranges of consecutive sequences of each part."""
     # The addition can overflow to 0. This result must not match a record whose sequence is 0.
     is_consecutive = (sequences[1:] == sequences[:-1] + np.uint64(1)) & (sequences[1:] > 0)
-    first = np.flatnonzero(begins | np.append(True, ~is_consecutive))
+    first = np.flatnonzero(begins_part | np.append(True, ~is_consecutive))
     last = np.append(first[1:], len(sequences)) - 1
     ranges = list(zip(sequences[first].tolist(), sequences[last].tolist(), strict=True))
-    return [ranges[start:end] for start, end in spans(np.flatnonzero(begins[first]), len(ranges))]
+    return [
+        ranges[start:end] for start, end in spans(np.flatnonzero(begins_part[first]), len(ranges))
+    ]
 
 
-def _marker_row(columns: RecordColumns, key: tuple[bytes, int], row: int) -> MarkerRow:
+def _build_marker_row(columns: RecordColumns, key: tuple[bytes, int], row: int) -> MarkerRow:
     return MarkerRow(
         *key,
         columns.transaction_marker.at(row),
@@ -388,28 +424,29 @@ def _marker_row(columns: RecordColumns, key: tuple[bytes, int], row: int) -> Mar
 
 
 def producer_runs(columns: RecordColumns) -> ProducerRuns:
-    """Create the same runs as :func:`producer_runs_of`, but from columns."""
+    """Create the same runs as :func:`producer_runs_from_records`, but from columns."""
     if columns.producer_id.all_empty:
         return NO_PRODUCERS
     mask: Mask = columns.producer_id.present & (columns.sequence > 0)
-    chosen = np.flatnonzero(mask)
-    if not len(chosen):
+    selection = np.flatnonzero(mask)
+    if not len(selection):
         return NO_PRODUCERS
-    producers, codes = columns.producer_id.rows(chosen).distinct()
-    epochs, sequences = columns.epoch[chosen], columns.sequence[chosen]
-    order, heads = group_rows(codes, epochs)
-    in_order = sequences[order]
-    begins = np.ones(len(order), np.bool_)
+    producers, codes = columns.producer_id.rows(selection).distinct()
+    epochs, sequences = columns.epoch[selection], columns.sequence[selection]
+    # Sort by producer and epoch. A run then begins with each group, and at each jump in sequence.
+    order, group_starts = group_rows(codes, epochs)
+    grouped_sequences = sequences[order]
+    begins_run = np.ones(len(order), np.bool_)
     # The addition can overflow to 0. This result matches no record, because all sequences here are
     # above 0.
-    begins[1:] = in_order[1:] != in_order[:-1] + np.uint64(1)
-    begins[heads] = True
-    first = np.flatnonzero(begins)
+    begins_run[1:] = grouped_sequences[1:] != grouped_sequences[:-1] + np.uint64(1)
+    begins_run[group_starts] = True
+    first = np.flatnonzero(begins_run)
     last = np.append(first[1:], len(order)) - 1
     first_rows, last_rows = order[first], order[last]
-    by_first = np.argsort(first_rows, kind="stable")
-    first_rows, last_rows = first_rows[by_first], last_rows[by_first]
-    offsets = columns.offset[chosen]
+    file_order = np.argsort(first_rows, kind="stable")
+    first_rows, last_rows = first_rows[file_order], last_rows[file_order]
+    offsets = columns.offset[selection]
     return ProducerRuns(
         tuple(producers),
         codes[first_rows],
@@ -418,23 +455,23 @@ def producer_runs(columns: RecordColumns) -> ProducerRuns:
         sequences[last_rows],
         offsets[first_rows],
         offsets[last_rows],
-        chosen[last_rows].astype(np.int64),
+        selection[last_rows].astype(np.int64),
     )
 
 
 def aggregate_events(columns: RecordColumns) -> AggregateEvents:
-    """Create the same events as :func:`aggregate_events_of`, but from columns."""
-    chosen = np.flatnonzero((columns.aggregate_version > 0) & columns.key.present)
-    if not len(chosen):
+    """Create the same events as :func:`aggregate_events_from_records`, but from columns."""
+    selection = np.flatnonzero((columns.aggregate_version > 0) & columns.key.present)
+    if not len(selection):
         return NO_EVENTS
-    keys, codes = columns.key.rows(chosen).distinct()
+    keys, codes = columns.key.rows(selection).distinct()
     return AggregateEvents(
         tuple(keys),
         codes,
-        columns.aggregate_version[chosen],
-        columns.offset[chosen],
-        columns.position[chosen],
-        columns.length[chosen],
+        columns.aggregate_version[selection],
+        columns.offset[selection],
+        columns.position[selection],
+        columns.length[selection],
     )
 
 
@@ -446,16 +483,16 @@ def group_rows(codes: Int64s, epochs: Int64s) -> tuple[NDArray[np.intp], NDArray
     if not bool((epochs == epochs[0]).all()):
         # Both codes are below the number of rows, so this combination is unique.
         codes = codes * np.int64(len(codes)) + np.unique(epochs, return_inverse=True)[1]
-    elif not codes.any():
+    elif not codes.any():  # there is only one group
         return np.arange(len(codes)), np.zeros(1, np.intp)
     # NumPy sorts 16-bit numbers much faster.
-    few = int(codes.max()) < 1 << 16
-    order = np.argsort(codes.astype(np.uint16) if few else codes, kind="stable")
+    fits_16_bits = int(codes.max()) < 1 << 16
+    order = np.argsort(codes.astype(np.uint16) if fits_16_bits else codes, kind="stable")
     sorted_codes = codes[order]
-    changes = np.append(True, sorted_codes[1:] != sorted_codes[:-1])
-    return order, np.flatnonzero(changes)
+    begins_group = np.append(True, sorted_codes[1:] != sorted_codes[:-1])
+    return order, np.flatnonzero(begins_group)
 
 
-def spans(heads: NDArray[np.intp], count: int) -> Iterable[tuple[int, int]]:
+def spans(group_starts: NDArray[np.intp], count: int) -> Iterable[tuple[int, int]]:
     """Return the start and end of each group."""
-    return zip(heads.tolist(), [*heads[1:].tolist(), count], strict=True)
+    return zip(group_starts.tolist(), [*group_starts[1:].tolist(), count], strict=True)

@@ -27,16 +27,19 @@ import msgspec
 from cursus.findings import FormatError
 from cursus.formats import timestamps
 from cursus.formats.consumer_offsets import fast_decoder
-from cursus.formats.consumer_offsets import records as cm
+from cursus.formats.consumer_offsets import records as consumer_records
 from cursus.formats.consumer_offsets.fast_decoder import RecordDocument
 from cursus.formats.consumer_offsets.keys import SNAPSHOT, OffsetItem, offset_key
 from cursus.formats.segment.columns import RecordColumns
 
 #: Steps with fewer bytes than this are not compressed.
-_COMPRESSED_FROM: Final = 256
+_MIN_COMPRESSED_BYTES: Final = 256
 #: No batch has steps with more bytes than this.
 _MAX_STEP_BYTES: Final = 128 << 20
 _ROW: Final = attrgetter("address.row")
+#: What all snapshots of a run have in common: group, topic, epoch, the revision minus the index of
+#: the snapshot, and the number of partitions.
+_Shape = tuple[str, str, int, int, int]
 
 
 class Address(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -51,8 +54,8 @@ class Address(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Steps(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The snapshots of a run after the first one, as columns.
 
-    ``rows``, ``positions`` and ``offsets`` are differences from the previous snapshot. ``moves``
-    has one such difference for each partition of each snapshot.
+    ``rows``, ``positions`` and ``offsets`` are differences from the previous snapshot.
+    ``commit_deltas`` has one such difference for each partition of each snapshot.
     """
 
     rows: list[int]
@@ -121,7 +124,9 @@ class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
         if self.count == 1:
             yield self
             return
-        steps, start, width = self.steps(), self.address, len(self.first)
+        steps = self.steps()
+        start = self.address
+        partition_count = len(self.first)
         addresses = map(
             Address,
             accumulate(steps.rows, initial=start.row),
@@ -129,17 +134,27 @@ class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
             [start.length, *steps.lengths],
             accumulate(steps.offsets, initial=start.offset),
         )
-        name, offsets = (self.group, self.topic, self.epoch), self.first
+        offsets = self.first
         for index, (address, time) in enumerate(
             zip(addresses, [self.time, *steps.times], strict=True)
         ):
             if index:
-                offsets = list(map(add, offsets, steps.moves[(index - 1) * width : index * width]))
-            yield Run(*name, self.revision + index, address, time, offsets, self.sparse)
+                commit_deltas = steps.moves[(index - 1) * partition_count : index * partition_count]
+                offsets = list(map(add, offsets, commit_deltas))
+            yield Run(
+                self.group,
+                self.topic,
+                self.epoch,
+                self.revision + index,
+                address,
+                time,
+                offsets,
+                self.sparse,
+            )
 
-    def record(self) -> cm.ConsumerRecord:
+    def record(self) -> consumer_records.ConsumerRecord:
         """The first snapshot, as the decoder of single records returns it."""
-        return cm.ConsumerRecord(
+        return consumer_records.ConsumerRecord(
             SNAPSHOT,
             self.group,
             self.epoch,
@@ -189,7 +204,7 @@ _STEPS: Final = msgspec.msgpack.Decoder(Steps)
 
 def _compress(data: bytes) -> bytes:
     """Compress ``data`` if it is large. The first four bytes are its original size, or 0."""
-    if len(data) < _COMPRESSED_FROM:
+    if len(data) < _MIN_COMPRESSED_BYTES:
         return bytes(4) + data
     return len(data).to_bytes(4, "big") + bytes(cramjam.zstd.compress(data, 1))
 
@@ -221,12 +236,12 @@ def _is_ascending(values: Sequence[int]) -> bool:
     return all(map(lt, values, islice(values, 1, None)))
 
 
-def _sparse(partitions: list[int]) -> list[int] | None:
+def _omit_if_dense(partitions: list[int]) -> list[int] | None:
     """Return ``None`` if the ascending ``partitions`` are 0, 1, 2 and so on, or else the list."""
     return None if partitions[-1] == len(partitions) - 1 else partitions
 
 
-def of_columns(columns: RecordColumns) -> ConsumerBatch:
+def compress_columns(columns: RecordColumns) -> ConsumerBatch:
     """Reduce a batch of columns."""
     return reduce(
         columns.position.tolist(),
@@ -273,28 +288,25 @@ class _Reducer:
 
     def add_key(self, key: bytes, rows: list[int]) -> None:
         """Add all records with the same key."""
+        # A document is a decoded payload, or ``None`` if only the slow decoder can judge it.
         documents = fast_decoder.read_all([self.payloads[row] for row in rows])
-        # Neighbours have equal shapes if their revisions are consecutive and all else is alike.
-        shapes = [
-            (
-                document.group,
-                document.topic,
-                document.epoch,
-                document.revision - index,
-                len(document.offsets),
-            )
-            if document is not None
-            and document.type == SNAPSHOT
-            and document.revision
-            and not document.partition_count
-            else None
-            for index, document in enumerate(documents)
-        ]
+        shapes: list[_Shape | None] = [None] * len(documents)  # ``None`` for other records
+        for index, document in enumerate(documents):
+            if document is None or document.type != SNAPSHOT:
+                continue
+            if document.revision and not document.partition_count:
+                revision_base = document.revision - index  # the same for consecutive revisions
+                shapes[index] = (
+                    document.group,
+                    document.topic,
+                    document.epoch,
+                    revision_base,
+                    len(document.offsets),
+                )
         start = 0
-        for shape, same in groupby(shapes):
-            end = start + len(list(same))
-            # ``shape[:3]`` is group, topic and epoch, and ``shape[4]`` the number of offsets.
-            if shape is not None and _matches_key(key, *shape[:3]) and shape[4]:
+        for shape, same_shape in groupby(shapes):
+            end = start + len(list(same_shape))
+            if shape is not None and _is_valid_shape(shape, key):
                 self._add_same_shape(
                     key, rows[start:end], cast("list[RecordDocument]", documents[start:end])
                 )
@@ -305,54 +317,58 @@ class _Reducer:
 
     def _add_same_shape(self, key: bytes, rows: list[int], documents: list[RecordDocument]) -> None:
         """Add snapshots of one shape. Usually they are one run."""
-        width = len(documents[0].offsets)
+        partition_count = len(documents[0].offsets)
         items = list(chain.from_iterable([item.offsets for item in documents]))
-        partitions, offsets = [item.partition for item in items], [item.offset for item in items]
+        partitions = [item.partition for item in items]
+        offsets = [item.offset for item in items]
         times = [item.timestamp for item in documents]
-        # ``offsets`` has ``width`` values for each snapshot, so this compares each with the same
-        # partition in the previous snapshot.
-        moves = list(map(sub, offsets[width:], offsets))
+        # ``offsets`` has ``partition_count`` values for each snapshot, so this compares each with
+        # the same partition in the previous snapshot.
+        commit_deltas = list(map(sub, offsets[partition_count:], offsets))
         # Offsets in the log that go back could overflow the differences in the steps.
         run_starts = (
-            _find_run_starts(width, partitions, moves, times)
+            _find_run_starts(partition_count, partitions, commit_deltas, times)
             if self.ascending
             else range(1, len(rows))
         )
         for start, end in pairwise([0, *run_starts, len(rows)]):
-            head, first = documents[start], slice(start * width, (start + 1) * width)
-            run_partitions = partitions[first]
+            first_snapshot = documents[start]
+            first_items = slice(start * partition_count, (start + 1) * partition_count)
+            run_partitions = partitions[first_items]
             if not _is_ascending(run_partitions):  # the reference decoder sorts or refuses them
                 for row in rows[start:end]:
                     self._add_single(key, row, maybe_snapshot=True)
                 continue
-            name = (head.group, head.topic, head.epoch, head.revision)
             run = Run(
-                *name,
+                first_snapshot.group,
+                first_snapshot.topic,
+                first_snapshot.epoch,
+                first_snapshot.revision,
                 self._address(rows[start]),
-                head.timestamp,
-                offsets[first],
-                _sparse(run_partitions),
+                first_snapshot.timestamp,
+                offsets[first_items],
+                _omit_if_dense(run_partitions),
             )
             if end - start > 1:
-                later_moves = moves[start * width : (end - 1) * width]
+                run_deltas = commit_deltas[start * partition_count : (end - 1) * partition_count]
                 run = msgspec.structs.replace(
                     run,
                     count=end - start,
-                    last_offsets=offsets[(end - 1) * width : end * width],
+                    last_offsets=offsets[(end - 1) * partition_count : end * partition_count],
                     last_position=self.positions[rows[end - 1]],
                     last_time=times[end - 1],
-                    packed=self._pack_steps(rows[start:end], times[start + 1 : end], later_moves),
+                    packed=self._pack_steps(rows[start:end], times[start + 1 : end], run_deltas),
                 )
             self.runs.append(run)
 
-    def _pack_steps(self, rows: list[int], times: list[str], moves: list[int]) -> bytes:
+    def _pack_steps(self, rows: list[int], times: list[str], commit_deltas: list[int]) -> bytes:
         steps = Steps(
             _differences(rows),
             _differences([self.positions[row] for row in rows]),
             [self.lengths[row] for row in rows[1:]],
             _differences([self.log_offsets[row] for row in rows]),
             times,
-            moves,
+            commit_deltas,
         )
         return _compress(msgspec.msgpack.encode(steps))
 
@@ -368,32 +384,43 @@ class _Reducer:
         return Address(row, self.positions[row], self.lengths[row], self.log_offsets[row])
 
 
-def _matches_key(key: bytes, group: str, topic: str, epoch: int) -> bool:
-    """Does a snapshot have a group, a topic and an epoch, and is its key right?"""
-    return bool(group and topic and epoch) and key == offset_key(group, topic).encode()
+def _is_valid_shape(shape: _Shape, key: bytes) -> bool:
+    """Do these snapshots have all required fields, and is their key right?"""
+    group, topic, epoch, _, partition_count = shape
+    return (
+        bool(group and topic and epoch and partition_count)
+        and key == offset_key(group, topic).encode()
+    )
 
 
 def _find_run_starts(
-    width: int, partitions: list[int], moves: list[int], times: list[str]
+    partition_count: int, partitions: list[int], commit_deltas: list[int], times: list[str]
 ) -> list[int]:
     """Return the index of each snapshot that must begin a new run.
 
     That is so if its partitions differ from those of the previous one, or an offset or the time
-    decreases. ``width`` is the number of partitions in a snapshot.
+    decreases.
     """
     if len(times) == 1:
         return []
     # Without the "Z", times sort like texts, whatever their precision.
-    clocks = [time[:-1] for time in times]
-    if min(moves) >= 0 and partitions[width:] == partitions[:-width] and clocks == sorted(clocks):
+    sortable_times = [time[:-1] for time in times]
+    if (
+        min(commit_deltas) >= 0
+        and partitions[partition_count:] == partitions[:-partition_count]
+        and sortable_times == sorted(sortable_times)
+    ):
         return []
-    return [
-        index
-        for index, start in enumerate(range(0, len(moves), width), 1)
-        if clocks[index] < clocks[index - 1]
-        or min(moves[start : start + width]) < 0
-        or partitions[start : start + width] != partitions[start + width : start + 2 * width]
-    ]
+    starts = []
+    for index in range(1, len(times)):
+        previous = slice((index - 1) * partition_count, index * partition_count)
+        current = slice(index * partition_count, (index + 1) * partition_count)
+        goes_back = (
+            sortable_times[index] < sortable_times[index - 1] or min(commit_deltas[previous]) < 0
+        )
+        if goes_back or partitions[previous] != partitions[current]:
+            starts.append(index)
+    return starts
 
 
 def _decode_slowly(address: Address, key: bytes, payload: bytes) -> Run | None:
@@ -402,12 +429,20 @@ def _decode_slowly(address: Address, key: bytes, payload: bytes) -> Run | None:
     Returns a run of one snapshot, or ``None`` unless it is a valid snapshot with the right key.
     """
     try:
-        record = cm.decode(payload)
+        record = consumer_records.decode(payload)
     except FormatError:
         return None
     if record.type != SNAPSHOT or key != record.key().encode():
         return None
     offsets = [item.offset for item in record.offsets]
-    sparse = _sparse([item.partition for item in record.offsets])
-    name = (record.group, record.topic, record.epoch)
-    return Run(*name, record.revision, address, record.timestamp_text, offsets, sparse)
+    sparse = _omit_if_dense([item.partition for item in record.offsets])
+    return Run(
+        record.group,
+        record.topic,
+        record.epoch,
+        record.revision,
+        address,
+        record.timestamp_text,
+        offsets,
+        sparse,
+    )

@@ -20,8 +20,9 @@ from cursus.formats.metadata import later_manifest
 from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.metadata.later_manifest import LaterManifest
 from cursus.formats.metadata.manifest import TopicDefinition
-from cursus.replay.finding_limits import not_a_file
+from cursus.replay.finding_limits import describe_wrong_type
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
+from cursus.replay.verdicts import MANIFEST_STEP
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +31,6 @@ class ManifestReplay:
 
     ``definitions`` is ``None`` if the manifest cannot be read. ``later`` is set for a valid
     manifest of a later release. This broker refuses it, but its topics are known.
-    ``names_as_evidence`` has the topic names that could be read from a rejected manifest.
     """
 
     present: bool
@@ -63,7 +63,7 @@ def replay_manifest(evidence: Evidence) -> ManifestReplay:
     """
     entry = evidence.get(layout.MANIFEST)
     if entry is None:
-        names = persisted_topics(evidence)
+        names = list_topics_with_logs(evidence)
         findings: tuple[Finding, ...] = ()
         if names:
             shown = ", ".join(names[:5]) + (" …" if len(names) > 5 else "")
@@ -76,22 +76,23 @@ def replay_manifest(evidence: Evidence) -> ManifestReplay:
                     topics=names,
                 ),
             )
-        # The fields: present, version, definitions, names from a rejected manifest, findings.
-        return ManifestReplay(False, None, (), (), findings)
+        return ManifestReplay(
+            present=False, version=None, definitions=(), names_as_evidence=(), findings=findings
+        )
     if entry.type != "file":
         # A broker follows a link, but this program never does. So the effect of a link is unknown.
         is_link = entry.type == "symlink"
         problem = finding(
             "manifest_not_regular_file",
             layout.MANIFEST,
-            message=not_a_file("the topic manifest", entry.type),
+            message=describe_wrong_type("the topic manifest", entry.type),
             effect="unknown" if is_link else "refuses",
         )
-        return ManifestReplay(True, None, None, (), (problem,))
+        return _reject_manifest(problem)
     try:
         data = evidence.read(layout.MANIFEST, topic_manifest.MAX_BYTES)
     except UnreadableError as error:
-        return ManifestReplay(True, None, None, (), (replace(error.finding, step=1),))
+        return _reject_manifest(replace(error.finding, step=MANIFEST_STEP))
     return _decode(data)
 
 
@@ -99,19 +100,7 @@ def _decode(data: bytes) -> ManifestReplay:
     try:
         manifest = topic_manifest.decode(data, whole_definition_rules=False)
     except FormatError as error:
-        version, names = topic_manifest.topic_names(data)
-        problem = _manifest_finding(error, len(data))
-        if later := topic_manifest.later_format(data):
-            problem = replace(problem, detail={**problem.detail, "later_format": later})
-            try:
-                later_content = later_manifest.decode(data)
-            except FormatError as other:
-                text = f"{problem.message}. Its topics are unknown: {other.message}"
-                problem = replace(problem, message=text)
-            else:
-                definitions = tuple(topic.definition for topic in later_content.topics.values())
-                return ManifestReplay(True, version, definitions, names, (problem,), later_content)
-        return ManifestReplay(True, version, None, names, (problem,))
+        return _read_rejected_manifest(data, _report_decode_error(error, len(data)))
     findings: list[Finding] = []
     for definition in manifest.definitions:
         try:
@@ -138,10 +127,46 @@ def _decode(data: bytes) -> ManifestReplay:
             findings.append(
                 finding(error.code, layout.MANIFEST, message=error.message, topic=definition.name)
             )
-    return ManifestReplay(True, topic_manifest.VERSION, manifest.definitions, (), tuple(findings))
+    return ManifestReplay(
+        present=True,
+        version=topic_manifest.VERSION,
+        definitions=manifest.definitions,
+        names_as_evidence=(),
+        findings=tuple(findings),
+    )
 
 
-def _manifest_finding(error: FormatError, size: int) -> Finding:
+def _read_rejected_manifest(data: bytes, problem: Finding) -> ManifestReplay:
+    """Recover the topic names, and from the manifest of a later release also the definitions."""
+    version, names = topic_manifest.topic_names(data)
+    later_format = topic_manifest.later_format(data)
+    if not later_format:
+        return _reject_manifest(problem, version, names)
+    problem = replace(problem, detail={**problem.detail, "later_format": later_format})
+    try:
+        content = later_manifest.decode(data)
+    except FormatError as error:
+        text = f"{problem.message}. Its topics are unknown: {error.message}"
+        return _reject_manifest(replace(problem, message=text), version, names)
+    definitions = tuple(topic.definition for topic in content.topics.values())
+    return replace(
+        _reject_manifest(problem, version, names), definitions=definitions, later=content
+    )
+
+
+def _reject_manifest(
+    problem: Finding, version: int | None = None, names: tuple[str, ...] = ()
+) -> ManifestReplay:
+    return ManifestReplay(
+        present=True,
+        version=version,
+        definitions=None,
+        names_as_evidence=names,
+        findings=(problem,),
+    )
+
+
+def _report_decode_error(error: FormatError, size: int) -> Finding:
     length = error.detail.get("length")
     message = error.message
     if error.code == "manifest_json_invalid":
@@ -155,12 +180,12 @@ def _manifest_finding(error: FormatError, size: int) -> Finding:
         position=error.position,
         length=length if isinstance(length, int) else None,
         message=message,
-        step=1,
+        step=MANIFEST_STEP,
         size=size,
     )
 
 
-def persisted_topics(evidence: Evidence) -> tuple[str, ...]:
+def list_topics_with_logs(evidence: Evidence) -> tuple[str, ...]:
     """Return the names of all directories that a broker recognises as topics with logs.
 
     Source: docs/spec/manifest.md, section 4.1.
@@ -178,4 +203,5 @@ def _is_persisted_log(entry: Entry) -> bool:
     if entry.type == "directory":
         return False
     number = layout.persisted_partition(entry.path.rpartition("/")[2])
-    return number is not None and 0 <= int(number) <= INT64[1]
+    _, highest = INT64
+    return number is not None and 0 <= int(number) <= highest

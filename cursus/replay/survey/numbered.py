@@ -36,8 +36,10 @@ def segment_number(entry: Entry) -> int | None:
     if entry.kind is not FileKind.NONCANONICAL_LOG or entry.type != "file":
         return None
     numbers = layout.numbered_segment(entry.path)
-    # ``numbers`` is the partition and the segment number.
-    return numbers[1] if numbers else None
+    if numbers is None:
+        return None
+    _partition, number = numbers
+    return number
 
 
 def older_names(evidence: Evidence) -> dict[str, str]:
@@ -52,18 +54,19 @@ def older_names(evidence: Evidence) -> dict[str, str]:
         for entry in evidence.entries
         if entry.kind is FileKind.NONCANONICAL_LOG and entry.type == "file"
     ]
+    # The very first builds had yet another kind of name. Their records cannot be decoded.
     earliest = [entry for entry in logs if layout.is_earliest_log(entry.path)]
     numbered = [entry for entry in logs if segment_number(entry) is not None]
     heads = {entry.path: _read_first_bytes(evidence, entry) for entry in (*earliest, *numbered)}
     # After its 4-byte length, a current record begins with the magic bytes.
     renamed = {path for path, head in heads.items() if head[4:7] == MAGIC[:3]}
     candidates = [entry for entry in numbered if entry.path not in renamed]
-    proven = any(
+    has_older_records = any(
         evidence.scan(_make_trial_ref(entry)).layouts for entry in candidates if entry.size
     )
-    if not proven and (renamed or evidence.get(layout.MANIFEST) is not None):
-        return {}
-    readable = proven or not any(entry.size for entry in candidates)
+    if not has_older_records and (renamed or evidence.get(layout.MANIFEST) is not None):
+        return {}  # the directory is a current one with misnamed files
+    readable = has_older_records or not any(entry.size for entry in candidates)
     names = {entry.path: "undecoded" for entry in earliest if entry.path not in renamed}
     return names | {entry.path: "numbered" if readable else "undecoded" for entry in candidates}
 
@@ -92,23 +95,23 @@ def _make_trial_ref(entry: Entry) -> SegmentRef:
     )
 
 
-def ends_early(refs: Sequence[SegmentRef]) -> set[str]:
+def find_too_short_segments(refs: Sequence[SegmentRef]) -> set[str]:
     """Return the numbered segments that must have been longer.
 
     A broker began a new segment only if the old one was full. That cannot have been so if the
     whole next segment would have fitted into it.
     """
     numbered = [ref for ref in refs if ref.number is not None]
-    full = min(max((ref.size for ref in numbered), default=0), _ROLL_BYTES)
+    full_size = min(max((ref.size for ref in numbered), default=0), _ROLL_BYTES)
     return {
         ref.path
-        for ref, after in pairwise(numbered)
-        if after.size and ref.size + after.size <= full
+        for ref, next_ref in pairwise(numbered)
+        if next_ref.size and ref.size + next_ref.size <= full_size
     }
 
 
-def with_cached_bases(evidence: Evidence, refs: _Refs) -> _Refs:
-    """Call :func:`with_bases` and cache the result, since a command can survey several times."""
+def assign_base_offsets_cached(evidence: Evidence, refs: _Refs) -> _Refs:
+    """Cache :func:`assign_base_offsets`, since a command can survey several times."""
     cache = _BASES_CACHE.setdefault(evidence, {})
     if refs not in cache:
         cache[refs] = tuple(with_bases(refs, evidence.scan))
@@ -116,28 +119,29 @@ def with_cached_bases(evidence: Evidence, refs: _Refs) -> _Refs:
 
 
 def with_bases(
-    refs: Sequence[SegmentRef], read: Callable[[SegmentRef], SegmentScan]
+    refs: Sequence[SegmentRef], scan_segment: Callable[[SegmentRef], SegmentScan]
 ) -> Iterator[SegmentRef]:
     """Give each of the live segments of a partition the offset at which it begins.
 
     After an upgrade in place, the first file with a base offset has the name 0, but continues the
-    numbered files. After a loss, the count continues as if one record were lost. ``read`` scans a
-    segment.
+    numbered files. After a loss, the count continues as if one record were lost.
     """
-    too_short_paths = ends_early(refs)
-    base, estimated, expected_number = 0, False, 0
+    too_short_paths = find_too_short_segments(refs)
+    base = expected_number = 0
+    estimated = False
     for index, ref in enumerate(refs):
-        if ref.number is None:
+        if ref.number is None:  # from here on, the file names have base offsets
             yield replace(ref, base=base, estimated=estimated) if not ref.base else ref
             yield from refs[index + 1 :]
             return
-        if ref.number != expected_number:
-            base, estimated = base + 1, True
+        if ref.number != expected_number:  # a file is missing
+            base += 1
+            estimated = True
         ref = replace(ref, base=base, estimated=estimated)
-        if ref.active and not estimated:
+        if ref.active and not estimated:  # no segment follows, so there is no need to count
             yield ref
             return
-        scan = read(ref)
+        scan = scan_segment(ref)
         if scan.layouts == (older_records.B,) and scan.first_offset is not None:
             estimated = False  # this layout stores its offsets
             ref = replace(ref, base=scan.first_offset if ref.estimated else base, estimated=False)

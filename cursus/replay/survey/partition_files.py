@@ -6,9 +6,8 @@ This module also decides which closed segments can have gaps between their offse
 need a compaction marker with the current size of the segment and the correct content.
 
 ``evidence`` gives read-only access to the log directory. A *finding* is a reported problem or fact.
-``step`` is the startup step that reads a file: 2 for application topics, and 3 for the *internal*
-topic, ``__consumer_offsets``. *Leftovers* are temporary files of compaction, and segments that
-retention has renamed for deletion.
+The *internal* topic is ``__consumer_offsets``. *Leftovers* are temporary files of compaction, and
+segments that retention has renamed for deletion.
 
 Source: docs/spec/segments.md, sections 9 and 13; docs/spec/README.md, decisions 5 and 24.
 """
@@ -17,7 +16,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from typing import Final
 
 from cursus import layout
 from cursus.console.terminal import counted
@@ -25,11 +23,10 @@ from cursus.findings import Finding, Step, finding
 from cursus.formats import crlf
 from cursus.formats.segment import compaction_marker
 from cursus.layout import FileKind
-from cursus.replay.finding_limits import not_a_file
+from cursus.replay.finding_limits import describe_wrong_type
 from cursus.replay.interfaces import Entry, Evidence, SegmentRef, UnreadableError
-from cursus.replay.survey.numbered import segment_number, with_cached_bases
-
-_TEMP: Final = FileKind.COMPACTION_TEMP
+from cursus.replay.survey.numbered import assign_base_offsets_cached, segment_number
+from cursus.replay.verdicts import startup_step_of_log
 
 
 @dataclass(slots=True)
@@ -88,19 +85,20 @@ def survey_partition(
 ) -> SurveyedPartition:
     """Classify the files of a partition. Only compaction markers are read."""
     findings = list(_report_leftovers(files, internal))
-    compacted, marker_findings = _check_markers(evidence, files, 3 if internal else 2)
+    compacted, marker_findings = _check_markers(evidence, files, startup_step_of_log(internal))
     findings.extend(marker_findings)
     refs = []
     for number, entry in enumerate(files.logs):
         active = number == len(files.logs) - 1
-        following = None if active or entry.base is None else files.logs[number + 1].base
+        next_base = None if active or entry.base is None else files.logs[number + 1].base
         gaps = entry.path in compacted and not active
         ref = segment_ref(
-            evidence, entry, active=active, gaps=gaps, following=following, later_formats=True
+            evidence, entry, active=active, gaps=gaps, next_base=next_base, later_formats=True
         )
         refs.append(ref)
     if refs and refs[0].number is not None:
-        refs = list(with_cached_bases(evidence, tuple(refs)))
+        # The oldest releases put a serial number in the name, so base offsets must be counted.
+        refs = list(assign_base_offsets_cached(evidence, tuple(refs)))
     segments = [
         SegmentFiles(ref, None if entry.base is None else files.indexes.get(entry.base), aggregates)
         for ref, entry in zip(refs, files.logs, strict=True)
@@ -119,7 +117,7 @@ def segment_ref(
     *,
     active: bool,
     gaps: bool,
-    following: int | None = None,
+    next_base: int | None = None,
     later_formats: bool = False,
 ) -> SegmentRef:
     """Describe the log ``entry`` for a scan. ``gaps`` is True if its offsets can have gaps."""
@@ -134,7 +132,7 @@ def segment_ref(
         gaps_allowed=gaps,
         internal=entry.topic == layout.INTERNAL_TOPIC,
         in_use=evidence.in_use,
-        following=following,
+        following=next_base,
         later_formats=later_formats,
         number=segment_number(entry),
     )
@@ -143,10 +141,13 @@ def segment_ref(
 def _report_leftovers(files: PartitionListing, internal: bool) -> Iterable[Finding]:
     """Report temporary files of compaction, and segments that retention has renamed."""
     for entry in files.leftovers:
-        if entry.type == "directory" and not (internal and entry.kind is not _TEMP):
+        is_temporary = entry.kind is FileKind.COMPACTION_TEMP
+        if entry.type == "directory" and (is_temporary or not internal):
             yield _report_unknown_directory(entry)
-        elif entry.kind is _TEMP:
-            yield finding("compaction_temp_leftover", entry.path, step=3 if internal else 2)
+        elif is_temporary:
+            yield finding(
+                "compaction_temp_leftover", entry.path, step=startup_step_of_log(internal)
+            )
         elif internal:
             yield finding("internal_deleted_segment", entry.path)
         else:
@@ -188,7 +189,7 @@ def _check_markers(
                 )
             )
             continue
-        problem = _marker_problem(evidence, marker)
+        problem = _find_marker_problem(evidence, marker)
         if problem is None:
             compacted.add(log.path)
         elif isinstance(problem, Finding):
@@ -209,7 +210,11 @@ def _report_misspelt_marker(
     name = layout.corrected_marker(marker.path)
     path = f"{marker.path.rpartition('/')[0]}/{name}"
     expected = {layout.compaction_marker(log.path, log.size) for log in files.logs}
-    if path not in expected or evidence.get(path) or _marker_problem(evidence, marker) is not None:
+    if (
+        path not in expected
+        or evidence.get(path)
+        or _find_marker_problem(evidence, marker) is not None
+    ):
         return item
     return replace(
         item,
@@ -218,10 +223,10 @@ def _report_misspelt_marker(
     )
 
 
-def _marker_problem(evidence: Evidence, marker: Entry) -> Finding | str | None:
+def _find_marker_problem(evidence: Evidence, marker: Entry) -> Finding | str | None:
     """Return why a compaction marker is invalid, as a text or a finding, or ``None``."""
     if marker.type != "file":
-        return not_a_file("the compaction marker", marker.type)
+        return describe_wrong_type("the compaction marker", marker.type)
     try:
         data = evidence.read(marker.path, compaction_marker.SIZE)
     except UnreadableError as error:

@@ -43,26 +43,26 @@ def report_vanished_log(
     """
     if files.logs:
         return
-    path = layout.topic_file(topic, layout.hwm(partition))
+    hwm_path = layout.topic_file(topic, layout.hwm(partition))
     # The file that shows how far the log reached: the high watermark, or else the last index.
-    source, end = path, 0
+    source, log_end = hwm_path, 0
     with suppress(UnreadableError, FormatError):
-        end = checkpoints.decode_any_hwm(evidence.read(path, checkpoints.MAX_NUMBER_BYTES))
-    if not end and files.indexes:
+        log_end = checkpoints.decode_any_hwm(evidence.read(hwm_path, checkpoints.MAX_NUMBER_BYTES))
+    if not log_end and files.indexes:
         base = max(files.indexes)
-        source, end = files.indexes[base].path, base
+        source, log_end = files.indexes[base].path, base
         with suppress(UnreadableError):
             data = evidence.read(source, _INDEX_BYTES)[:_INDEX_BYTES]
-            end = max(offset_index.valid_prefix(data).offsets, default=base - 1) + 1
-    if end:
+            log_end = max(offset_index.valid_prefix(data).offsets, default=base - 1) + 1
+    if log_end:
+        is_loss_known = not manifest.present and source == hwm_path
         yield finding(
             "partition_log_missing",
             topic,
             message=f'partition {partition} of topic "{topic}" has no log, but {source} shows that '
-            f"it had reached offset {end}",
+            f"it had reached offset {log_end}",
             effect="ignores" if manifest.present else None,
-            # Offsets 0 to ``end - 1`` are lost. The numbers of bytes and records are unknown.
-            lost=None if manifest.present or source != path else Lost(None, None, 0, end - 1),
+            lost=Lost(first_offset=0, last_offset=log_end - 1) if is_loss_known else None,
             topic=topic,
             partition=partition,
         )

@@ -31,12 +31,13 @@ from cursus.findings import Finding, FormatError, finding
 from cursus.formats.metadata import checkpoints
 from cursus.formats.metadata.manifest import TopicDefinition
 from cursus.layout import FileClass, FileKind
-from cursus.replay.finding_limits import not_a_file
+from cursus.replay.finding_limits import describe_wrong_type
 from cursus.replay.interfaces import Entry, Evidence, UnreadableError
-from cursus.replay.survey.manifest import ManifestReplay, persisted_topics
+from cursus.replay.survey.manifest import ManifestReplay, list_topics_with_logs
 from cursus.replay.survey.numbered import older_names, segment_number
 from cursus.replay.survey.partition_files import PartitionListing
 from cursus.replay.survey.strays import report_nested_logs, report_vanished_log
+from cursus.replay.verdicts import CONSUMERS_STEP
 
 #: Maximum number of missing partitions to report for one topic. After :data:`MAX_MISSING_IN_ALL`
 #: findings, only the lowest missing partition of each topic is reported.
@@ -90,14 +91,13 @@ class TopicsReplay:
     findings: tuple[Finding, ...]
     undeclared: tuple[str, ...]
 
-    def advised(self, item: Finding) -> Finding:
+    def adapt_advice_if_undeclared(self, item: Finding) -> Finding:
         """Replace the advice of a finding that is about a file of an undeclared topic.
 
         The usual advice is for declared topics.
         """
-        # ``inside`` is empty unless the path is below a topic directory.
-        name, inside, _ = item.path.partition("/")
-        if not inside or item.severity == "info" or item.effect == "unknown":
+        name, _, _ = item.path.partition("/")
+        if "/" not in item.path or item.severity == "info" or item.effect == "unknown":
             return item
         if name not in self.undeclared:
             return item
@@ -111,23 +111,14 @@ def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
     topics: dict[str, TopicStorage] = {}
     declared = manifest.by_name
     readable = manifest.present and manifest.definitions is not None
-    persisted = set(persisted_topics(evidence))
+    persisted = set(list_topics_with_logs(evidence))
     # If the directory has neither a manifest nor topic logs, no topics are declared.
     declarations_known = readable or (not manifest.present and not persisted)
     undeclared = tuple(sorted(persisted - set(declared))) if readable else ()
-    for name in undeclared:
-        findings.append(
-            finding(
-                "undeclared_persisted_topic",
-                name,
-                message=f'directory "{name}" holds topic logs, but the manifest does not declare '
-                "the topic",
-                topic=name,
-            )
-        )
+    findings.extend(map(_report_undeclared_topic, undeclared))
     # The logs that an older upstream release has named: "numbered" if they can be read, otherwise
     # "undecoded".
-    older = older_names(evidence)
+    older_name_forms = older_names(evidence)
     for entry in evidence.children(""):
         if entry.type == "symlink" and layout.is_topic_name(entry.path):
             if entry.path not in declared and entry.kind is FileKind.UNKNOWN:
@@ -137,26 +128,44 @@ def judge_topics(evidence: Evidence, manifest: ManifestReplay) -> TopicsReplay:
             continue
         name = entry.path
         state = "undeclared" if declarations_known and name not in declared else "live"
-        topic = TopicStorage(name, declared.get(name), True, state)
-        _collect_files(evidence, topic, older)
+        topic = TopicStorage(name, declared.get(name), directory=True, state=state)
+        _collect_files(evidence, topic, older_name_forms)
         if name in declared or topic.partitions or topic.older_names:
             topics[name] = topic
-    unlisted = unreadable_entries(evidence)
+    unreadable_paths = unreadable_entries(evidence)
     for name in sorted(declared):
-        budget = MAX_MISSING if len(findings) < MAX_MISSING_IN_ALL else 1
-        check = _DeclaredTopicCheck(evidence, declared[name], topics, name not in unlisted, budget)
-        findings.extend(check.findings())
+        max_reported = MAX_MISSING if len(findings) < MAX_MISSING_IN_ALL else 1
+        check = _DeclaredTopicCheck(
+            evidence,
+            declared[name],
+            topics,
+            is_listed=name not in unreadable_paths,
+            max_missing_partitions=max_reported,
+        )
+        findings.extend(check.run())
     for name in sorted(set(topics) - set(declared)):
-        _note_marker(evidence, topics[name])
-        problems = _check_file_names(evidence, topics[name])
-        if topics[name].state == "undeclared":
-            problems = [downgrade(item, "undeclared") for item in problems]
-            for partition, files in sorted(topics[name].partitions.items()):
-                if name not in unlisted:
-                    problems += report_vanished_log(evidence, manifest, name, partition, files)
-        findings.extend(problems)
+        findings += _check_topic_without_definition(
+            evidence, manifest, topics[name], is_listed=name not in unreadable_paths
+        )
     findings.extend(report_nested_logs(evidence, manifest))
     return TopicsReplay(dict(sorted(topics.items())), tuple(findings), undeclared)
+
+
+def _report_undeclared_topic(name: str) -> Finding:
+    text = f'directory "{name}" holds topic logs, but the manifest does not declare the topic'
+    return finding("undeclared_persisted_topic", name, message=text, topic=name)
+
+
+def _check_topic_without_definition(
+    evidence: Evidence, manifest: ManifestReplay, topic: TopicStorage, *, is_listed: bool
+) -> Iterable[Finding]:
+    """Check a directory that is undeclared, or for which there is no readable manifest."""
+    _load_marker_epoch(evidence, topic)
+    for item in _check_file_names(evidence, topic):
+        yield downgrade(item, "undeclared") if topic.state == "undeclared" else item
+    if topic.state == "undeclared" and is_listed:
+        for partition, files in sorted(topic.partitions.items()):
+            yield from report_vanished_log(evidence, manifest, topic.name, partition, files)
 
 
 def unreadable_entries(evidence: Evidence) -> dict[str, str]:
@@ -196,10 +205,12 @@ def leftovers(
     ``partitions`` contains the new partitions, or is ``None`` if the topic itself is new.
     """
     directory = evidence.get(name)
-    if directory is not None and directory.type != "directory":
+    if directory is None:
+        return [], None
+    if directory.type != "directory":
         return [], directory
     removable = []
-    for item in evidence.children(name) if directory is not None else ():
+    for item in evidence.children(name):
         if partitions is not None and item.partition not in partitions:
             continue
         inside = (each.kind for each in evidence.children(item.path))
@@ -209,7 +220,9 @@ def leftovers(
     return removable, None
 
 
-def in_the_way(evidence: Evidence, name: str, partitions: range | None = None) -> Iterable[Finding]:
+def report_blocking_file(
+    evidence: Evidence, name: str, partitions: range | None = None
+) -> Iterable[Finding]:
     """Report a file that prevents the broker from creating partitions of topic ``name``."""
     _, blocking = leftovers(evidence, name, partitions)
     if blocking is not None:
@@ -221,32 +234,33 @@ def in_the_way(evidence: Evidence, name: str, partitions: range | None = None) -
             blocking.path,
             message=text,
             effect="refuses",
-            step=3,
+            step=CONSUMERS_STEP,
         )
 
 
-def downgrade(item: Finding, reason: str) -> Finding:
-    """Adjust a finding about files that the broker does not open.
-
-    ``reason`` is the state of the topic (:class:`TopicStorage`).
-    """
-    if reason == "resumable":
+def downgrade(item: Finding, topic_state: str) -> Finding:
+    """Adjust a finding about files that the broker does not open."""
+    if topic_state == "resumable":
         # The broker empties this directory at startup, so nothing in it can stop the broker.
         return replace(item, effect="ignores", severity="info")
     # The broker neither checks nor repairs an undeclared topic. It also does not repair the extra
     # partitions of a declared topic, but they can still prevent startup.
-    if reason == "undeclared" or item.effect in {"recovers", "repairs"}:
+    if topic_state == "undeclared" or item.effect in {"recovers", "repairs"}:
         severity = "warning" if item.severity == "error" else item.severity
         return replace(item, effect="ignores", severity=severity)
     return item
 
 
-def _collect_files(evidence: Evidence, topic: TopicStorage, older: Mapping[str, str]) -> None:
+def _collect_files(
+    evidence: Evidence, topic: TopicStorage, older_name_forms: Mapping[str, str]
+) -> None:
     """Sort the files of a topic directory into ``topic.partitions``."""
-    older_logs = [entry for entry in evidence.children(topic.name) if entry.path in older]
+    older_logs = [
+        entry for entry in evidence.children(topic.name) if entry.path in older_name_forms
+    ]
     for entry in sorted(older_logs, key=lambda item: segment_number(item) or 0):
-        topic.older_names[entry.path] = older[entry.path]
-        if older[entry.path] == "numbered":
+        topic.older_names[entry.path] = older_name_forms[entry.path]
+        if older_name_forms[entry.path] == "numbered":
             topic.partitions.setdefault(entry.partition or 0, PartitionListing()).logs.append(entry)
     for entry in evidence.children(topic.name):
         kind = entry.kind
@@ -273,29 +287,31 @@ def _collect_files(evidence: Evidence, topic: TopicStorage, older: Mapping[str, 
 class _DeclaredTopicCheck:
     """Compares a declared topic with its directory.
 
-    ``listed`` is False if the directory could not be listed. Missing files are then not reported.
-    ``budget`` is the maximum number of missing partitions to report.
+    ``is_listed`` is False if the directory could not be listed. Missing files are then not
+    reported.
     """
 
     evidence: Evidence
     definition: TopicDefinition
     topics: dict[str, TopicStorage]
-    listed: bool
-    budget: int
+    is_listed: bool
+    max_missing_partitions: int
 
-    def findings(self) -> Iterable[Finding]:
+    def run(self) -> Iterable[Finding]:
         """Return the findings, in the order of docs/spec/manifest.md, section 4.2."""
         definition, name = self.definition, self.definition.name
         topic = self.topics.get(name)
         entry = self.evidence.get(name)
         if topic is None:
-            topic = self.topics[name] = TopicStorage(name, definition, False, "live")
+            topic = self.topics[name] = TopicStorage(
+                name, definition, directory=False, state="live"
+            )
         # Epoch 1 means that the topic was never truncated.
-        if definition.lifecycle_epoch >= 2 and self.listed:
+        if definition.lifecycle_epoch >= 2 and self.is_listed:
             yield from _check_marker(self.evidence, definition, topic)
             if topic.state == "resumable" or (topic.state == "reset_pending" and entry is None):
                 return
-        elif self.listed:
+        elif self.is_listed:
             yield from _check_unexpected_marker(self.evidence, topic)
         if entry is None:
             yield finding(
@@ -320,12 +336,14 @@ class _DeclaredTopicCheck:
             for partition, files in topic.partitions.items()
             if files.logs and partition < definition.partitions
         }
-        if len(present) < definition.partitions and self.listed:
-            yield from _report_missing_partitions(name, definition.partitions, present, self.budget)
+        if len(present) < definition.partitions and self.is_listed:
+            yield from _report_missing_partitions(
+                name, definition.partitions, present, self.max_missing_partitions
+            )
 
 
 def _report_missing_partitions(
-    name: str, count: int, present: set[int], budget: int
+    name: str, count: int, present: set[int], max_reported: int
 ) -> Iterable[Finding]:
     """Report the lowest missing partitions.
 
@@ -333,9 +351,11 @@ def _report_missing_partitions(
     (docs/spec/README.md, decision 19).
     """
     missing = count - len(present)
-    lowest = islice((p for p in range(count) if p not in present), min(missing, budget))
+    lowest = islice((p for p in range(count) if p not in present), min(missing, max_reported))
     for number, partition in enumerate(lowest, 1):
-        tail = f", and {missing - number} more" if number == budget and missing > number else ""
+        tail = (
+            f", and {missing - number} more" if number == max_reported and missing > number else ""
+        )
         yield finding(
             "declared_topic_partition_missing",
             name,
@@ -351,10 +371,10 @@ def _check_file_names(evidence: Evidence, topic: TopicStorage) -> Iterable[Findi
 
     Source: docs/spec/manifest.md, section 4.2, item 4.
     """
-    limit = topic.definition.partitions if topic.definition else None
+    declared_partitions = topic.definition.partitions if topic.definition else None
     # Findings about a partition number or base offset that is too large. They come last, because
     # the broker checks these numbers later, when it opens the partition.
-    at_open = []
+    out_of_range = []
     for entry in evidence.children(topic.name):
         if entry.path in topic.older_names:
             form = topic.older_names[entry.path]
@@ -377,23 +397,23 @@ def _check_file_names(evidence: Evidence, topic: TopicStorage) -> Iterable[Findi
                 topic=topic.name,
             )
         elif entry.kind in {FileKind.SEGMENT_LOG, FileKind.DELETED_LOG}:
-            for item in _check_log_file(entry, topic.name, limit):
+            for item in _check_log_file(entry, topic.name, declared_partitions):
                 if item.code == "segment_id_out_of_range":
-                    at_open.append(item)
+                    out_of_range.append(item)
                 else:
                     yield item
         elif entry.kind is FileKind.PARTITION_LOCK and entry.type != "file":
             yield finding(
                 "not_regular_file",
                 entry.path,
-                message=not_a_file("the lock file of the partition", entry.type),
+                message=describe_wrong_type("the lock file of the partition", entry.type),
                 topic=topic.name,
                 partition=entry.partition,
             )
-    yield from at_open
+    yield from out_of_range
 
 
-def _check_log_file(entry: Entry, topic: str, limit: int | None) -> Iterable[Finding]:
+def _check_log_file(entry: Entry, topic: str, declared_partitions: int | None) -> Iterable[Finding]:
     """Report a log file that has the wrong type, or a number that is out of range."""
     deleted = entry.kind is FileKind.DELETED_LOG
     partition = entry.partition if entry.partition is not None else 0
@@ -403,17 +423,17 @@ def _check_log_file(entry: Entry, topic: str, limit: int | None) -> Iterable[Fin
         yield finding(
             "not_regular_file",
             entry.path,
-            message=not_a_file("the log of the partition", entry.type),
+            message=describe_wrong_type("the log of the partition", entry.type),
             effect="ignores" if deleted else None,
             severity="warning" if deleted else None,
             **facts,  # type: ignore[arg-type]
         )
-    elif limit is not None and partition >= limit and not deleted:
+    elif declared_partitions is not None and partition >= declared_partitions and not deleted:
         yield finding(
             "declared_topic_partition_out_of_range",
             entry.path,
-            message=f'the manifest declares {counted(limit, "partition")} for topic "{topic}", so '
-            f"partition {partition} should not exist",
+            message=f"the manifest declares {counted(declared_partitions, 'partition')} "
+            f'for topic "{topic}", so partition {partition} should not exist',
             **facts,  # type: ignore[arg-type]
         )
     elif out_of_range:
@@ -429,7 +449,7 @@ def _check_log_file(entry: Entry, topic: str, limit: int | None) -> Iterable[Fin
 # -- the lifecycle marker ------------------------------------------------------------
 
 
-def _note_marker(evidence: Evidence, topic: TopicStorage) -> None:
+def _load_marker_epoch(evidence: Evidence, topic: TopicStorage) -> None:
     """Read a lifecycle marker that startup does not need. An invalid one is no problem."""
     path = layout.topic_file(topic.name, layout.LIFECYCLE_EPOCH)
     topic.marker_epoch, _ = _read_epoch(evidence, path)
@@ -441,7 +461,7 @@ def _check_unexpected_marker(evidence: Evidence, topic: TopicStorage) -> Iterabl
     The marker of such a topic never prevents startup (docs/spec/manifest.md, section 5.4). But it
     proves that a later manifest is lost, so the directory is not clean.
     """
-    _note_marker(evidence, topic)
+    _load_marker_epoch(evidence, topic)
     if topic.marker_epoch is not None and topic.marker_epoch > 1:
         ahead = finding(
             "lifecycle_marker_ahead",
@@ -486,8 +506,8 @@ def _check_marker(
     marker_text = f"says epoch {marker_epoch}" if marker_epoch is not None else "is missing"
     # The broker writes and syncs the temporary marker before the manifest. So the temporary marker
     # proves that the broker had decided to truncate the topic.
-    decided, no_permission = _proves_decision(evidence, definition)
-    if decided and definition.revision > 1:
+    truncation_was_decided, no_permission = _check_temporary_marker(evidence, definition)
+    if truncation_was_decided and definition.revision > 1:
         topic.state = "resumable"
         yield finding(
             "truncation_resumable",
@@ -498,7 +518,7 @@ def _check_marker(
         )
         return
     topic.state = "reset_pending"
-    if decided:
+    if truncation_was_decided:
         yield finding(
             "lifecycle_pending_revision_invalid",
             name,
@@ -517,7 +537,7 @@ def _check_marker(
     )
 
 
-def _proves_decision(evidence: Evidence, definition: TopicDefinition) -> tuple[bool, bool]:
+def _check_temporary_marker(evidence: Evidence, definition: TopicDefinition) -> tuple[bool, bool]:
     """Check whether the temporary lifecycle marker belongs to the unfinished truncation.
 
     If the marker belongs to the truncation, the broker deletes all records of the topic. The bytes
@@ -547,7 +567,7 @@ def _read_epoch(evidence: Evidence, path: str) -> tuple[int | None, Finding | No
         return None, finding(
             "lifecycle_marker_invalid",
             path,
-            message=not_a_file("the lifecycle marker", entry.type),
+            message=describe_wrong_type("the lifecycle marker", entry.type),
         )
     try:
         data = evidence.read(path, checkpoints.MAX_NUMBER_BYTES)

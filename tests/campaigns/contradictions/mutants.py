@@ -7,7 +7,7 @@ functions. If one of them no longer exists, its test fails.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import Any, Final
@@ -34,57 +34,57 @@ class Mutant:
     patched: Patched
 
 
-def _replaced(owner: Any, name: str, replacement: Any) -> Patched:
+def _patch(owner: Any, name: str, replacement: Any) -> Patched:
     return lambda: patch.object(owner, name, replacement)
 
 
-def _nothing(*_: Any, **__: Any) -> Iterator[Any]:
+def _yield_nothing(*_: Any, **__: Any) -> Iterator[Any]:
     return iter(())
 
 
 # -- commits that are decided ------------------------------------------------------------------
 
-_APPEND: Final = commit.CommitPlanner._append
+_REAL_PLAN_APPEND: Final = commit.CommitPlanner._plan_append
 
 
-def _by_checkpoint(planner: Any, state: Any, key: Any, staged: Sequence[Any]) -> Any:
+def _trust_checkpoint(planner: Any, state: Any, key: Any, staged: Sequence[Any]) -> Any:
     """Whatever the checkpoint of the producers names is taken for written."""
     log = planner._storage.logs.get(key)
-    known = {} if log is None else log.producers
+    producers = {} if log is None else log.producers
     names = {record.producer_id.decode() for record in staged}
     names.add(control_record.marker_producer_id(state.id))
-    if all(name in known and known[name].epoch >= state.epoch for name in names):
+    if all(name in producers and producers[name].epoch >= state.epoch for name in names):
         return None
-    return _APPEND(planner, state, key, staged)
+    return _REAL_PLAN_APPEND(planner, state, key, staged)
 
 
 @contextmanager
 def _checkpoint_says_written() -> Iterator[None]:
     with (
-        patch.object(ProducerIndex, "_ahead", lambda *_: []),
-        patch.object(commit.CommitPlanner, "_append", _by_checkpoint),
+        patch.object(ProducerIndex, "_find_ahead_of_log", lambda *_: []),
+        patch.object(commit.CommitPlanner, "_plan_append", _trust_checkpoint),
     ):
         yield
 
 
-_MISSING: Final = storage_state.StorageState.append
+_REAL_STORAGE_APPEND: Final = storage_state.StorageState.append
 
 
 def _marker_by_producer(planner: Any, state: Any, key: Any, staged: Sequence[Any]) -> Any:
     """A marker is taken for written when any record has its producer."""
-    written = planner._written.get(key)
+    written = planner._log_contents.get(key)
     if written is None or control_record.marker_producer_id(state.id) not in written.producers:
-        return _APPEND(planner, state, key, staged)
+        return _REAL_PLAN_APPEND(planner, state, key, staged)
 
     def without_marker(storage: Any, where: Any, records: Sequence[Any]) -> Any:
-        kept = [record for record in records if not record.transaction_marker]
-        return _MISSING(storage, where, kept or records)
+        data_records = [record for record in records if not record.transaction_marker]
+        return _REAL_STORAGE_APPEND(storage, where, data_records or records)
 
     with patch.object(storage_state.StorageState, "append", without_marker):
-        return _APPEND(planner, state, key, staged)
+        return _REAL_PLAN_APPEND(planner, state, key, staged)
 
 
-def _unlimited(counter: int, _what: str) -> int:
+def _increment_without_error(counter: int, _what: str) -> int:
     return min(counter + 1, encoding.LAST)
 
 
@@ -98,65 +98,60 @@ def _no_last_offset() -> Iterator[None]:
 
 # -- what a start does to files --------------------------------------------------------------------
 
-_CARRY_OUT: Final = StartupRepairer.apply_changes
-_OUTCOMES: Final = openings._predict_outcomes
+_REAL_APPLY_CHANGES: Final = StartupRepairer.apply_changes
+_REAL_PREDICT_OUTCOMES: Final = openings._predict_outcomes
 
 
-def _skips_one(opener: StartupRepairer, planned: Iterable[Opening]) -> None:
+def _skip_last_change(repairer: StartupRepairer, planned: Iterable[Opening]) -> None:
     """The last thing that was announced is not done."""
-    _CARRY_OUT(opener, list(planned)[:-1])
+    _REAL_APPLY_CHANGES(repairer, list(planned)[:-1])
 
 
-def _does_more(opener: StartupRepairer, planned: Iterable[Opening]) -> None:
+def _truncate_one_more_byte(repairer: StartupRepairer, planned: Iterable[Opening]) -> None:
     """Cutting a file, it takes one more byte."""
 
-    def further(change: Any) -> Any:
-        cut = isinstance(change, Write) and not change.data and change.size == change.keeps > 0
-        return replace(change, keeps=change.keeps - 1, size=change.size - 1) if cut else change
+    def truncate_further(change: Any) -> Any:
+        is_truncation = (
+            isinstance(change, Write) and not change.data and change.size == change.keeps > 0
+        )
+        return (
+            replace(change, keeps=change.keeps - 1, size=change.size - 1)
+            if is_truncation
+            else change
+        )
 
-    _CARRY_OUT(
-        opener,
-        [replace(item, changes=tuple(map(further, item.changes))) for item in planned],
+    _REAL_APPLY_CHANGES(
+        repairer,
+        [replace(item, changes=tuple(map(truncate_further, item.changes))) for item in planned],
     )
 
 
-def _finishes_otherwise(opener: StartupRepairer, planned: Iterable[Opening]) -> None:
+def _commit_wrong_payloads(repairer: StartupRepairer, planned: Iterable[Opening]) -> None:
     """A transaction is finished with payloads in capital letters."""
 
-    def shouted(change: Any) -> Any:
+    def uppercase_payloads(change: Any) -> Any:
         if not isinstance(change, Write) or not change.data.startswith(b"\0\0"):
             return change
         topic, _, name = change.path.partition("/")
-        place = (topic, int(name.split("_")[1])) if name.endswith(".log") else None
-        if place is None or topic == encoding.INTERNAL:
+        partition_key = (topic, int(name.split("_")[1])) if name.endswith(".log") else None
+        if partition_key is None or topic == encoding.INTERNAL:
             return change
         items = encoding.records(change.data)
         data = b"".join(
-            encoding.frame(*place, offset, replace(item, payload=item.payload.upper()))
+            encoding.frame(*partition_key, offset, replace(item, payload=item.payload.upper()))
             for offset, item in items
         )
         return replace(change, data=data)
 
-    _CARRY_OUT(
-        opener,
-        [replace(item, changes=tuple(map(shouted, item.changes))) for item in planned],
+    _REAL_APPLY_CHANGES(
+        repairer,
+        [replace(item, changes=tuple(map(uppercase_payloads, item.changes))) for item in planned],
     )
 
 
-def _silent_leftover(change: Any) -> Iterator[Any]:
-    """What a file was replaced by may have stood there already: nobody says that it went."""
-    yield from (item for item in _OUTCOMES(change) if not item.path.endswith(".tmp"))
-
-
-def _all(*patched: Patched) -> Patched:
-    @contextmanager
-    def together() -> Iterator[None]:
-        with ExitStack() as stack:
-            for one in patched:
-                stack.enter_context(one())
-            yield
-
-    return together
+def _omit_leftover(change: Any) -> Iterator[Any]:
+    """The action does not announce the removal of a leftover temporary file."""
+    yield from (item for item in _REAL_PREDICT_OUTCOMES(change) if not item.path.endswith(".tmp"))
 
 
 PLANNERS: Final[dict[str, Mutant]] = {
@@ -166,70 +161,71 @@ PLANNERS: Final[dict[str, Mutant]] = {
     ),
     "checkpoint-wins": Mutant(
         "a producer checkpoint ahead of its log counts",
-        _replaced(ProducerIndex, "_ahead", lambda *_: []),
+        _patch(ProducerIndex, "_find_ahead_of_log", lambda *_: []),
     ),
     "marker-by-producer": Mutant(
         "a client's record with the producer of a marker is taken for the marker",
-        _replaced(commit.CommitPlanner, "_append", _marker_by_producer),
+        _patch(commit.CommitPlanner, "_plan_append", _marker_by_producer),
     ),
     "internal-topic-written": Mutant(
         "a commit may write to the offsets topic",
-        _replaced(commit, "layout", SimpleNamespace(**{**vars(layout), "INTERNAL_TOPIC": ""})),
+        _patch(commit, "layout", SimpleNamespace(**{**vars(layout), "INTERNAL_TOPIC": ""})),
     ),
     "revision-past-its-end": Mutant(
         "a revision at its end is not raised, and nobody minds",
-        _replaced(commit, "raised", _unlimited),
+        _patch(commit, "raised", _increment_without_error),
     ),
     "offset-past-its-end": Mutant(
         "a commit is planned for a log that has no offset left", _no_last_offset
     ),
     "any-year": Mutant(
         "times outside the calendar pass",
-        _replaced(transactions, "import_problem", lambda _: None),
+        _patch(transactions, "import_problem", lambda _: None),
     ),
     "truncation-not-blocked": Mutant(
         "a truncation is resumed although an open transaction needs the topic",
-        _replaced(planner.Planner, "_blocker", lambda *_: None),
+        _patch(planner.Planner, "_find_blocking_transaction", lambda *_: None),
     ),
     "events-not-foreseen": Mutant(
         "the events that a commit writes are not judged",
-        _replaced(startup._StartupCheck, "_take_commits", lambda *_: None),
+        _patch(startup._StartupCheck, "_add_events_of_planned_commits", lambda *_: None),
     ),
     "journal-loss-untold": Mutant(
         "nobody compares the epochs of journal and logs",
-        _replaced(startup, "journal_behind_logs", _nothing),
+        _patch(startup, "journal_behind_logs", _yield_nothing),
     ),
     "commits-not-looked-for": Mutant(
         "nobody looks for committed transactions in logs and groups",
-        _replaced(startup.CommittedInLogs, "findings", _nothing),
+        _patch(startup.CommittedTransactionCheck, "report_missing_data", _yield_nothing),
     ),
     "head-not-missed": Mutant(
         "a log that never loses its head may begin anywhere",
-        _replaced(startup, "check_log_start", lambda *_: None),
+        _patch(startup, "check_log_start", lambda *_: None),
     ),
     "snapshots-not-compared": Mutant(
         "a snapshot may be ahead of its aggregate",
-        _replaced(aggregates.AggregateIndex, "_ahead_of_log", _nothing),
+        _patch(aggregates.AggregateIndex, "_report_snapshots_ahead_of_log", _yield_nothing),
     ),
     "marker-names-loose": Mutant(
         "a compaction marker with a sign in its number is taken for stale",
-        _replaced(layout, "is_misspelt_marker", lambda _: False),
+        _patch(layout, "is_misspelt_marker", lambda _: False),
     ),
     "leftovers-unsaid": Mutant(
         "a leftover that goes with a checkpoint is no part of the action",
-        _replaced(openings, "_predict_outcomes", _silent_leftover),
+        _patch(openings, "_predict_outcomes", _omit_leftover),
     ),
 }
 
 EXECUTORS: Final[dict[str, Mutant]] = {
     "skips-one": Mutant(
-        "the last action is skipped", _replaced(StartupRepairer, "apply_changes", _skips_one)
+        "the last action is skipped", _patch(StartupRepairer, "apply_changes", _skip_last_change)
     ),
     "does-more": Mutant(
-        "a cut takes one more byte", _replaced(StartupRepairer, "apply_changes", _does_more)
+        "a cut takes one more byte",
+        _patch(StartupRepairer, "apply_changes", _truncate_one_more_byte),
     ),
     "finishes-otherwise": Mutant(
         "a transaction is finished with other payloads",
-        _replaced(StartupRepairer, "apply_changes", _finishes_otherwise),
+        _patch(StartupRepairer, "apply_changes", _commit_wrong_payloads),
     ),
 }

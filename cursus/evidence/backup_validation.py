@@ -70,10 +70,10 @@ def validate_backup(evidence: Evidence, plan: Plan | None = None) -> BackupRepor
         item for item in evidence.walk_findings if item.code == "backup_checksum_mismatch"
     )
     problem = (
-        _as_problem(next(mismatches, None)) or _inventory_problem(inventory) or journal.problem
+        _as_problem(next(mismatches, None)) or _find_inventory_problem(inventory) or journal.problem
     )
     return BackupReport(
-        inventory, journal, problem or _startup_problem(plan or startup.plan(evidence))
+        inventory, journal, problem or _find_startup_problem(plan or startup.plan(evidence))
     )
 
 
@@ -86,25 +86,22 @@ def _reuse_scans(plan: Plan, evidence: Evidence) -> ScanSegment:
     }
 
     def scan(ref: SegmentRef, visit: Visit | None) -> SegmentScan:
-        # Scan again if the caller wants the records (``visit``), or if the earlier scan found
-        # damage or record ``layouts`` of an older release.
         earlier = scans_by_path.get(ref.path)
-        if (
-            visit
-            or earlier is None
-            or earlier.end != "clean"
-            or earlier.findings
-            or earlier.layouts
-        ):
-            return evidence.scan(ref, visit)
-        # The other fields of a ``SegmentRef`` matter only for damage, and for other formats.
-        is_same_file = (earlier.segment.size, earlier.segment.gaps_allowed) == (
-            ref.size,
-            ref.gaps_allowed,
-        )
-        return replace(earlier, segment=ref) if is_same_file else evidence.scan(ref, visit)
+        # A caller that passes ``visit`` wants the records, which a plan does not keep.
+        if visit is None and earlier is not None and _can_reuse(earlier, ref):
+            return replace(earlier, segment=ref)
+        return evidence.scan(ref, visit)
 
     return scan
+
+
+def _can_reuse(scan: SegmentScan, ref: SegmentRef) -> bool:
+    """Would a new scan of ``ref`` have the same result as ``scan``?"""
+    has_older_records = bool(scan.layouts)
+    if scan.end != "clean" or scan.findings or has_older_records:
+        return False
+    # The other fields of a ``SegmentRef`` matter only for damage, and for other formats.
+    return scan.segment.size == ref.size and scan.segment.gaps_allowed == ref.gaps_allowed
 
 
 def backup_document(report: BackupReport) -> dict[str, Writable]:
@@ -128,16 +125,16 @@ def _as_problem(item: Finding | None) -> tuple[str, str] | None:
     )
 
 
-def _startup_problem(plan: Plan) -> tuple[str, str] | None:
+def _find_startup_problem(plan: Plan) -> tuple[str, str] | None:
     """Return a problem if a broker would not start, or if data may be missing."""
     if plan.verdict not in {"starts_clean", "starts_with_repairs"}:
         code, text = _as_problem(plan.first_cause) or (plan.verdict, "see `inspect-db verdict`")
-        # A headline is a pair of title and explaining sentence.
-        return code, f"{HEADLINES[plan.verdict][1].rstrip('.')}: {text}"
+        _, explanation = HEADLINES[plan.verdict]
+        return code, f"{explanation.rstrip('.')}: {text}"
     return _as_problem(next(iter(signs_of_loss(plan.findings)), None))
 
 
-def _inventory_problem(inventory: Inventory) -> tuple[str, str] | None:
+def _find_inventory_problem(inventory: Inventory) -> tuple[str, str] | None:
     """Return the first problem of the inventory, or difference between manifest and directories."""
     if not inventory.manifest_present:
         return "manifest_absent", f"{layout.MANIFEST} is absent"
@@ -153,13 +150,13 @@ def _inventory_problem(inventory: Inventory) -> tuple[str, str] | None:
             f"the manifest declares {len(declared)} topics, {len(stored)} have storage",
         )
     for definition in declared:
-        problem = _topic_problem(definition, stored.get(definition.name))
+        problem = _find_topic_problem(definition, stored.get(definition.name))
         if problem is not None:
             return problem
     return None
 
 
-def _topic_problem(definition: TopicDefinition, topic: Topic | None) -> tuple[str, str] | None:
+def _find_topic_problem(definition: TopicDefinition, topic: Topic | None) -> tuple[str, str] | None:
     name = definition.name
     if topic is None:
         return "declared_topic_storage_missing", f"topic {name} is declared and has no storage"
@@ -187,15 +184,20 @@ def _check_journal(evidence: Evidence) -> JournalReport:
         return JournalReport(present=False)
     if entry.type != "file":
         text = f"{layout.JOURNAL} is a {entry.type}, not a regular file"
-        return JournalReport(True, problem=("journal_not_regular", text))
+        return JournalReport(present=True, problem=("journal_not_regular", text))
     try:
         with evidence.open(layout.JOURNAL) as source:
             scan = scan_journal(source, entry.size)
     except OSError as error:
         text = f"{layout.JOURNAL}: {error.strerror or error}"
-        return JournalReport(True, problem=("journal_unreadable", text))
+        return JournalReport(present=True, problem=("journal_unreadable", text))
     problem = None
     if scan.problem is not None:
         text = f"{layout.JOURNAL}: byte {scan.problem.position}: {scan.problem.message}"
         problem = (scan.problem.code, text)
-    return JournalReport(True, len(scan.frames), len(scan.latest), problem)
+    return JournalReport(
+        present=True,
+        record_count=len(scan.frames),
+        latest_transactions=len(scan.latest),
+        problem=problem,
+    )

@@ -21,7 +21,7 @@ from cursus.evidence.fs.hashing import digests
 from cursus.findings import Finding, finding
 from cursus.formats.recovery import checksum_list
 from cursus.layout import FileClass
-from cursus.replay.interfaces import Entry, Evidence, UnreadableError
+from cursus.replay.interfaces import Evidence, UnreadableError
 
 _CODE: Final = "backup_checksum_mismatch"
 _CHUNK_BYTES: Final = 1 << 20
@@ -39,7 +39,7 @@ def first_mismatch(evidence: Evidence) -> Finding | None:
     """
     if evidence.get(layout.CHECKSUM_LIST) is None:
         return None
-    with closing(_mismatches(evidence)) as mismatches:
+    with closing(_find_mismatches(evidence)) as mismatches:
         return _summarize(evidence, mismatches)
 
 
@@ -80,41 +80,48 @@ def is_verified(evidence: Evidence, path: str) -> bool:
     )
 
 
-def _mismatches(evidence: Evidence) -> Generator[Finding]:
+def _find_mismatches(evidence: Evidence) -> Generator[Finding]:
     """Yield a finding for each difference, beginning with those that are cheap to detect."""
-    # For each path in the list: its directory entry and its expected digest.
-    listed: dict[str, tuple[Entry, bytes]] = {}
+    expected_digests: dict[str, bytes] = {}
+    mtimes: dict[str, int] = {}
     try:
         for number, line in enumerate(_read_list_lines(evidence), 1):
             try:
                 name_and_digest = checksum_list.decode_line(line)
             except ValueError:
-                yield _damaged_line(number)
+                yield _report_damaged_line(number)
                 continue
             if name_and_digest is None:
                 continue
-            entry = evidence.get(path := _entry_path(evidence, name_and_digest[0]))
+            name, listed_digest = name_and_digest
+            path = _entry_path(evidence, name)
+            entry = evidence.get(path)
             if entry is not None and entry.type == "file":
-                # Remember the file, and compare the digest with that of any earlier line for it.
-                if listed.setdefault(path, (entry, name_and_digest[1]))[1] != name_and_digest[1]:
-                    yield _mismatch(path, "the checksum list has two checksums for this file")
+                mtimes[path] = entry.mtime_ns
+                first_digest = expected_digests.setdefault(path, listed_digest)
+                if listed_digest != first_digest:
+                    yield _report_mismatch(
+                        path, "the checksum list has two checksums for this file"
+                    )
             elif line.endswith(b"\n"):
-                yield _mismatch(path, "the checksum list has this file, but it is missing")
+                yield _report_mismatch(path, "the checksum list has this file, but it is missing")
             else:
-                yield _damaged_line(number)  # the list was probably truncated inside this name
+                yield _report_damaged_line(
+                    number
+                )  # the list was probably truncated inside this name
     except (OSError, UnreadableError) as error:
-        yield _unreadable(layout.CHECKSUM_LIST, error)
+        yield _report_unreadable(layout.CHECKSUM_LIST, error)
     for entry in evidence.entries:
         with_data = entry.type != "directory" and layout.file_class(entry.kind) not in _WITHOUT_DATA
-        if with_data and entry.path not in listed:
-            yield _mismatch(entry.path, "this file is not in the checksum list")
-    newest_first = sorted(listed, key=lambda path: -listed[path][0].mtime_ns)
+        if with_data and entry.path not in expected_digests:
+            yield _report_mismatch(entry.path, "this file is not in the checksum list")
+    newest_first = sorted(mtimes, key=lambda path: -mtimes[path])
     with closing(digests(evidence, newest_first)) as file_digests:
         for path, digest in file_digests:
             if isinstance(digest, Exception):
-                yield _unreadable(path, digest)
-            elif digest != listed[path][1]:
-                yield _mismatch(path, "the content differs from the checksum list")
+                yield _report_unreadable(path, digest)
+            elif digest != expected_digests[path]:
+                yield _report_mismatch(path, "the content differs from the checksum list")
 
 
 def _entry_path(evidence: Evidence, name: str) -> str:
@@ -128,16 +135,16 @@ def _entry_path(evidence: Evidence, name: str) -> str:
     return resolved.removeprefix(f"{root}/") if resolved.startswith(f"{root}/") else name
 
 
-def _damaged_line(number: int) -> Finding:
-    return _mismatch(layout.CHECKSUM_LIST, f"line {number} of the checksum list is damaged")
+def _report_damaged_line(number: int) -> Finding:
+    return _report_mismatch(layout.CHECKSUM_LIST, f"line {number} of the checksum list is damaged")
 
 
-def _unreadable(path: str, error: Exception) -> Finding:
+def _report_unreadable(path: str, error: Exception) -> Finding:
     why = getattr(error, "strerror", None) or error
-    return _mismatch(path, f"cannot be read for the comparison of checksums: {why}")
+    return _report_mismatch(path, f"cannot be read for the comparison of checksums: {why}")
 
 
-def _mismatch(path: str, message: str) -> Finding:
+def _report_mismatch(path: str, message: str) -> Finding:
     return finding(_CODE, path, message=message)
 
 

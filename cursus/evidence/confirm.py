@@ -26,7 +26,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from cursus import layout
 from cursus.console.progress import stage
@@ -67,8 +67,11 @@ class RetryCheck(Exception):
     """The findings are not confirmed yet. Check the directory again."""
 
 
-#: The identity and the size of a file.
-Stamp = tuple[tuple[object, ...], int]
+class _FileStamp(NamedTuple):
+    """What must stay the same about a file, and for an append-only file its size."""
+
+    identity: tuple[object, ...]
+    growing_size: int = 0
 
 
 class CheckAttempts:
@@ -77,15 +80,19 @@ class CheckAttempts:
     def __init__(self) -> None:
         self._attempts_left = MAX_ATTEMPTS
         # For each concern: when it was first seen, and the latest stamps of its relevant files.
-        self._first_seen: dict[Concern, tuple[float, dict[str, Stamp]]] = {}
+        self._first_seen: dict[Concern, tuple[float, dict[str, _FileStamp]]] = {}
 
-    def doubtful(self, evidence: LogDirectory, concerns: Iterable[Concern]) -> Collection[Concern]:
+    def confirm_or_retry(
+        self, evidence: LogDirectory, concerns: Iterable[Concern]
+    ) -> Collection[Concern]:
         """Return the ``concerns`` that are still unconfirmed after the last attempt.
 
         Raises :class:`RetryCheck` instead if attempts are left.
         """
-        paths = _shared_paths(evidence, concerns)
-        stamps_by_path = {path: _relevant_stamps(evidence, path) for path in set(paths.values())}
+        paths = _choose_watched_paths(evidence, concerns)
+        stamps_by_path = {
+            path: _stamp_relevant_files(evidence, path) for path in set(paths.values())
+        }
         if not stamps_by_path:
             return ()
         if evidence.in_use is False and _is_still_unchanged(evidence, stamps_by_path):
@@ -159,16 +166,15 @@ def confirmed_plan(startup_plan: Plan, evidence: LogDirectory, attempts: CheckAt
     if evidence.location.topic is not None:
         startup_plan = partial.restrict_to_topic(startup_plan, evidence.location.topic)
     if evidence.location.archived is not None:
-        return _adjust_for_archive(
-            startup_plan, evidence.location.archived
-        )  # nobody changes an unpacked copy
+        # Nobody changes an unpacked copy, so it needs no confirmation.
+        return _adjust_for_archive(startup_plan, evidence.location.archived)
     concerns = {
-        _concern(item)
+        _to_concern(item)
         for step in startup_plan.steps
         for item in step.findings
         if _needs_confirmation(item)
     }
-    unconfirmed = attempts.doubtful(evidence, concerns)
+    unconfirmed = attempts.confirm_or_retry(evidence, concerns)
     if not unconfirmed:
         return startup_plan
 
@@ -176,7 +182,7 @@ def confirmed_plan(startup_plan: Plan, evidence: LogDirectory, attempts: CheckAt
         if (
             not _needs_confirmation(item)
             or item.code == _CHANGED
-            or _concern(item) not in unconfirmed
+            or _to_concern(item) not in unconfirmed
         ):
             return item
         text = (
@@ -196,8 +202,9 @@ def _adjust_for_archive(startup_plan: Plan, archived: Archived) -> Plan:
     """
     if archived.omitted:
         startup_plan = partial.restrict_to_incremental(startup_plan, archived.omitted)
-    # One warning if the times in the archive prove that a broker was writing, otherwise none.
-    warnings = [finding("archived_while_written", "", message=archived.written)] * archived.proven
+    warnings = []
+    if archived.proven:  # the times in the archive prove that a broker was writing
+        warnings.append(finding("archived_while_written", "", message=archived.written))
     return replace(startup_plan, in_use=None, findings=(*startup_plan.findings, *warnings))
 
 
@@ -205,7 +212,7 @@ def _needs_confirmation(item: Finding) -> bool:
     return item.effect in CLAIMS_A_FAULT or item.code == _CHANGED
 
 
-def _concern(item: Finding) -> Concern:
+def _to_concern(item: Finding) -> Concern:
     return Concern(item.path, item.code, item.position)
 
 
@@ -232,7 +239,7 @@ def confirmed_report(
                 pending = list(concerns(result))
             except InventoryError as error:
                 result, pending = error, [Concern("", str(error))]
-            if attempts.doubtful(evidence, pending):
+            if attempts.confirm_or_retry(evidence, pending):
                 raise InventoryError(
                     _CHANGED,
                     f"{evidence.log_dir} kept changing during {MAX_ATTEMPTS} looks; "
@@ -249,7 +256,9 @@ def confirmed_report(
 # -- relevant changes ----------------------------------------------------------------
 
 
-def _shared_paths(evidence: LogDirectory, concerns: Iterable[Concern]) -> dict[Concern, str]:
+def _choose_watched_paths(
+    evidence: LogDirectory, concerns: Iterable[Concern]
+) -> dict[Concern, str]:
     """Map each concern to the path whose related files must be watched for changes.
 
     All logs of a partition depend on the same files, so they share one path. This saves time for a
@@ -258,7 +267,8 @@ def _shared_paths(evidence: LogDirectory, concerns: Iterable[Concern]) -> dict[C
     first_path: dict[tuple[str | None, int], str] = {}
     paths = {}
     for concern in concerns:
-        entry, paths[concern] = evidence.get(concern.path), concern.path
+        paths[concern] = concern.path
+        entry = evidence.get(concern.path)
         if entry is None or entry.partition is None:
             continue
         if layout.file_class(entry.kind) is FileClass.AUTHORITATIVE:
@@ -266,7 +276,7 @@ def _shared_paths(evidence: LogDirectory, concerns: Iterable[Concern]) -> dict[C
     return paths
 
 
-def _relevant_stamps(evidence: LogDirectory, path: str) -> dict[str, Stamp]:
+def _stamp_relevant_files(evidence: LogDirectory, path: str) -> dict[str, _FileStamp]:
     """Return the names and identities of the files on which a concern about ``path`` depends.
 
     For a file of a partition, these are the authoritative files of that partition. For any other
@@ -289,36 +299,37 @@ def _relevant_stamps(evidence: LogDirectory, path: str) -> dict[str, Stamp]:
     ]
     if entry is not None:
         relevant.append(entry)
-    return {item.path: _stamp(item) for item in relevant}
+    return {item.path: _stamp_file(item) for item in relevant}
 
 
-def _stamp(entry: Entry) -> Stamp:
-    """Return what must stay the same about a file, and the size that may grow (or 0)."""
+def _stamp_file(entry: Entry) -> _FileStamp:
     identity: tuple[object, ...] = (entry.type, entry.dev, entry.ino)
     if entry.kind in {FileKind.SEGMENT_LOG, FileKind.JOURNAL}:
-        return identity, entry.size
+        return _FileStamp(identity, growing_size=entry.size)
     if entry.type == "directory":
-        return identity, 0
-    return (*identity, entry.size, entry.mtime_ns, entry.ctime_ns), 0
+        return _FileStamp(identity)
+    return _FileStamp((*identity, entry.size, entry.mtime_ns, entry.ctime_ns))
 
 
-def _has_only_grown(before: Mapping[str, Stamp], now: Mapping[str, Stamp]) -> bool:
+def _has_only_grown(before: Mapping[str, _FileStamp], now: Mapping[str, _FileStamp]) -> bool:
     """Are these the same files, apart from new records and segments?"""
     for path, (identity, size) in before.items():
-        if path not in now or now[path][0] != identity or now[path][1] < size:
+        if path not in now or now[path].identity != identity or now[path].growing_size < size:
             return False
-    last = max(filter(layout.is_log_name, before), default="")
-    return all(layout.is_log_name(path) and path > last for path in now.keys() - before.keys())
+    newest_log = max(filter(layout.is_log_name, before), default="")
+    return all(
+        layout.is_log_name(path) and path > newest_log for path in now.keys() - before.keys()
+    )
 
 
 def _is_still_unchanged(
-    evidence: LogDirectory, stamps_by_path: Mapping[str, Mapping[str, Stamp]]
+    evidence: LogDirectory, stamps_by_path: Mapping[str, Mapping[str, _FileStamp]]
 ) -> bool:
     """Is the directory still unused, and are all relevant files unchanged?"""
     try:
         with LogDirectory.at(evidence.location) as relisted:
             return relisted.in_use is False and all(
-                _relevant_stamps(relisted, path) == stamps
+                _stamp_relevant_files(relisted, path) == stamps
                 for path, stamps in stamps_by_path.items()
             )
     except LogDirectoryError:

@@ -21,7 +21,7 @@ from cursus.evidence.fs.files import DIRECTORY_FLAGS, entries_at, open_untouched
 from cursus.layout import FileKind
 
 #: The search for a log directory ends after this number of directories, nearest first.
-SEARCHED: Final = 5_000
+MAX_SEARCHED_DIRECTORIES: Final = 5_000
 _MAX_LISTED_NAMES: Final = 3
 _ARCHIVES: Final = (".tar", ".tgz", ".gz", ".xz", ".zst", ".bz2", ".zip")
 
@@ -39,8 +39,8 @@ class Folder:
     files.
 
     ``log_dirs`` are the log directories below it, or the one that contains it. ``names`` are its
-    own entries, for ``other``. ``searched_all`` is false if the search ended at :data:`SEARCHED`
-    directories.
+    own entries, for ``other``. ``searched_all`` is false if the search ended at
+    :data:`MAX_SEARCHED_DIRECTORIES` directories.
     """
 
     path: str
@@ -75,7 +75,11 @@ class Folder:
             )
         reports = [name for name in self.names if name.lower().endswith(".json")]
         what = f"JSON reports or other JSON files ({_join_names(reports)})" if reports else ""
-        where = "below it" if self.searched_all else f"in the first {SEARCHED:,} folders below it"
+        where = (
+            "below it"
+            if self.searched_all
+            else f"in the first {MAX_SEARCHED_DIRECTORIES:,} folders below it"
+        )
         return (
             f"it contains {what or _join_names(self.names)}, "
             f"and no log directory was found {where}. "
@@ -114,17 +118,19 @@ def recognise_tree(root: str, lister: Lister) -> Folder:
     if _has_topic_files(root_entries):
         return Folder(root, "topic")
     log_dirs: list[str] = []
-    has_files = unreadable = False
+    has_files = has_unreadable_topic = False
     queue = deque([root])
-    for _ in range(SEARCHED):
+    for _ in range(MAX_SEARCHED_DIRECTORIES):
         if not queue:
             break
         path = queue.popleft()
         entries = lister(path)
         if entries is None:
             # The startup check looks only into directories that can be topics.
-            is_topic = layout.is_topic_name(os.path.relpath(path, root))
-            unreadable, has_files = unreadable or is_topic, has_files or not is_topic
+            if layout.is_topic_name(os.path.relpath(path, root)):
+                has_unreadable_topic = True
+            else:
+                has_files = True
         elif _is_log_directory(path, lister):
             log_dirs.append(path)
         else:
@@ -137,7 +143,7 @@ def recognise_tree(root: str, lister: Lister) -> Folder:
         return Folder(root, "above", tuple(log_dirs), searched_all=not queue)
     if layout.LOG_DIR_LOCK in root_entries:
         return Folder(root, "log_directory")  # a broker was here, but has stored nothing
-    if unreadable:
+    if has_unreadable_topic:
         return Folder(root, "unreadable")
     if has_files or queue:
         return Folder(root, "other", names=_relevant_names(root_entries), searched_all=not queue)
@@ -149,7 +155,7 @@ def _search_ignored_directories(root: str, lister: Lister) -> tuple[str, ...]:
     """Find the log directories that fsck or a snapshot has kept on an otherwise empty volume."""
     log_dirs = []
     queue = deque([root])
-    for _ in range(SEARCHED):
+    for _ in range(MAX_SEARCHED_DIRECTORIES):
         if not queue:
             break
         path = queue.popleft()

@@ -23,11 +23,15 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from operator import attrgetter
-from typing import Final, Self
+from typing import Final, NamedTuple, Self
 
 from cursus import layout
 from cursus.evidence.checksums import first_mismatch
-from cursus.evidence.fs.entry_findings import changed_while_reading, findings_of_names, unreadable
+from cursus.evidence.fs.entry_findings import (
+    findings_of_names,
+    report_concurrent_change,
+    unreadable,
+)
 from cursus.evidence.fs.files import (
     DIRECTORY_FLAGS,
     FILE_FLAGS,
@@ -52,6 +56,7 @@ from cursus.replay.interfaces import (
     UnreadableError,
     Visit,
 )
+from cursus.replay.verdicts import startup_step_of_log
 from cursus.system import require_unix
 
 _PATH: Final = attrgetter("path")
@@ -90,8 +95,13 @@ def _sort_by_path_bytes(entries: Iterable[Entry]) -> list[Entry]:
 
 
 def _changed_error(path: str, what: str) -> UnreadableError:
-    change = changed_while_reading(path, what)
+    change = report_concurrent_change(path, what)
     return UnreadableError(change.message, change)
+
+
+class _OpenDirectory(NamedTuple):
+    path: str
+    fd: int
 
 
 class LogDirectory:
@@ -108,23 +118,20 @@ class LogDirectory:
         self._fd = fd
         self._caller_holds_lock = held
         self._listing = Listing(children={"": []})
-        self._open_directory: tuple[str, int] | None = None
+        self._cached_directory: _OpenDirectory | None = None
         # Files below this size are scanned in groups.
         self._small_segments = SmallSegments(DEFAULT.plain_below)
         self.in_use: bool | None = None
         self.entries: Sequence[Entry] = ()
         if walk:
-            self._walk(held)
+            self._walk()
 
-    def _walk(self, held: bool) -> None:
-        """List the tree, and set ``entries`` and ``in_use`` (whether a broker is running).
-
-        The parameter ``held`` is about the lock: it means that the caller holds it.
-        """
+    def _walk(self) -> None:
+        """List the tree, and set ``entries`` and ``in_use`` (whether a broker is running)."""
         topic = self.location.topic
-        self.in_use = False if held else self._is_in_use()
+        self.in_use = False if self._caller_holds_lock else self._is_in_use()
         listing = take_listing(self._fd, hold=self.in_use is not False, topic=topic)
-        if self.in_use is False and not held and self._is_in_use() is not False:
+        if self.in_use is False and not self._caller_holds_lock and self._is_in_use() is not False:
             self.in_use = self._is_in_use()  # a broker started during the walk
             listing = take_listing(self._fd, hold=True, topic=topic)
         self._listing = listing
@@ -144,8 +151,7 @@ class LogDirectory:
     def at(cls, log_dir: str | Location, *, walk: bool = True, held: bool = False) -> Self:
         """Open and walk ``log_dir``. Raises :class:`LogDirectoryError`.
 
-        Without ``walk``, nothing is listed, because the caller knows the paths. ``held`` means that
-        the caller holds the lock of the directory.
+        Without ``walk``, nothing is listed, because the caller knows the paths.
         """
         require_unix("reading a log directory", partial(LogDirectoryError, "log_dir_unreadable"))
         path = log_dir if isinstance(log_dir, str) else log_dir.path
@@ -185,7 +191,7 @@ class LogDirectory:
 
     def handles(self) -> dict[str, str]:
         """Return paths through which other processes can open the held files."""
-        return {path: f"/proc/{os.getpid()}/fd/{fd}" for path, fd in self._listing.held.items()}
+        return {path: f"/proc/{os.getpid()}/fd/{fd}" for path, fd in self._listing.held_fds.items()}
 
     def know(self, entries: Iterable[Entry], handles: Mapping[str, str] | None = None) -> None:
         """Add entries from another walk, so that a replaced file is detected.
@@ -199,20 +205,20 @@ class LogDirectory:
             if handle is not None:
                 with suppress(OSError):  # if this fails, the file is opened by its path
                     fd = open_untouched(handle, os.O_RDONLY | os.O_CLOEXEC)
-                    self._listing.held[entry.path] = fd
+                    self._listing.held_fds[entry.path] = fd
 
     def is_held(self, path: str) -> bool:
         """Is this file held open, so that a broker cannot remove its data?"""
-        return path in self._listing.held
+        return path in self._listing.held_fds
 
     def release(self) -> None:
         """Close the directory that was kept open.
 
         The next call that opens a file then follows the whole path from the log directory.
         """
-        if self._open_directory is not None:
-            os.close(self._open_directory[1])
-            self._open_directory = None
+        if self._cached_directory is not None:
+            os.close(self._cached_directory.fd)
+            self._cached_directory = None
 
     def is_still_at(self, log_dir: str | Location) -> bool:
         """Is the open directory still the one at ``log_dir``?"""
@@ -233,7 +239,7 @@ class LogDirectory:
         entry = self._listing.entries.get(path)
         return entry.kind if entry else None
 
-    def _directory_at(self, path: str) -> int:
+    def _open_subdirectory(self, path: str) -> int:
         """Open a directory component by component, and return its descriptor.
 
         The last directory remains open, because files are read directory by directory.
@@ -243,11 +249,13 @@ class LogDirectory:
             raise OSError(errno.ENOENT, f"only the folder of topic {topic} was given")
         if path == (topic or ""):
             return self._fd
-        if self._open_directory is not None and self._open_directory[0] == path:
-            return self._open_directory[1]
+        if self._cached_directory is not None and self._cached_directory.path == path:
+            return self._cached_directory.fd
         fd = self._fd
-        # If the root is the directory of a topic, skip the first component, which names it.
-        for part in path.split("/")[topic is not None :]:
+        parts = path.split("/")
+        if topic is not None:
+            del parts[0]  # the root already is the directory of the topic
+        for part in parts:
             try:
                 inner = open_untouched(part, DIRECTORY_FLAGS, fd)
             finally:
@@ -255,7 +263,7 @@ class LogDirectory:
                     os.close(fd)
             fd = inner
         self.release()
-        self._open_directory = (path, fd)
+        self._cached_directory = _OpenDirectory(path, fd)
         return fd
 
     # -- reading ---------------------------------------------------------------
@@ -290,7 +298,7 @@ class LogDirectory:
         is missing, is unreadable, is not a regular file, or was replaced after the walk.
         """
         entry = self._listing.entries.get(path)
-        held_fd = self._listing.held.get(path)
+        held_fd = self._listing.held_fds.get(path)
         if entry is not None and held_fd is not None:
             return EvidenceFile(os.dup(held_fd), entry.size, path)
         kind = entry.kind if entry else None
@@ -298,7 +306,7 @@ class LogDirectory:
         try:
             if entry is None and not _is_path_below_root(path):
                 raise OSError(errno.EINVAL, "not a path below the log directory")
-            directory = self._directory_at(parent)
+            directory = self._open_subdirectory(parent)
             if entry is None or entry.type != "file":
                 # The walk has already checked the type of the files that it listed.
                 status = status_of(name, dir_fd=directory)
@@ -311,17 +319,20 @@ class LogDirectory:
             raise UnreadableError(str(error), unreadable(path, error, kind)) from None
         except OSError as error:
             raise UnreadableError(str(error), unreadable(path, error, kind)) from None
-        after = os.fstat(fd)
+        opened_status = os.fstat(fd)
         if entry is not None and entry.type == "file":
             expected_inode, may_be_replaced = (entry.dev, entry.ino), self._may_be_replaced(kind)
         else:
             expected_inode, may_be_replaced = (status.st_dev, status.st_ino), False
-        is_same_file = (after.st_dev, after.st_ino) == expected_inode or may_be_replaced
+        is_same_file = (
+            opened_status.st_dev,
+            opened_status.st_ino,
+        ) == expected_inode or may_be_replaced
         # Inode numbers are reused, so the same number may now belong to a pipe.
-        if not is_same_file or not stat.S_ISREG(after.st_mode):
+        if not is_same_file or not stat.S_ISREG(opened_status.st_mode):
             os.close(fd)
             raise _changed_error(path, "replaced by another file")
-        return EvidenceFile(fd, after.st_size, path)
+        return EvidenceFile(fd, opened_status.st_size, path)
 
     def _may_be_replaced(self, kind: FileKind | None) -> bool:
         return self.in_use is not False and kind in _REPLACED_BY_BROKER
@@ -360,7 +371,7 @@ class LogDirectory:
             return data
         name = layout.segment_log(entry.partition or 0, entry.base or 0)
         log = self._listing.entries.get(layout.topic_file(entry.topic, name))
-        held_fd = self._listing.held.get(log.path) if log is not None else None
+        held_fd = self._listing.held_fds.get(log.path) if log is not None else None
         if log is None or held_fd is None or os.fstat(held_fd).st_size <= log.size:
             return data
         return offset_index.without_entries_from(data, log.size)
@@ -402,8 +413,7 @@ class LogDirectory:
                 last_offset=None,
                 record_count=0,
                 expected_next=segment.base,
-                # Startup step 3 reads ``__consumer_offsets``, and step 2 reads other topics.
-                findings=(replace(error.finding, step=3 if segment.internal else 2),),
+                findings=(replace(error.finding, step=startup_step_of_log(segment.internal)),),
             )
         with source:
             return scan_segment(

@@ -43,7 +43,7 @@ from cursus.formats.metadata import manifest as topic_manifest
 from cursus.formats.record import MAX_RECORD_BYTES, OLDER_MAX_RECORD_BYTES, decode
 from cursus.formats.segment import compaction_marker
 from cursus.layout import FileKind
-from cursus.replay.checks.segments import seam_problem
+from cursus.replay.checks.segments import find_gap_or_overlap
 from cursus.replay.interfaces import (
     Entry,
     Evidence,
@@ -97,6 +97,9 @@ PROBLEM_TEXTS: Final[Mapping[str, tuple[str, ...]]] = {
     ),
     "invalid_json": ("invalid consumer metadata payload at record offset {offset}: {tail}",),
 }
+# Indexes into the messages of a code: for an invalid frame, and for an invalid compaction marker.
+_GENERAL_TEXT, _CONSUMER_METADATA_TEXT = range(2)
+_MARKER_NOT_A_FILE, _MARKER_WRONG_CONTENT, _MARKER_UNREADABLE = range(3)
 #: The message of upstream Cursus for a record that it cannot decode.
 _UNSUPPORTED_FORMAT: Final = "unsupported disk message format: clean bootstrap required"
 #: Codes of findings about valid frames. The messages of these findings contain no values.
@@ -211,13 +214,13 @@ def take_inventory(
         raise InventoryError("manifest_unreadable", f"{layout.MANIFEST}: {message}")
     definitions = _read_manifest(evidence)
     collector = _Collector(evidence, scan or evidence.scan, with_records=with_records)
-    topics = collector.topics(unreadable)
+    topics = collector.read_topics(unreadable)
     return Inventory(
         manifest_present=definitions is not None,
         manifest_topics=tuple(item.name for item in definitions or ()),
         topics=topics,
-        consumer_metadata_records=collector.consumer_records(),
-        problems=collector.problems(),
+        consumer_metadata_records=collector.list_consumer_records(),
+        problems=collector.list_problems(),
         definitions=definitions or (),
         in_use=evidence.in_use,
     )
@@ -257,23 +260,25 @@ class _Collector:
         self.evidence = evidence
         self._scan = scan
         self._problems: Counter[Problem] = Counter()
-        self._consumer: list[ConsumerEntry] = []
+        self._consumer_entries: list[ConsumerEntry] = []
 
-    def add_problem(self, path: str, code: str, variant: int = 0, **values: object) -> None:
+    def add_problem(
+        self, path: str, code: str, variant: int = _GENERAL_TEXT, **values: object
+    ) -> None:
         """Record a problem. ``variant`` selects one of the code's :data:`PROBLEM_TEXTS`."""
         self._problems[Problem(path, PROBLEM_TEXTS[code][variant].format(**values))] += 1
 
-    def problems(self) -> tuple[Problem, ...]:
+    def list_problems(self) -> tuple[Problem, ...]:
         ordered = sorted(
             self._problems,
             key=lambda item: (os.fsencode(item.path), layout.name_order(item.message)),
         )
         return tuple(item for item in ordered for _ in range(self._problems[item]))
 
-    def consumer_records(self) -> tuple[ConsumerEntry, ...]:
-        return in_inventory_order(self._consumer)
+    def list_consumer_records(self) -> tuple[ConsumerEntry, ...]:
+        return in_inventory_order(self._consumer_entries)
 
-    def topics(self, unreadable: Mapping[str, str]) -> tuple[Topic, ...]:
+    def read_topics(self, unreadable: Mapping[str, str]) -> tuple[Topic, ...]:
         topics = []
         for path, message in unreadable.items():
             if self._is_required(path):
@@ -361,42 +366,48 @@ class _Collector:
 
         Source: docs/spec/manifest.md, section 8.3, items 5 and 6.
         """
-        start, last, gaps = 0, None, False
+        log_start = 0
+        last_offset: int | None = None
+        gaps_allowed = False
         for scan in scans:
-            ref, first = scan.segment, scan.first_offset
-            gaps |= ref.gaps_allowed
-            if last is None:
-                start = ref.base if first is None else first
-            # Is there a gap or an overlap between this segment and the previous one?
-            elif first is not None and (code := seam_problem(last, first, gaps=gaps)):
+            ref, first_offset = scan.segment, scan.first_offset
+            gaps_allowed |= ref.gaps_allowed
+            if last_offset is None:
+                log_start = ref.base if first_offset is None else first_offset
+            elif first_offset is not None and (
+                code := find_gap_or_overlap(last_offset, first_offset, gaps=gaps_allowed)
+            ):
                 self.add_problem(ref.path, code)
-            if first is not None:
-                last, gaps = scan.last_offset, ref.gaps_allowed
-        return start, start if last is None else min(last + 1, layout.MAX_OFFSET)
+            if first_offset is not None:
+                last_offset, gaps_allowed = scan.last_offset, ref.gaps_allowed
+        return log_start, log_start if last_offset is None else min(
+            last_offset + 1, layout.MAX_OFFSET
+        )
 
     def _has_valid_marker(self, log: Entry, markers: Sequence[Entry]) -> bool:
         """Does this log have a valid compaction marker for its current size?
 
-        If it does, the log can have gaps. An invalid marker is recorded as a problem; the number in
-        each call selects its message.
+        If it does, the log can have gaps. An invalid marker is recorded as a problem.
         """
         for entry in markers:
             if layout.is_misspelt_marker(entry.path):
-                self.add_problem(entry.path, "compaction_marker_invalid", 1)
+                self.add_problem(entry.path, "compaction_marker_invalid", _MARKER_WRONG_CONTENT)
                 return False
             if layout.marker_size(entry.path, log.path) != log.size:
                 continue
             if entry.type != "file":
-                self.add_problem(log.path, "compaction_marker_invalid", 0)
+                self.add_problem(log.path, "compaction_marker_invalid", _MARKER_NOT_A_FILE)
                 return False
             try:
                 data = self.evidence.read(entry.path, compaction_marker.SIZE)
             except UnreadableError as error:
-                self.add_problem(log.path, "compaction_marker_invalid", 2, tail=error)
+                self.add_problem(
+                    log.path, "compaction_marker_invalid", _MARKER_UNREADABLE, tail=error
+                )
                 return False
             valid = compaction_marker.is_valid(data)
             if not valid:
-                self.add_problem(log.path, "compaction_marker_invalid", 1)
+                self.add_problem(log.path, "compaction_marker_invalid", _MARKER_WRONG_CONTENT)
             return valid
         return False
 
@@ -452,9 +463,9 @@ class _Collector:
                     data = source.pread(length, position + 4)
         except OSError as error:
             raise InventoryError("segment_unreadable", f"{ref.path}: {error}") from None
-        tail = _decoder_text(data) if data else ""
-        # Variant 0 is the general message, and variant 1 the one for consumer metadata.
-        for variant in range(2 if ref.internal else 1):
+        tail = _describe_decode_error(data) if data else ""
+        variants = (_GENERAL_TEXT, _CONSUMER_METADATA_TEXT) if ref.internal else (_GENERAL_TEXT,)
+        for variant in variants:
             self.add_problem(ref.path, code, variant, length=length, position=position, tail=tail)
 
     def _decode_consumer_records(self, batch: RecordBatch) -> None:
@@ -468,7 +479,7 @@ class _Collector:
         for offset, decoded in decoded_records(records, snapshots=self._with_records):
             if isinstance(decoded, ConsumerRecord):
                 if self._with_records:
-                    self._consumer.append(
+                    self._consumer_entries.append(
                         ConsumerEntry(state, ref.partition, ref.base, offset, decoded)
                     )
             elif decoded.code == "unversioned_record":
@@ -516,7 +527,7 @@ def in_inventory_order(entries: Iterable[ConsumerEntry]) -> tuple[ConsumerEntry,
     return tuple(sorted(entries, key=sort_key))
 
 
-def _decoder_text(data: bytes) -> str:
+def _describe_decode_error(data: bytes) -> str:
     """Return upstream's message for a record that cannot be decoded."""
     try:
         decode(data)

@@ -30,7 +30,7 @@ def inventory_document(inventory: Inventory) -> dict[str, Writable]:
     document: dict[str, Writable] = {"manifest_present": inventory.manifest_present}
     if inventory.manifest_topics:
         document["manifest_topics"] = inventory.manifest_topics
-    document["topics"] = [_topic(topic) for topic in inventory.topics]
+    document["topics"] = [_topic_document(topic) for topic in inventory.topics]
     if inventory.consumer_metadata_records:
         document["consumer_metadata_records"] = [
             consumer_entry(item) for item in inventory.consumer_metadata_records
@@ -55,7 +55,7 @@ def orphan_document(inventory: Inventory) -> dict[str, Writable]:
             f"{layout.MANIFEST} is absent: without it nothing can be called an orphan",
         )
     declared = set(inventory.manifest_topics)
-    topics = [_topic(topic) for topic in inventory.topics if topic.name not in declared]
+    topics = [_topic_document(topic) for topic in inventory.topics if topic.name not in declared]
     return _with_problems({"topics": topics}, inventory.problems)
 
 
@@ -82,25 +82,27 @@ def _with_problems(
     return document
 
 
-def _topic(topic: Topic) -> Writable:
-    partitions = [_partition(item) for item in topic.partitions]
+def _topic_document(topic: Topic) -> Writable:
+    partitions = [_partition_document(item) for item in topic.partitions]
     return {"name": topic.name, "partitions": partitions or None}
 
 
-def _partition(partition: Partition) -> Writable:
+def _partition_document(partition: Partition) -> Writable:
     document: dict[str, Writable] = {
         "id": partition.id,
-        "segments": [_segment(item) for item in partition.segments] or None,
+        "segments": [_segment_document(item) for item in partition.segments] or None,
     }
     if partition.deleted_segments:
-        document["deleted_segments"] = [_segment(item) for item in partition.deleted_segments]
+        document["deleted_segments"] = [
+            _segment_document(item) for item in partition.deleted_segments
+        ]
     document["log_start"] = partition.log_start
     document["log_end"] = partition.log_end
     document["hwm"] = partition.hwm
     return document
 
 
-def _segment(segment: Segment) -> Writable:
+def _segment_document(segment: Segment) -> Writable:
     return {
         "base_offset": segment.base_offset,
         "path": segment.path,
@@ -131,12 +133,12 @@ def consumer_entry(entry: ConsumerEntry) -> Writable:
         "partition_count": record.partition_count,
         "lifecycle_epoch": record.epoch,
         "snapshot_revision": record.revision,
-        "offsets": _items(record.offsets),
+        "offsets": _offsets_document(record.offsets),
         "initial_offsets": [
             {
                 "topic": item.topic,
                 "revision": item.revision,
-                "offsets": _items(item.offsets) or None,
+                "offsets": _offsets_document(item.offsets) or None,
             }
             for item in record.initial_offsets
         ],
@@ -145,5 +147,5 @@ def consumer_entry(entry: ConsumerEntry) -> Writable:
     return document
 
 
-def _items(items: Iterable[OffsetItem]) -> list[Writable]:
+def _offsets_document(items: Iterable[OffsetItem]) -> list[Writable]:
     return [{"partition": item.partition, "offset": item.offset} for item in items]

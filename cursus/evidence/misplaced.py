@@ -28,6 +28,11 @@ from cursus.replay.interfaces import Entry, Evidence
 _HEAD_BYTES: Final = 1 << 20
 #: The number of positions at which a first record is tried.
 _MAX_CANDIDATES: Final = 8
+_LOG_SUFFIX: Final = os.path.splitext(layout.segment_log(0, 0))[1]
+_INDEX_SUFFIX: Final = os.path.splitext(layout.segment_index(0, 0))[1]
+_TOP_LEVEL_NAMES: Final = {layout.MANIFEST, layout.JOURNAL}
+#: No record has the length 0.
+_ZERO_LENGTH: Final = bytes(4)
 
 
 def was_renamed(evidence: Evidence, entry: Entry) -> bool:
@@ -38,40 +43,41 @@ def was_renamed(evidence: Evidence, entry: Entry) -> bool:
         return topic is not None and layout.is_topic_name(topic) and evidence.get(topic) is None
     if entry.type != "file":
         return False
-    # The name that the broker gave the file, if this name is derived from one.
-    former_name = layout.former_name(name)
     if not directory:
-        is_top_level_name = former_name in {layout.MANIFEST, layout.JOURNAL}
-        return (
-            is_top_level_name
-            and bool(entry.size)
-            and _is_missing_or_empty(evidence, former_name or "")
-        )
+        former_name = layout.former_name(name)  # the broker's name from which this one is derived
+        if former_name is None or former_name not in _TOP_LEVEL_NAMES:
+            return False
+        return entry.size > 0 and _is_missing_or_empty(evidence, former_name)
     if name.endswith(_INDEX_SUFFIX):
         log = evidence.get(entry.path.removesuffix(_INDEX_SUFFIX) + _LOG_SUFFIX)
         return log is not None and was_renamed(evidence, log)
-    head = _read_head(evidence, entry.path)
-    _, record_at_start = _find_first_record(head or b"") or (0, None)
-    is_of_topic = record_at_start is not None and os.fsdecode(record_at_start.topic) == directory
-    if (is_of_topic or (head or b"").startswith(_ZERO_LENGTH)) and _was_copytruncated(
-        evidence, f"{directory}/{former_name}"
-    ):
-        return True
-    if record_at_start is not None and is_of_topic:
-        former_name = former_name or layout.segment_log(
-            record_at_start.partition, record_at_start.offset
-        )
-    elif head != b"" or former_name in {None, layout.MANIFEST, layout.JOURNAL}:
+    return _is_renamed_log(evidence, entry.path)
+
+
+def _is_renamed_log(evidence: Evidence, path: str) -> bool:
+    """Does this file in a topic directory have the content that its proper name has lost?"""
+    directory, _, name = path.rpartition("/")
+    former_name = layout.former_name(name)
+    head = _read_head(evidence, path)
+    if head is None:
         return False
+    topic_record = _find_record_of_topic(head, directory)
+    looks_like_log = topic_record is not None or head.startswith(_ZERO_LENGTH)
+    if looks_like_log and _was_copytruncated(evidence, f"{directory}/{former_name}"):
+        return True
+    if topic_record is not None:
+        former_name = former_name or layout.segment_log(topic_record.partition, topic_record.offset)
+    elif head or former_name is None or former_name in _TOP_LEVEL_NAMES:
+        return False  # without a record, only an empty file counts, and only by its name
     return _is_missing_or_empty(evidence, f"{directory}/{former_name}")
 
 
-_LOG_SUFFIX = os.path.splitext(layout.segment_log(0, 0))[1]
-_INDEX_SUFFIX = os.path.splitext(layout.segment_index(0, 0))[1]
-
-
-#: No record has the length 0.
-_ZERO_LENGTH: Final = bytes(4)
+def _find_record_of_topic(data: bytes, topic: str) -> record.Record | None:
+    """Return the first record in ``data``, if it belongs to ``topic``."""
+    if (match := _find_first_record(data)) is None:
+        return None
+    _, first = match
+    return first if os.fsdecode(first.topic) == topic else None
 
 
 def _was_copytruncated(evidence: Evidence, path: str) -> bool:
@@ -92,8 +98,9 @@ def topic_in(evidence: Evidence, directory: str) -> str | None:
     for entry in evidence.children(directory):
         kind = layout.classify(("topic", os.path.basename(entry.path)), directory=False).kind
         is_log = entry.type == "file" and kind is FileKind.SEGMENT_LOG
-        if is_log and (first := first_record(evidence, entry.path)):
-            return os.fsdecode(first[1].topic)
+        if is_log and (match := first_record(evidence, entry.path)):
+            _, first = match
+            return os.fsdecode(first.topic)
     return None
 
 

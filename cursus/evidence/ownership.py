@@ -9,8 +9,8 @@ directory for a topic.
 
 ``evidence`` gives read-only access to the log directory. A *plan* is the result of the startup
 check: its findings (reported problems), its verdict, and the repairs that a broker would make.
-``declared`` has the topic names in the manifest. *Numbered* segments are those of the first
-upstream releases, whose names have a serial number instead of a base offset.
+*Numbered* segments are those of the first upstream releases, whose names have a serial number
+instead of a base offset.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from cursus.evidence import detect
 from cursus.evidence.misplaced import was_renamed
 from cursus.findings import FormatError
 from cursus.formats.metadata import checkpoints
+from cursus.formats.record import MAGIC
 from cursus.formats.segment.columns import record_prefix
 from cursus.host.access import can_write_in
 from cursus.layout import FileKind
@@ -37,12 +38,14 @@ from cursus.system import UNIX
 if UNIX:
     import pwd
 
-_TOPICS: Final = frozenset({FileKind.TOPIC_DIRECTORY, FileKind.RAFT_DIRECTORY})
+_TOPIC_DIRECTORY_KINDS: Final = frozenset({FileKind.TOPIC_DIRECTORY, FileKind.RAFT_DIRECTORY})
 #: Kinds that also match the names of other programs' files, such as ``partition_manager.log``.
 _AMBIGUOUS_KINDS: Final = frozenset(
     {FileKind.UNKNOWN, FileKind.RAFT_FILE, FileKind.NONCANONICAL_LOG}
 )
-_LOGS: Final = frozenset({FileKind.SEGMENT_LOG, FileKind.DELETED_LOG, FileKind.NONCANONICAL_LOG})
+_LOG_KINDS: Final = frozenset(
+    {FileKind.SEGMENT_LOG, FileKind.DELETED_LOG, FileKind.NONCANONICAL_LOG}
+)
 #: The number of bytes at the start of a log in which a record must begin.
 _HEAD_BYTES: Final = 1 << 16
 #: Maximum number of entries that are listed as reasons not to empty the directory.
@@ -54,8 +57,8 @@ _UNRECOGNISED: Final = "is not recognised as Cursus storage"
 class Ownership:
     """The paths in a directory, by owner. Paths below ignored and foreign directories are omitted.
 
-    ``later`` is the part of ``ours`` that only later upstream releases write. ``litter`` has the
-    ignored paths. ``foreign`` maps each foreign path to the reason.
+    ``later`` is the part of ``ours`` that only later upstream releases write. ``foreign`` maps each
+    foreign path to the reason.
     """
 
     ours: set[str] = field(default_factory=set)
@@ -72,25 +75,27 @@ def ownership(evidence: Evidence, plan: Plan) -> Ownership:
     owners = Ownership()
     device = os.lstat(evidence.log_dir).st_dev
     # Include the names that could be read from a damaged manifest.
-    declared = {*plan.manifest.by_name, *plan.manifest.names_as_evidence}
-    numbered = _numbered_segments(plan)
+    declared_topics = {*plan.manifest.by_name, *plan.manifest.names_as_evidence}
+    numbered_segments = _find_numbered_segments(plan)
 
-    def visit(entry: Entry, as_classified: Entry) -> None:
+    def visit(entry: Entry, before_rename: Entry) -> None:
         """Classify ``entry`` and its children.
 
-        Below a renamed topic directory, ``as_classified`` is the entry with the kind that it had
+        Below a renamed topic directory, ``before_rename`` is the entry with the kind that it had
         before the rename. Elsewhere it is ``entry`` itself.
         """
         is_directory = entry.type == "directory"
-        later = layout.is_later_name(entry.path, directory=is_directory)
-        ours = later or _is_ours(evidence, as_classified, declared, numbered)
+        is_of_later_release = layout.is_later_name(entry.path, directory=is_directory)
+        ours = is_of_later_release or _is_ours(
+            evidence, before_rename, declared_topics, numbered_segments
+        )
         renamed = not ours and not _is_ignored(entry) and was_renamed(evidence, entry)
         if entry.type == "symlink":
             owners.foreign[entry.path] = "is a symbolic link"
         elif not is_directory and entry.type != "file":
             owners.foreign[entry.path] = "is not a regular file"
         elif (_is_ignored(entry) and not ours) or _has_only_ignored_files(
-            evidence, entry, declared
+            evidence, entry, declared_topics
         ):
             owners.litter.append(entry.path)
         elif not (ours or renamed):
@@ -99,23 +104,24 @@ def ownership(evidence: Evidence, plan: Plan) -> Ownership:
             owners.foreign[entry.path] = "is on another file system"
         else:
             owners.ours.add(entry.path)
-            if later:
+            if is_of_later_release:
                 owners.later.append(entry.path)
             for child in evidence.children(entry.path):
-                if renamed or as_classified is not entry:
-                    # Any valid topic name will do in place of the real one.
-                    parents = ("topic",) if renamed else ("topic", os.path.basename(entry.path))
-                    visit(child, _reclassify(parents, child))
+                # Any valid name, such as "topic", will do in place of the topic's real one.
+                if renamed:
+                    visit(child, _reclassify(("topic",), child))
+                elif before_rename is not entry:  # a subdirectory of a renamed topic
+                    visit(child, _reclassify(("topic", os.path.basename(entry.path)), child))
                 else:
                     visit(child, child)
 
     for entry in evidence.children(""):
-        if not _is_replace_marker(evidence, entry, declared):
+        if not _is_replace_marker(evidence, entry, declared_topics):
             visit(entry, entry)
     return owners
 
 
-def _numbered_segments(plan: Plan) -> set[str]:
+def _find_numbered_segments(plan: Plan) -> set[str]:
     """Return the paths of the readable segments that the first upstream releases numbered.
 
     Other files with such names are foreign (docs/spec/README.md, decision 66).
@@ -136,55 +142,56 @@ def _reclassify(parents: tuple[str, ...], entry: Entry) -> Entry:
     return replace(entry, kind=name.kind, base=name.base)
 
 
-def _is_replace_marker(evidence: Evidence, entry: Entry, declared: Collection[str]) -> bool:
+def _is_replace_marker(evidence: Evidence, entry: Entry, declared_topics: Collection[str]) -> bool:
     """Is this the directory that marks an unfinished ``cursus replace``, and nothing more?"""
-    if entry.path != layout.GUARD or entry.type != "directory" or entry.path in declared:
+    if entry.path != layout.GUARD or entry.type != "directory" or entry.path in declared_topics:
         return False
-    return {
-        os.path.basename(child.path) for child in evidence.children(entry.path)
-    } <= layout.IN_GUARD
+    names = {os.path.basename(child.path) for child in evidence.children(entry.path)}
+    return names <= layout.IN_GUARD
 
 
-def _has_only_ignored_files(evidence: Evidence, entry: Entry, declared: Collection[str]) -> bool:
+def _has_only_ignored_files(
+    evidence: Evidence, entry: Entry, declared_topics: Collection[str]
+) -> bool:
     """Does this undeclared directory contain only ignored files?
 
     Such a directory is left over from a topic after ``cursus replace``.
     """
     children = evidence.children(entry.path)
-    if not children or entry.path.partition("/")[0] in declared:
+    if not children or entry.path.partition("/")[0] in declared_topics:
         return False
     return all(
         (child.type == "file" and _is_ignored(child))
-        or _has_only_ignored_files(evidence, child, declared)
+        or _has_only_ignored_files(evidence, child, declared_topics)
         for child in children
     )
 
 
 def _is_ours(
-    evidence: Evidence, entry: Entry, declared: Collection[str], numbered: Collection[str]
+    evidence: Evidence,
+    entry: Entry,
+    declared_topics: Collection[str],
+    numbered_segments: Collection[str],
 ) -> bool:
     """Does the name, or for an undeclared directory the content, prove that a broker wrote it?"""
     if entry.type == "file":
-        if entry.path in numbered:
+        if entry.path in numbered_segments:
             return True
         if entry.kind is FileKind.COMPACTION_MARKER and entry.base is None:
             return layout.is_misspelt_marker(entry.path)
-        return entry.kind not in _AMBIGUOUS_KINDS and entry.kind not in _TOPICS
-    if entry.kind not in _TOPICS:
+        return entry.kind not in _AMBIGUOUS_KINDS and entry.kind not in _TOPIC_DIRECTORY_KINDS
+    if entry.kind not in _TOPIC_DIRECTORY_KINDS:
         return entry.kind is FileKind.AGGREGATE_DIRECTORY
-    return (
-        entry.path in declared
-        or entry.path == layout.INTERNAL_TOPIC
-        or (
-            any(
-                child.base is not None
-                or child.kind is FileKind.LIFECYCLE_EPOCH
-                or child.path in numbered
-                for child in evidence.children(entry.path)
-            )
-            and _has_our_content(evidence, evidence.children(entry.path))
-        )
+    if entry.path in declared_topics or entry.path == layout.INTERNAL_TOPIC:
+        return True
+    children = evidence.children(entry.path)
+    has_topic_file_names = any(
+        child.base is not None
+        or child.kind is FileKind.LIFECYCLE_EPOCH
+        or child.path in numbered_segments
+        for child in children
     )
+    return has_topic_file_names and _has_our_content(evidence, children)
 
 
 def _has_our_content(evidence: Evidence, children: Sequence[Entry]) -> bool:
@@ -224,12 +231,11 @@ def _is_valid(evidence: Evidence, entry: Entry) -> bool:
         if entry.kind in decoders:
             decoders[entry.kind](evidence.read(entry.path, checkpoints.MAX_NUMBER_BYTES))
             return True
-        if entry.kind not in _LOGS:
+        if entry.kind not in _LOG_KINDS:
             return False
         # Records of every format begin with their topic and partition, after an optional magic.
-        topic_and_partition = record_prefix(os.fsencode(entry.topic or ""), entry.partition or 0)[
-            4:
-        ]
+        prefix = record_prefix(os.fsencode(entry.topic or ""), entry.partition or 0)
+        topic_and_partition = prefix.removeprefix(MAGIC)
         return topic_and_partition in evidence.read(entry.path, _HEAD_BYTES)
     except (UnreadableError, FormatError):
         return False
@@ -289,8 +295,9 @@ def dangers(evidence: Evidence, owners: Ownership) -> Iterator[str]:
     )
     for path, reason in islice(obstacles.items(), _MAX_LISTED_PATHS):
         # A link or a mount may lead to data of the broker, and a wrong directory must stay whole.
-        movable = reason == _UNRECOGNISED and not folder.mistake
-        yield f"{path} {reason}{', and must be moved out of the log directory' * movable}"
+        if reason == _UNRECOGNISED and not folder.mistake:
+            reason += ", and must be moved out of the log directory"
+        yield f"{path} {reason}"
     if len(obstacles) > _MAX_LISTED_PATHS:
         yield f"and {len(obstacles) - _MAX_LISTED_PATHS:,} more of this kind"
 
@@ -301,8 +308,8 @@ def unreadable(evidence: Evidence, owners: Ownership) -> Iterator[tuple[str, str
     An unreadable directory can hide foreign files, and an unreadable file cannot be archived.
     """
     for item in evidence.walk_findings:
-        hidden = item.code in {"file_unreadable", "file_changed_while_reading"}
-        if hidden and item.path.partition("/")[0] not in owners.litter:
+        is_unreadable = item.code in {"file_unreadable", "file_changed_while_reading"}
+        if is_unreadable and item.path.partition("/")[0] not in owners.litter:
             yield item.path, item.message
     for entry in evidence.entries:
         if entry.type == "file" and entry.path in owners.ours:

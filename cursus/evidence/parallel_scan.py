@@ -32,6 +32,7 @@ from cursus.replay.survey.survey import survey
 MIN_SHARE: Final = 32 << 20
 #: The parent scans all smaller segments, because sending a result takes about as long as the scan.
 MIN_SEGMENT: Final = 32 << 10
+_PARENT: Final = 0
 
 
 def plan(evidence: Evidence, config: StartupConfig | None = None, as_of: int = 0) -> Plan:
@@ -55,9 +56,10 @@ def scanning(
                 for segment, assigned in zip(segments, owners, strict=True)
                 if assigned == owner
             ]
-            scans[owner] = (
-                _scan_in_child(evidence, share, children) if owner else scan(evidence, share)
-            )
+            if owner == _PARENT:
+                scans[owner] = scan(evidence, share)
+            else:
+                scans[owner] = _scan_in_child(evidence, share, children)
         yield (next(scans[owner]) for owner in owners)
 
 
@@ -71,7 +73,7 @@ def _assign_processes(segments: Sequence[SegmentFiles], processes: int) -> list[
     loads = [0] * max(min(processes, sum(sizes) // MIN_SHARE), 1)
     owners = []
     for size in sizes:
-        owner = loads.index(min(loads)) if size else 0
+        owner = loads.index(min(loads)) if size else _PARENT
         loads[owner] += size
         owners.append(owner)
     return owners

@@ -72,10 +72,10 @@ def verdict(target: str) -> str:
     found = json.loads(out)
     if found["verdict"] in {"starts_clean", UNDETERMINED}:
         return str(found["verdict"])
-    return f"{found['verdict']}: {grave(found['findings'])}"
+    return f"{found['verdict']}: {select_faults(found['findings'])}"
 
 
-def grave(findings: list[dict[str, object]]) -> list[object]:
+def select_faults(findings: list[dict[str, object]]) -> list[object]:
     return [item for item in findings if item["effect"] in {"refuses", "data_missing", "repairs"}]
 
 
@@ -85,7 +85,7 @@ def findings(log_dir: str) -> str:
     found = json.loads(out)
     if any(item["effect"] == "unknown" for item in found):
         return UNDETERMINED
-    return str(grave(found) or "")
+    return str(select_faults(found) or "")
 
 
 def inventory(log_dir: str) -> str:
@@ -109,7 +109,7 @@ def fixture(log_dir: str) -> str:
     return str(effect).replace("starts", "starts_clean")
 
 
-def inspected(*words: str) -> Callable[[str], str]:
+def storage_command(*words: str) -> Callable[[str], str]:
     """A command of ``cursus-storage``."""
 
     def look(log_dir: str) -> str:
@@ -129,10 +129,10 @@ LOOKS: dict[str, Callable[[str], str]] = {
     "build": build,
     "build --update": lambda log_dir: build(log_dir, "--update"),
     "fixture new": fixture,
-    "manifest inspect": inspected("manifest", "inspect"),
-    "consumer-metadata inspect": inspected("consumer-metadata", "inspect"),
-    "orphan inspect": inspected("orphan", "inspect"),
-    "backup validate": inspected("backup", "validate"),
+    "manifest inspect": storage_command("manifest", "inspect"),
+    "consumer-metadata inspect": storage_command("consumer-metadata", "inspect"),
+    "orphan inspect": storage_command("orphan", "inspect"),
+    "backup validate": storage_command("backup", "validate"),
 }
 
 

@@ -234,7 +234,7 @@ def concerns(found: Inventory) -> list[Concern]:
     return [Concern(item.path, item.message) for item in found.problems]
 
 
-def complaint(log_dir: Path, *, inventory: bool) -> str:
+def find_false_alarm(log_dir: Path, *, inventory: bool) -> str:
     """What a command has against a directory in which nothing is wrong."""
     if inventory:
         found = confirmed_report(
@@ -260,11 +260,11 @@ def test_no_step_of_a_broker_looks_like_damage(
     wrong = []
     with broker(tmp_path, steps.world) as running:
         steps.calls = 0
-        complaint(tmp_path, inventory=False)
+        find_false_alarm(tmp_path, inventory=False)
         for at in range(0, steps.calls, 1 + steps.calls // 10):
             prepare(running)
             steps.begin(lambda: act(running), at)
-            wrong.append(complaint(tmp_path, inventory=at % 3 == 0))
+            wrong.append(find_false_alarm(tmp_path, inventory=at % 3 == 0))
             steps.finish()
     assert not any(wrong), "\n".join(wrong)
 
@@ -294,7 +294,7 @@ def test_a_broker_in_the_middle_of_something_is_not_broken(
             operations += 1
             steps.advance(operations)
             over = steps.is_over
-            wrong.append(complaint(tmp_path, inventory=operations % 3 == 0))
+            wrong.append(find_false_alarm(tmp_path, inventory=operations % 3 == 0))
             steps.finish()
     assert not any(wrong), "\n".join(wrong)
 
@@ -302,7 +302,7 @@ def test_a_broker_in_the_middle_of_something_is_not_broken(
 @pytest.mark.slow
 def test_damage_beside_a_broker_is_reported_when_two_looks_agree(tmp_path: Path) -> None:
     with store(tmp_path, World()):
-        stray(tmp_path)
+        write_undeclared_log(tmp_path)
         with open_and_check(str(tmp_path)) as (_, plan):
             assert plan.in_use
             assert plan.verdict == "refuses"
@@ -315,8 +315,10 @@ def test_what_never_holds_still_is_undetermined(
 ) -> None:
     waits: list[float] = []
     with store(tmp_path, World()):
-        stray(tmp_path)
-        monkeypatch.setattr(time, "sleep", lambda it: (waits.append(it), stray(tmp_path)))
+        write_undeclared_log(tmp_path)
+        monkeypatch.setattr(
+            time, "sleep", lambda it: (waits.append(it), write_undeclared_log(tmp_path))
+        )
         with open_and_check(str(tmp_path)) as (_, plan):
             cause = plan.first_cause
         with pytest.raises(InventoryError, match="kept changing"):
@@ -327,7 +329,7 @@ def test_what_never_holds_still_is_undetermined(
     assert len(waits) == 2 * (confirm.MAX_ATTEMPTS - 1)
 
 
-def stray(log_dir: Path) -> None:
+def write_undeclared_log(log_dir: Path) -> None:
     """Put a log, each time another file, where nobody has declared a topic."""
     (log_dir / "stray").mkdir(exist_ok=True)
     new = log_dir / "stray" / "new"
@@ -366,7 +368,7 @@ def test_a_compaction_between_the_listing_and_the_files(
         return names
 
     monkeypatch.setattr(os, "listdir", listed)
-    assert complaint(old, inventory=False) == ""
+    assert find_false_alarm(old, inventory=False) == ""
 
 
 @pytest.mark.slow
@@ -375,7 +377,7 @@ def test_a_reader_that_lists_once_and_looks_once_is_caught(
 ) -> None:
     """These tests see what they look for: without the two rules a healthy broker is broken."""
     monkeypatch.setattr(listing, "_Walk", ListsOnce)
-    monkeypatch.setattr(confirm.CheckAttempts, "doubtful", lambda *_: ())
+    monkeypatch.setattr(confirm.CheckAttempts, "confirm_or_retry", lambda *_: ())
     with pytest.raises((AssertionError, InventoryError)):
         test_no_step_of_a_broker_looks_like_damage("compact", 10_000, steps, tmp_path)
 
@@ -386,7 +388,7 @@ class ListsOnce(listing._Walk):
     def __init__(self, _: bool) -> None:
         super().__init__(False)
 
-    def root(self, log_dir: int) -> listing.Listing:
+    def list_log_directory(self, log_dir: int) -> listing.Listing:
         return self._read_entries(log_dir, (), os.listdir(log_dir))
 
     def _list_directory(self, parent: int, parts: tuple[str, ...]) -> listing.Listing:

@@ -41,7 +41,7 @@ def codes(evidence: LogDirectory) -> list[tuple[str, str]]:
     return [(item.code, item.path) for item in evidence.walk_findings]
 
 
-def told(evidence: LogDirectory, path: str) -> Finding:
+def finding_at(evidence: LogDirectory, path: str) -> Finding:
     (found,) = [item for item in evidence.walk_findings if item.path == path]
     return found
 
@@ -311,7 +311,7 @@ def test_a_directory_that_cannot_be_listed_does_not_end_the_walk(
 
     monkeypatch.setattr(os, "listdir", failing)
     with LogDirectory.at(str(log_dir)) as evidence:
-        assert told(evidence, "orders").effect == "unknown"
+        assert finding_at(evidence, "orders").effect == "unknown"
         assert evidence.get(f"zebra/{LOG}") is not None
 
 
@@ -376,7 +376,7 @@ def test_in_use_is_read_from_the_list_of_locks(log_dir: Path, kernel: Path) -> N
     kernel.write_text(lock_line(lock))
     assert in_use(log_dir) is True
     with LogDirectory.at(str(log_dir)) as evidence:
-        assert told(evidence, ".cursus.lock").code == "storage_in_use"
+        assert finding_at(evidence, ".cursus.lock").code == "storage_in_use"
     kernel.write_text("1: -> " + lock_line(lock)[3:])
     assert in_use(log_dir) is False
     kernel.write_text(lock_line(lock, kind="POSIX "))

@@ -127,13 +127,13 @@ def test_a_verdict_on_a_directory_in_use_says_so_and_is_right(tmp_path: Path) ->
         assert after["in_use"] is False
 
 
-def agrees(index: Path, told: tuple[Any, Any, Any]) -> bool:
+def has_all_acknowledged(index: Path, acknowledged: tuple[Any, Any, Any]) -> bool:
     """Does the index hold everything that was acknowledged?
 
     False when a segment was taken away by retention or compaction before it was
     read, so that the index says itself that it cannot know.
     """
-    ends, commits, decided = told
+    ends, commits, decided = acknowledged
     with sqlite3.connect(f"file:{index}?mode=ro", uri=True) as database:
         closed = "select count(*) from partitions where readable = 0"
         if database.execute(closed).fetchone()[0]:
@@ -173,11 +173,11 @@ def test_an_index_that_is_updated_holds_what_was_acknowledged_before(tmp_path: P
     with running(log_dir) as store:
         for look in range(8):
             store.until_records(300 * look)
-            told = store.acknowledged()
+            acknowledged = store.acknowledged()
             run = inspect("build", str(log_dir), "-o", str(index), "--update")
             assert run.returncode in {0, 1}, run.stderr
             assert index.exists(), run.stderr
-            whole += agrees(index, told)
+            whole += has_all_acknowledged(index, acknowledged)
             if whole >= 4:
                 break
     assert whole >= 2, "every look was overtaken"
@@ -201,11 +201,11 @@ def test_a_watched_index_comes_up_to_what_was_acknowledged(tmp_path: Path) -> No
             assert watch.stdout is not None
             lines = iter(watch.stdout.readline, "")
             for _ in range(3):
-                told = store.acknowledged()
+                acknowledged = store.acknowledged()
                 # A look that begins after this line was printed has seen all of that.
                 for _ in range(200):
                     assert next(lines, None) is not None, store.failures
-                    if _reached(index, told):
+                    if _has_caught_up(index, acknowledged):
                         break
                 else:
                     pytest.fail("the index never came up to what was acknowledged")
@@ -215,8 +215,8 @@ def test_a_watched_index_comes_up_to_what_was_acknowledged(tmp_path: Path) -> No
             watch.communicate()
 
 
-def _reached(index: Path, told: tuple[Any, Any, Any]) -> bool:
+def _has_caught_up(index: Path, acknowledged: tuple[Any, Any, Any]) -> bool:
     try:
-        return index.exists() and agrees(index, told)
+        return index.exists() and has_all_acknowledged(index, acknowledged)
     except AssertionError:
         return False

@@ -61,7 +61,7 @@ def read_only(path: Path) -> Iterator[Path]:
         subprocess.run(["umount", str(mounted)], check=True, capture_output=True)
 
 
-def may_mount() -> str:
+def explain_why_no_mount() -> str:
     """Why no bind mount is possible here; empty where it is."""
     if os.geteuid() != 0:
         return "a bind mount needs root"
@@ -74,7 +74,7 @@ def may_mount() -> str:
     return "" if status == 0 else "root without the capability to mount"
 
 
-WHY_NOT = may_mount()
+WHY_NOT = explain_why_no_mount()
 
 
 @pytest.mark.skipif(bool(WHY_NOT), reason=f"not through a read-only mount: {WHY_NOT}")
@@ -108,7 +108,7 @@ TRACED = ",?".join(f"?{BY_NAME}|{BY_DESCRIPTOR}|fcntl|open|openat|openat2".split
 STRACE = ["strace", "-f", "-y", "-qq", "-s", "256", "-e", f"trace={TRACED}", "--seccomp-bpf", "-o"]
 
 
-def forbidden(trace: str, log_dir: str) -> list[str]:
+def find_forbidden_calls(trace: str, log_dir: str) -> list[str]:
     """Lines of a trace that touch something below ``log_dir``."""
     found = []
     for line in trace.splitlines():
@@ -135,12 +135,12 @@ def test_the_trace_reader_sees_what_it_should() -> None:
         'utimensat(AT_FDCWD, "/x/log_dir/a", NULL, 0) = 0',
         "ftruncate(4</x/log_dir/a.log>, 12) = 0",
     ]
-    assert forbidden("\n".join(lines), "/x/log_dir") == lines
+    assert find_forbidden_calls("\n".join(lines), "/x/log_dir") == lines
     harmless = [
         'openat(3</x/log_dir>, "a", O_RDONLY|O_NOFOLLOW|O_NONBLOCK) = 4',
         'write(1</dev/pts/0>, "/x/log_dir is fine", 18) = 18',
     ]
-    assert forbidden("\n".join(harmless), "/x/log_dir") == []
+    assert find_forbidden_calls("\n".join(harmless), "/x/log_dir") == []
 
 
 def may_trace() -> bool:
@@ -156,7 +156,7 @@ def test_a_write_is_traced(tmp_path: Path) -> None:
     """Says in the report whether the test below has a trace, and that a trace would tell."""
     output = tmp_path / "trace"
     run([*STRACE, str(output), "touch", str(tmp_path / "log_dir")])
-    assert forbidden(output.read_text("utf-8", "replace"), str(tmp_path / "log_dir"))
+    assert find_forbidden_calls(output.read_text("utf-8", "replace"), str(tmp_path / "log_dir"))
 
 
 @pytest.mark.slow
@@ -180,4 +180,4 @@ def test_nothing_is_written(part: int, tmp_path: Path, size) -> None:
     if watched:
         trace = output.read_text("utf-8", "replace")
         assert all(str(log_dir) in trace for log_dir in seen)
-        assert forbidden(trace, str(tmp_path / "evidence")) == []
+        assert find_forbidden_calls(trace, str(tmp_path / "evidence")) == []

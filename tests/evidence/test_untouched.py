@@ -40,7 +40,7 @@ def state_of(paths: list[Path]) -> dict[str, tuple[int, ...]]:
     return found
 
 
-def reading_shows(tmp_path: Path) -> bool:
+def has_access_times(tmp_path: Path) -> bool:
     """Does this file system move an access time at all?"""
     probe = tmp_path / "probe"
     probe.write_bytes(b"x")
@@ -52,7 +52,7 @@ def reading_shows(tmp_path: Path) -> bool:
 @pytest.mark.sample(every=2)
 @pytest.mark.parametrize("name", CAPTURES)
 def test_nothing_of_a_directory_is_touched(name: str, tmp_path: Path) -> None:
-    if not reading_shows(tmp_path):
+    if not has_access_times(tmp_path):
         pytest.skip("a plain read moves no access time on this file system")
     log_dir = capture(name, tmp_path)
     (log_dir / "link").symlink_to("orders")

@@ -1,8 +1,7 @@
-"""Findings that are based on the names and types of the entries in a log directory.
+"""Report unreadable, temporary and unknown entries while a log directory is listed.
 
 A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
-startup. Its ``step`` is the startup step that meets it: 1 manifest, 2 topics, 3
-``__consumer_offsets``, 4 transaction journal, 5 checkpoints. *Later* releases are newer releases of
+startup. Its ``step`` is the startup step that meets it. *Later* releases are newer releases of
 upstream Cursus.
 
 Source: docs/spec/README.md, decision 24; docs/spec/journal.md, section 8.
@@ -19,22 +18,28 @@ from cursus.findings import Effect, Finding, Step, finding
 from cursus.layout import FileClass, FileKind
 from cursus.replay.finding_limits import Limit, type_name
 from cursus.replay.interfaces import Entry
+from cursus.replay.verdicts import (
+    CHECKPOINTS_STEP,
+    CONSUMERS_STEP,
+    JOURNAL_STEP,
+    MANIFEST_STEP,
+    TOPICS_STEP,
+)
 
 _NOT_PERMITTED: Final = {errno.EACCES, errno.EPERM}
 #: The broker does not read these files at startup, so it does not matter if they are unreadable.
 _NOT_READ: Final = {FileClass.FOREIGN, FileClass.LOCK, FileClass.TEMPORARY}
-#: The startup step that has to read each kind of file or directory. The default is 3 inside
-#: ``__consumer_offsets``, otherwise 2.
+#: The startup step that has to read each kind of file or directory.
 _STEPS: Final[dict[FileKind, Step]] = {
-    FileKind.TOPIC_MANIFEST: 1,
-    FileKind.JOURNAL: 4,
-    FileKind.JOURNAL_MANIFEST: 4,
-    FileKind.HWM: 5,
-    FileKind.PRODUCERS: 5,
-    FileKind.AGGREGATE_DIRECTORY: 5,
-    FileKind.AGGREGATE_INDEX: 5,
-    FileKind.AGGREGATE_KEYS: 5,
-    FileKind.AGGREGATE_SNAPSHOTS: 5,
+    FileKind.TOPIC_MANIFEST: MANIFEST_STEP,
+    FileKind.JOURNAL: JOURNAL_STEP,
+    FileKind.JOURNAL_MANIFEST: JOURNAL_STEP,
+    FileKind.HWM: CHECKPOINTS_STEP,
+    FileKind.PRODUCERS: CHECKPOINTS_STEP,
+    FileKind.AGGREGATE_DIRECTORY: CHECKPOINTS_STEP,
+    FileKind.AGGREGATE_INDEX: CHECKPOINTS_STEP,
+    FileKind.AGGREGATE_KEYS: CHECKPOINTS_STEP,
+    FileKind.AGGREGATE_SNAPSHOTS: CHECKPOINTS_STEP,
 }
 #: Kinds of entries that are reported if they exist, with the code and the message.
 _NOTEWORTHY: Final[dict[FileKind, tuple[str, str]]] = {
@@ -68,7 +73,7 @@ _NOTEWORTHY: Final[dict[FileKind, tuple[str, str]]] = {
     ),
 }
 #: The purpose of each kind of file of later releases (docs/spec/later-generations.md, section 5).
-_LATER: Final = {
+_LATER_FILE_PURPOSES: Final = {
     FileKind.AGGREGATE_SNAPSHOTS_V2: "aggregate snapshots, which this broker does not read",
     FileKind.BOOTSTRAP_PENDING: "the replacement of this replica is unfinished",
     FileKind.BOOTSTRAP: "a part of the replacement of a replica",
@@ -77,7 +82,7 @@ _LATER: Final = {
     FileKind.CONSUMER_CACHE: "a cache of consumer metadata",
     FileKind.RAFT_FORMAT: "the format marker of a cluster",
 }
-assert _LATER.keys() == layout.LATER_KINDS
+assert _LATER_FILE_PURPOSES.keys() == layout.LATER_KINDS
 
 
 def unreadable(path: str, error: OSError, kind: FileKind | None = None) -> Finding:
@@ -98,18 +103,19 @@ def unreadable(path: str, error: OSError, kind: FileKind | None = None) -> Findi
         effect = "unknown"
     elif file_class in {FileClass.DERIVED, FileClass.CLIENT_DATA}:
         effect = "recovers"
+    is_in_offsets_topic = parts[0] == layout.INTERNAL_TOPIC and len(parts) > 1
     return finding(
         "file_unreadable",
         path,
         message=f"cannot be read: {error.strerror or error}",
         effect=effect,
         severity="error" if effect in {"refuses", "unknown"} else "info",
-        step=3 if parts[0] == layout.INTERNAL_TOPIC and len(parts) > 1 else _STEPS.get(kind, 2),
+        step=CONSUMERS_STEP if is_in_offsets_topic else _STEPS.get(kind, TOPICS_STEP),
         errno=errno.errorcode.get(error.errno or 0, str(error.errno)),
     )
 
 
-def changed_while_reading(path: str, what: str) -> Finding:
+def report_concurrent_change(path: str, what: str) -> Finding:
     """Create the finding ``file_changed_while_reading``. ``what`` is a word such as "removed"."""
     message = f"was {what} while the directory was being read"
     return finding("file_changed_while_reading", path, message=message)
@@ -124,7 +130,7 @@ class _EntryFindings:
         self._limit = Limit()
 
     def add(self, code: str, path: str, message: str, **detail: Any) -> None:
-        if self._limit.admits(code):
+        if self._limit.try_add(code):
             self.items.append(finding(code, path, message=message, **detail))
 
     def check_entry(self, entry: Entry, parent: FileKind | None) -> None:
@@ -135,9 +141,14 @@ class _EntryFindings:
             if self.in_use and layout.file_class(entry.kind) is FileClass.TEMPORARY:
                 message = "a broker may be writing it right now"
             self.add(code, entry.path, message)
-        elif entry.kind in _LATER and parent is not FileKind.BOOTSTRAP:
+        elif entry.kind in _LATER_FILE_PURPOSES and parent is not FileKind.BOOTSTRAP:
             format_name = f"{entry.kind.replace('_', ' ')} files"
-            self.add("newer_storage", entry.path, _LATER[entry.kind], later_format=format_name)
+            self.add(
+                "newer_storage",
+                entry.path,
+                _LATER_FILE_PURPOSES[entry.kind],
+                later_format=format_name,
+            )
         elif entry.kind is FileKind.UNKNOWN and parent is not FileKind.UNKNOWN:
             if entry.type == "symlink" and layout.is_topic_name(entry.path):
                 return  # another check reports links whose name is a topic name
@@ -152,10 +163,12 @@ class _EntryFindings:
             )
             self.add("unknown_file", entry.path, text)
 
-    def close(self) -> list[Finding]:
+    def finish(self) -> list[Finding]:
         """Return the findings, with one summary for each code that exceeded its limit."""
-        for code, _, more in self._limit.hidden():
-            self.items.append(finding(code, "", message=f"{more} more of these", repeated=more))
+        for code, _, omitted in self._limit.list_omitted():
+            self.items.append(
+                finding(code, "", message=f"{omitted} more of these", repeated=omitted)
+            )
         return self.items
 
 
@@ -170,7 +183,11 @@ def findings_of_names(by_path: Mapping[str, Entry], in_use: bool | None) -> list
                 collector.add(
                     "file_time_out_of_range", path, f"its time is {timestamp} ns after 1970"
                 )
-        if entry.kind is FileKind.UNKNOWN or entry.kind in _NOTEWORTHY or entry.kind in _LATER:
+        if (
+            entry.kind is FileKind.UNKNOWN
+            or entry.kind in _NOTEWORTHY
+            or entry.kind in _LATER_FILE_PURPOSES
+        ):
             parent = by_path.get(path.rpartition("/")[0])
             collector.check_entry(entry, parent.kind if parent else None)
-    return collector.close()
+    return collector.finish()

@@ -111,7 +111,7 @@ class EvidenceFile:
         terabytes long. Returns ``size`` if no data follows, and ``position`` if this is unknown.
 
         Outside an offset index, a hole counts only if it is too long to read, and if reading finds
-        zeros at both of its ends. So use this to search, and :meth:`copied_from` to copy.
+        zeros at both of its ends. So use this to search, and :meth:`skip_hole_for_copy` to copy.
         """
         end = self.reported_from(position)
         if end <= position or layout.may_skip_holes(self._path):

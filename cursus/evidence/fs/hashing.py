@@ -59,7 +59,10 @@ def digests(evidence: Evidence, paths: Iterable[str]) -> Generator[tuple[str, Di
             for path in paths:
                 pending.append((path, _start_hashing(pool, evidence, path, stop)))
                 # Yield the oldest result if it is ready, or wait for it if too many are pending.
-                while pending and (pending[0][1].done() or len(pending) > 8 * _THREADS):
+                while pending:
+                    _, oldest = pending[0]
+                    if not oldest.done() and len(pending) <= 8 * _THREADS:
+                        break
                     yield _wait_for_digest(*pending.popleft())
             while pending:
                 yield _wait_for_digest(*pending.popleft())

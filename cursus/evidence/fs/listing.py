@@ -29,7 +29,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from cursus import layout
-from cursus.evidence.fs.entry_findings import changed_while_reading, unreadable
+from cursus.evidence.fs.entry_findings import report_concurrent_change, unreadable
 from cursus.evidence.fs.files import (
     DIRECTORY_FLAGS,
     FILE_FLAGS,
@@ -57,30 +57,31 @@ _MAX_HELD_FILES: Final = 1 << 18
 
 @dataclass(slots=True)
 class Listing:
-    """The result of a walk. ``held`` maps paths to descriptors, which :meth:`release` closes.
+    """The result of a walk. :meth:`release` closes the descriptors that it holds.
 
-    ``children`` contains the entries of each directory that could be listed. ``steady`` means that
-    all entries show the directory at the same moment.
+    ``children`` contains the entries of each directory that could be listed. It ``is_consistent``
+    if all entries show the directory at the same moment.
     """
 
     entries: dict[str, Entry] = field(default_factory=dict)
     children: dict[str, list[Entry]] = field(default_factory=dict)
     findings: list[Finding] = field(default_factory=list)
-    held: dict[str, int] = field(default_factory=dict)
-    steady: bool = True
+    held_fds: dict[str, int] = field(default_factory=dict)
+    is_consistent: bool = True
 
     def add(self, other: Listing) -> None:
         """Add the results of a subdirectory."""
         self.entries.update(other.entries)
         self.children.update(other.children)
         self.findings += other.findings
-        self.held.update(other.held)
-        self.steady &= other.steady
+        self.held_fds.update(other.held_fds)
+        self.is_consistent &= other.is_consistent
 
     def release(self) -> None:
         """Close the held files. You can call this twice."""
-        while self.held:
-            os.close(self.held.popitem()[1])
+        while self.held_fds:
+            _, fd = self.held_fds.popitem()
+            os.close(fd)
 
 
 def take_listing(log_dir: int, *, hold: bool, topic: str | None = None) -> Listing:
@@ -93,13 +94,17 @@ def take_listing(log_dir: int, *, hold: bool, topic: str | None = None) -> Listi
     deadline = time.monotonic() + RETRY_SECONDS
     while True:
         walk = _Walk(hold)
-        listing = walk.root(log_dir) if topic is None else walk.as_topic(log_dir, topic)
-        if listing.steady or time.monotonic() > deadline:
+        listing = (
+            walk.list_log_directory(log_dir)
+            if topic is None
+            else walk.list_single_topic(log_dir, topic)
+        )
+        if listing.is_consistent or time.monotonic() > deadline:
             return listing
         listing.release()
 
 
-def _entry(path: str, name: Name | Entry, status: os.stat_result) -> Entry:
+def _make_entry(path: str, name: Name | Entry, status: os.stat_result) -> Entry:
     """Create the entry at ``path`` from its ``name`` and its ``lstat`` result."""
     return Entry(
         path=path,
@@ -129,19 +134,19 @@ class _Walk:
         self.free_slots = _count_free_slots() if hold else 0
         self.top: tuple[str, ...] = ()
 
-    def root(self, log_dir: int) -> Listing:
-        """List a whole log directory. The result is not ``steady`` if it changed meanwhile."""
+    def list_log_directory(self, log_dir: int) -> Listing:
+        """List a whole log directory. The result is not consistent if it changed meanwhile."""
         names = names_at(log_dir)
         listing = self._read_entries(log_dir, (), names)
         if set(names_at(log_dir)) != set(names) or not _are_root_files_unchanged(log_dir, listing):
-            listing.steady = False
+            listing.is_consistent = False
         return listing
 
-    def as_topic(self, fd: int, name: str) -> Listing:
+    def list_single_topic(self, fd: int, name: str) -> Listing:
         """List the directory of one topic, as if it were alone in a log directory."""
         self.top = (name,)
         listing = self._list_directory(fd, self.top)
-        entry = _entry(name, layout.classify((name,), directory=True), os.fstat(fd))
+        entry = _make_entry(name, layout.classify((name,), directory=True), os.fstat(fd))
         listing.entries[name], listing.children[""] = entry, [entry]
         return listing
 
@@ -152,10 +157,10 @@ class _Walk:
         try:
             fd = open_untouched("." if parts == self.top else parts[-1], DIRECTORY_FLAGS, parent)
         except FileNotFoundError:
-            changed = changed_while_reading(path, "removed")
-            return Listing(findings=[changed], steady=False)
+            changed = report_concurrent_change(path, "removed")
+            return Listing(findings=[changed], is_consistent=False)
         except OSError as error:
-            return Listing(findings=[_cannot_list(parts, error)])
+            return Listing(findings=[_report_unlistable(parts, error)])
         try:
             names = names_at(fd)
             for _ in range(_MAX_RELISTINGS):
@@ -165,10 +170,10 @@ class _Walk:
                     return listing
                 listing.release()
             listing = self._read_entries(fd, parts, names)
-            listing.steady = False
+            listing.is_consistent = False
         except OSError as error:
             listing.release()
-            return Listing(findings=[_cannot_list(parts, error)])
+            return Listing(findings=[_report_unlistable(parts, error)])
         finally:
             os.close(fd)
         return listing
@@ -195,12 +200,12 @@ class _Walk:
                     text = f"directory at depth {MAX_DEPTH}; not examined further"
                     listing.findings.append(finding("unknown_file", entry.path, message=text))
             elif self.free_slots and entry.type == "file":
-                entry = self._hold(fd, entry, prefix, listing)
+                entry = self._hold_open(fd, entry, prefix, listing)
             listing.entries[entry.path] = entry
             children.append(entry)
         return listing
 
-    def _hold(self, directory: int, entry: Entry, prefix: str, listing: Listing) -> Entry:
+    def _hold_open(self, directory: int, entry: Entry, prefix: str, listing: Listing) -> Entry:
         """Open a file and keep it open. Return its entry."""
         try:
             fd = open_untouched(entry.path.removeprefix(prefix), FILE_FLAGS, directory)
@@ -213,8 +218,8 @@ class _Walk:
             os.close(fd)
             return entry
         self.free_slots -= 1
-        listing.held[entry.path] = fd
-        return _entry(entry.path, entry, status)
+        listing.held_fds[entry.path] = fd
+        return _make_entry(entry.path, entry, status)
 
 
 def _stat_entry(
@@ -227,19 +232,20 @@ def _stat_entry(
     except OSError as error:
         listing.findings.append(unreadable(path, error))
         return None
-    return _entry(path, layout.classify(parts, directory=stat.S_ISDIR(status.st_mode)), status)
+    return _make_entry(path, layout.classify(parts, directory=stat.S_ISDIR(status.st_mode)), status)
 
 
-def _cannot_list(parts: tuple[str, ...], error: OSError) -> Finding:
+def _report_unlistable(parts: tuple[str, ...], error: OSError) -> Finding:
     return unreadable("/".join(parts), error, layout.classify(parts, directory=True).kind)
 
 
 def _reading_order(entry: Entry) -> int:
     """Return the rank of an entry in the reading order that the module docstring describes."""
-    # At the top level: files, then ``__consumer_offsets``, then the other topics. Below it:
-    # directories, then other files, then logs.
-    if "/" not in entry.path:
-        return 0 if entry.type != "directory" else 1 if entry.path == layout.INTERNAL_TOPIC else 2
+    if "/" not in entry.path:  # files, then ``__consumer_offsets``, then the other topics
+        if entry.type != "directory":
+            return 0
+        return 1 if entry.path == layout.INTERNAL_TOPIC else 2
+    # Within a topic: directories, then other files, then logs.
     if entry.type == "directory":
         return 0
     return 2 if entry.kind is FileKind.SEGMENT_LOG else 1

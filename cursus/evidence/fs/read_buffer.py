@@ -150,29 +150,29 @@ class ScanBuffer:
         The memory is reused unless it is too small, far too large, or still referenced by a batch.
         """
         capacity = size + PADDING_BYTES
-        kept = self.raw[keep] if keep is not None else b""
+        carried_over = self.raw[keep] if keep is not None else b""
         if (
             capacity <= len(self.raw) <= max(4 * capacity, _ALWAYS_REUSED_BYTES)
             and not self._is_referenced()
         ):
-            self.raw[: len(kept)] = kept
+            self.raw[: len(carried_over)] = carried_over
             return
         del self.data  # free the old buffer first, unless a batch refers to it
         self.raw = bytearray()
         self.raw = bytearray(capacity)
-        self.raw[: len(kept)] = kept
+        self.raw[: len(carried_over)] = carried_over
         self.data = np.frombuffer(self.raw, np.uint8)
 
     def _is_referenced(self) -> bool:
-        return self._references() > _IDLE_REFERENCES
+        return self._count_references() > _IDLE_REFERENCES
 
-    def _references(self) -> int:
+    def _count_references(self) -> int:
         # Every column and every view of the window refers to this array.
         return sys.getrefcount(self.data)
 
 
 #: The reference count of a buffer to which no batch refers.
-_IDLE_REFERENCES: Final = ScanBuffer()._references()
+_IDLE_REFERENCES: Final = ScanBuffer()._count_references()
 
 
 class FrameWindow:
@@ -182,41 +182,41 @@ class FrameWindow:
     valid bytes.
     """
 
-    __slots__ = ("_on_bytes", "_source", "buffer", "filled", "size", "start", "window")
+    __slots__ = ("_on_bytes", "_source", "buffer", "filled", "size", "start", "window_bytes")
 
     def __init__(
         self,
         source: ByteSource,
         size: int,
-        window: int,
+        window_bytes: int,
         on_bytes: OnBytes | None,
         start: int = 0,
     ) -> None:
         self._source = source
         self._on_bytes = on_bytes
         self.size = size
-        self.window = window
+        self.window_bytes = window_bytes
         self.buffer = ScanBuffer()
         self.start = start
         self.filled = 0
-        self.buffer.reserve(min(window, size - start))
+        self.buffer.reserve(min(window_bytes, size - start))
 
     @property
     def at_end(self) -> bool:
         """Has the whole file been read?"""
         return self.start + self.filled >= self.size
 
-    def advance(self, used: int, need: int = 0) -> bool:
-        """Drop the first ``used`` bytes, and fill the window with at least ``need`` bytes.
+    def advance(self, consumed: int, min_bytes: int = 0) -> bool:
+        """Drop the first ``consumed`` bytes, and fill the window with at least ``min_bytes`` bytes.
 
         Returns False at the end of the file or after an error. The next reader of the same bytes
         gets the same error.
         """
-        rest = self.filled - used
-        capacity = min(max(self.window, need), self.size - self.start - used)
-        self.buffer.reserve(capacity, slice(used, self.filled))
-        self.start += used
-        self.filled = rest
+        unconsumed = self.filled - consumed
+        capacity = min(max(self.window_bytes, min_bytes), self.size - self.start - consumed)
+        self.buffer.reserve(capacity, slice(consumed, self.filled))
+        self.start += consumed
+        self.filled = unconsumed
         while self.filled < capacity:
             received = self._read(capacity)
             if not received:
@@ -225,11 +225,11 @@ class FrameWindow:
                 with memoryview(self.buffer.raw)[self.filled : self.filled + received] as part:
                     self._on_bytes(self.start + self.filled, part.toreadonly())
             self.filled += received
-        return self.filled > rest
+        return self.filled > unconsumed
 
-    def jump(self, position: int, window: int) -> None:
+    def jump(self, position: int, window_bytes: int) -> None:
         """Drop all bytes, and fill a window of this size at ``position``."""
-        self.start, self.filled, self.window = position, 0, window
+        self.start, self.filled, self.window_bytes = position, 0, window_bytes
         self.advance(0)
 
     def drain(self, on_hole: OnHole | None) -> None:

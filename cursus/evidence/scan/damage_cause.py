@@ -57,39 +57,37 @@ class DamagedRegion:
     """A damaged part of a segment.
 
     ``data`` contains the first bytes of this part, up to :data:`MAX_EXAMINED_BYTES` bytes.
-    ``before`` contains the bytes from the start of the disk sector up to this part. ``expected`` is
-    the offset of the record that should begin here. ``runs`` contains the complete frames after
-    this part. ``length`` is the length of the record according to its own fields, or ``None`` if
-    they are invalid. ``ordered`` is False if older records do not show which offsets are damaged.
+    ``sector_head`` contains the bytes from the start of the disk sector up to this part. ``runs``
+    contains the complete frames after it. ``length_from_fields`` is ``None`` if the fields of the
+    damaged record are invalid.
     """
 
     ref: SegmentRef
     position: int
     data: bytes
-    expected: int
+    expected_offset: int
     runs: Sequence[UnreachableRun] = ()
-    length: int | None = None
-    before: bytes = b""
-    ordered: bool = True
+    length_from_fields: int | None = None
+    sector_head: bytes = b""
+    offsets_in_order: bool = True
 
     @property
-    def end(self) -> int | None:
+    def end_offset(self) -> int | None:
         """The offset after the last record of the segment, or ``None`` if unknown."""
         readable_end = max((run.last_offset + 1 for run in self.runs), default=None)
-        if readable_end is None or self.ref.following is None:
-            return self.ref.following if readable_end is None else readable_end
-        return max(readable_end, self.ref.following)
+        known_ends = [end for end in (readable_end, self.ref.following) if end is not None]
+        return max(known_ends, default=None)
 
     @property
-    def damaged(self) -> tuple[tuple[int, int], ...]:
+    def damaged_ranges(self) -> tuple[tuple[int, int], ...]:
         """The first and last offset of each range of damaged records.
 
         The result is empty if the offsets are unknown. This happens if compaction may have removed
         records, or if the offsets are out of order.
         """
-        if self.ref.gaps_allowed or self.end is None or not self.ordered:
+        if self.ref.gaps_allowed or self.end_offset is None or not self.offsets_in_order:
             return ()
-        ranges, next_offset = [], self.expected
+        ranges, next_offset = [], self.expected_offset
         for run in self.runs:
             # The run goes back, or has more offsets than records.
             if run.first_offset < next_offset or run.last_offset - run.first_offset >= run.records:
@@ -97,20 +95,25 @@ class DamagedRegion:
             if run.first_offset > next_offset:
                 ranges.append((next_offset, run.first_offset - 1))
             next_offset = run.last_offset + 1
-        if next_offset < self.end:
-            ranges.append((next_offset, self.end - 1))
+        if next_offset < self.end_offset:
+            ranges.append((next_offset, self.end_offset - 1))
         return tuple(ranges)
 
     @property
     def lost(self) -> Lost:
         """Describe what would be lost if the file were truncated here."""
         records = sum(run.records for run in self.runs) or None
-        if not self.ordered:
-            return Lost(self.ref.size - self.position, records)
-        if self.damaged:
-            records = (records or 0) + sum(last - first + 1 for first, last in self.damaged)
-        last = None if self.end is None else max(self.end - 1, self.expected)
-        return Lost(self.ref.size - self.position, records, self.expected, last)
+        if not self.offsets_in_order:
+            return Lost(bytes=self.ref.size - self.position, records=records)
+        if self.damaged_ranges:
+            records = (records or 0) + sum(last - first + 1 for first, last in self.damaged_ranges)
+        last = None if self.end_offset is None else max(self.end_offset - 1, self.expected_offset)
+        return Lost(
+            bytes=self.ref.size - self.position,
+            records=records,
+            first_offset=self.expected_offset,
+            last_offset=last,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,11 +137,11 @@ def explain_damage(region: DamagedRegion, cause: str) -> Damage:
     action = DAMAGE_ADVICE
     if _was_copied_as_text(region.data):
         cause, action = crlf.CAUSE, crlf.ADVICE
-    elif (length := _flipped_length(region)) is not None:
+    elif (length := _find_length_before_bit_flip(region)) is not None:
         cause = f"its length differs from {length} in a single bit"
-    elif _is_complete(region):
+    elif _is_only_length_wrong(region):
         pass  # only the length is wrong, so zeros in the payload are not damage
-    elif region.length == int.from_bytes(region.data[:4], "big"):
+    elif region.length_from_fields == int.from_bytes(region.data[:4], "big"):
         pass  # all lengths are right, so nothing shows which bytes have changed
     elif (zeros := _find_zero_run(region)) is not None:
         position, count = zeros
@@ -147,7 +150,11 @@ def explain_damage(region: DamagedRegion, cause: str) -> Damage:
         what = "disk sector" if position % SECTOR == count % SECTOR == 0 else "write"
         cause = f"a {what} was lost: the {count:,} bytes from byte {position} on are zeros"
         if position < region.position:
-            record = f"record {region.expected - 1}" if region.ordered else "the record before it"
+            record = (
+                f"record {region.expected_offset - 1}"
+                if region.offsets_in_order
+                else "the record before it"
+            )
             cause += f". The end of {record} is among them"
     elif (foreign := _identify_foreign_data(region.data)) is not None:
         cause = f"another program wrote {foreign} into the file"
@@ -175,20 +182,21 @@ def explain_decode_error(error: FormatError) -> str:
 
 def _offset_details(region: DamagedRegion) -> dict[str, object]:
     """Return the first range of damaged offsets, and the range of readable offsets after it."""
-    if not region.damaged or not region.runs:
+    if not region.damaged_ranges or not region.runs:
         return {}
     after = [region.runs[0].first_offset, region.runs[-1].last_offset]
-    return {"damaged_offsets": list(region.damaged[0]), "readable_offsets_after": after}
+    return {"damaged_offsets": list(region.damaged_ranges[0]), "readable_offsets_after": after}
 
 
 def _describe_damaged_records(region: DamagedRegion) -> str:
-    count = sum(last - first + 1 for first, last in region.damaged)
+    count = sum(last - first + 1 for first, last in region.damaged_ranges)
     if not count:
         return f"no record can be read at byte {region.position}"
-    if len(region.damaged) > _MAX_LISTED_RANGES:
-        first, last = region.damaged[0][0], region.damaged[-1][1]
+    if len(region.damaged_ranges) > _MAX_LISTED_RANGES:
+        first, _ = region.damaged_ranges[0]
+        _, last = region.damaged_ranges[-1]
         return f"{counted(count, 'record')} between offsets {first} and {last} are damaged"
-    ranges = [spanned("record", *bounds) for bounds in region.damaged]
+    ranges = [spanned("record", *bounds) for bounds in region.damaged_ranges]
     return f"{' and '.join(ranges)} {'is' if count == 1 else 'are'} damaged"
 
 
@@ -199,7 +207,7 @@ def _describe_readable_records(region: DamagedRegion) -> str:
     count = sum(run.records for run in region.runs)
     first, last = region.runs[0].first_offset, region.runs[-1].last_offset
     what = counted(count, "complete record") + " after it"
-    if last - first + 1 == count and region.ordered:
+    if last - first + 1 == count and region.offsets_in_order:
         what = spanned("record", first, last)
     return f"{what} can still be read, but no broker will read {'it' if count == 1 else 'them'}"
 
@@ -220,9 +228,9 @@ def _was_copied_as_text(data: bytes) -> bool:
     return 4 + length <= len(restored)
 
 
-def _flipped_length(region: DamagedRegion) -> int | None:
+def _find_length_before_bit_flip(region: DamagedRegion) -> int | None:
     """Return the true length of a complete record if the stored length differs in one bit."""
-    true_length = region.length
+    true_length = region.length_from_fields
     if true_length is None and region.runs:
         true_length = region.runs[0].position - region.position - 4
     stored = int.from_bytes(region.data[:4], "big")
@@ -235,7 +243,7 @@ def _flipped_length(region: DamagedRegion) -> int | None:
     return true_length
 
 
-def _is_complete(region: DamagedRegion) -> bool:
+def _is_only_length_wrong(region: DamagedRegion) -> bool:
     """Is the record valid if it extends to the next readable record, or to the end of the file?"""
     end = region.runs[0].position if region.runs else region.ref.size
     try:
@@ -253,8 +261,12 @@ def _find_zero_run(region: DamagedRegion) -> tuple[int, int] | None:
         return None
     length = len(data) - begin - len(data[begin:].lstrip(b"\0"))
     # The previous record can end with a few valid zeros, so only a long run of zeros counts.
-    if begin == 0 and len(region.before) >= _MIN_ZERO_RUN and not region.before.strip(b"\0"):
-        begin, length = -len(region.before), length + len(region.before)
+    if (
+        begin == 0
+        and len(region.sector_head) >= _MIN_ZERO_RUN
+        and not region.sector_head.strip(b"\0")
+    ):
+        begin, length = -len(region.sector_head), length + len(region.sector_head)
     return region.position + begin, length
 
 

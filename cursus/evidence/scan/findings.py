@@ -1,9 +1,8 @@
 """Collect the findings of a segment scan. Beyond a limit for each code, they are only counted.
 
 A *finding* is a reported problem or fact, and its ``effect`` says what a broker does about it at
-startup. A *frame* is a length field and its record. ``ref`` describes the segment file. ``step`` is
-the startup step that reads a file: 2 for application topics, and 3 for the *internal* topic,
-``__consumer_offsets``.
+startup. A *frame* is a length field and its record. ``ref`` describes the segment file. The
+*internal* topic is ``__consumer_offsets``.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18.
 """
@@ -12,12 +11,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import Final
 
 from cursus.evidence.scan.damage_cause import DAMAGE_ADVICE
-from cursus.findings import Effect, Finding, Lost, Severity, Step, finding
+from cursus.findings import Effect, Finding, Lost, Severity, finding
 from cursus.formats.segment.compaction_marker import follows
 from cursus.replay.finding_limits import Limit
 from cursus.replay.interfaces import SegmentRef
+from cursus.replay.verdicts import startup_step_of_log
+
+#: Stands for the previous offset at the first record of a file.
+NO_OFFSET: Final = -1
 
 
 class ScanFindings:
@@ -28,7 +32,7 @@ class ScanFindings:
         self.items: list[Finding] = []
         self._limit = Limit()
         # For each code, the byte position of the first finding that was only counted.
-        self._hidden_from: dict[str, int] = {}
+        self._first_omitted_position: dict[str, int] = {}
 
     def add(
         self,
@@ -45,7 +49,7 @@ class ScanFindings:
     ) -> None:
         """Add a finding. The limit does not apply, because a scan stops at a damaged frame."""
         ref = self.ref
-        step: Step = 3 if ref.internal else 2
+        step = startup_step_of_log(ref.internal)
         if ref.deleted:
             # The segment is no longer part of the log, so its damage cannot prevent startup.
             effect, severity = "ignores", "info"
@@ -76,10 +80,10 @@ class ScanFindings:
         self, code: str, position: int, length: int, message: str, **detail: object
     ) -> None:
         """Add a finding about a valid frame, or only count it if there are too many."""
-        if self._limit.admits(code):
+        if self._limit.try_add(code):
             self.add(code, position, message, length=length, detail=detail)
         else:
-            self._hidden_from.setdefault(code, position)
+            self._first_omitted_position.setdefault(code, position)
 
     def report_wrong_partition(
         self, position: int, length: int, topic: bytes, partition: int, offset: int
@@ -96,10 +100,10 @@ class ScanFindings:
             offset=offset,
         )
 
-    def check_offset(self, position: int, length: int, last: int, offset: int) -> None:
-        """Compare an offset with the previous one. ``last`` is -1 for the first record."""
+    def check_offset(self, position: int, length: int, previous_offset: int, offset: int) -> None:
+        """Compare an offset with the previous one, or at the first record with the file name."""
         base, gaps = self.ref.base, self.ref.gaps_allowed
-        if last < 0:
+        if previous_offset == NO_OFFSET:
             if not follows(base - 1, offset, gaps=gaps):
                 self._add_limited(
                     "segment_first_offset_mismatch",
@@ -109,31 +113,31 @@ class ScanFindings:
                     base=base,
                     found=offset,
                 )
-        elif not follows(last, offset, gaps=gaps):
+        elif not follows(previous_offset, offset, gaps=gaps):
             self._add_limited(
                 "record_offset_not_contiguous",
                 position,
                 length,
-                f"offset {offset} comes after offset {last}",
-                previous=last,
-                expected=last + 1,
+                f"offset {offset} comes after offset {previous_offset}",
+                previous=previous_offset,
+                expected=previous_offset + 1,
                 found=offset,
             )
 
     def remaining_capacity(self, code: str) -> int:
         """Return how many more findings of this code can be reported separately."""
-        return self._limit.room(code)
+        return self._limit.remaining_capacity(code)
 
-    def hide(self, code: str, count: int, position: int) -> None:
+    def count_omitted(self, code: str, count: int, position: int) -> None:
         """Count findings that are not reported separately. The first one is at ``position``."""
         if count:
-            self._limit.admits(code, count=count)
-            self._hidden_from.setdefault(code, position)
+            self._limit.try_add(code, count=count)
+            self._first_omitted_position.setdefault(code, position)
 
-    def close(self) -> tuple[Finding, ...]:
+    def finish(self) -> tuple[Finding, ...]:
         """Return all findings, with one summary for each code that exceeded its limit."""
-        hidden = {code: count for code, _, count in self._limit.hidden()}
-        for code, position in self._hidden_from.items():
-            text = f"the file has {hidden[code]:,} more places like this, from byte {position} on"
-            self.add(code, position, text, detail={"repeated": hidden[code]})
+        omitted = {code: count for code, _, count in self._limit.list_omitted()}
+        for code, position in self._first_omitted_position.items():
+            text = f"the file has {omitted[code]:,} more places like this, from byte {position} on"
+            self.add(code, position, text, detail={"repeated": omitted[code]})
         return tuple(self.items)

@@ -46,9 +46,8 @@ class Tuning:
     """Sizes that affect only the speed of a scan.
 
     ``window`` is the number of bytes in one read, unless a single record is larger. ``records`` is
-    the maximum number of records in a batch. ``lanes`` is the number of chains of frames that are
-    followed at once. Files with fewer than ``plain_below`` bytes use the reference scan, because
-    array operations on a few records are slower.
+    the maximum number of records in a batch. Files below ``min_vectorized_bytes`` are decoded
+    record by record, because array operations on a few records are slower.
     """
 
     window: int = 4 << 20
@@ -62,13 +61,12 @@ class FrameRun:
     """Complete consecutive frames in a buffer.
 
     ``starts`` contains the position of each frame, and ``stop`` is the position after the last
-    frame. If ``invalid`` is true, an impossible length follows. Otherwise the next frame is
-    incomplete in the buffer.
+    frame. Unless an invalid length follows, the next frame is incomplete in the buffer.
     """
 
     starts: Int64s
     stop: int
-    invalid: bool
+    invalid_length_follows: bool = False
 
 
 def walk(
@@ -79,7 +77,7 @@ def walk(
     record_prefix: bytes,
     guesses: Int64s | None = None,
     frame_bytes: int = 0,
-    lanes: int = MAX_CHAINS,
+    max_chains: int = MAX_CHAINS,
     least: int = MIN_RECORD_BYTES,
 ) -> FrameRun:
     """Follow the frames of ``buffer[:filled]`` from its first byte onwards.
@@ -87,13 +85,12 @@ def walk(
     ``data`` is the same buffer as an array, with padding after ``filled``. ``guesses`` contains
     the positions from the index where frames may begin, in ascending order. If ``guesses`` is
     ``None``, this function searches for ``record_prefix`` instead. ``frame_bytes`` is the
-    approximate length of a frame, or 0 if it is unknown. ``least`` is the smallest valid length,
-    and ``lanes`` is the maximum number of chains.
+    approximate length of a frame, or 0 if it is unknown.
     """
     if len(data) < filled + PADDING_BYTES:
         raise ValueError("too few bytes after the window")
     chain_count = min(
-        lanes, filled // max(frame_bytes * _MIN_FRAMES_PER_CHAIN, 4 * MIN_RECORD_BYTES)
+        max_chains, filled // max(frame_bytes * _MIN_FRAMES_PER_CHAIN, 4 * MIN_RECORD_BYTES)
     )
     if chain_count < 2 * _FEW_CHAINS:
         return _walk_sequentially(buffer, 0, filled, least)
@@ -101,41 +98,47 @@ def walk(
         chain_starts = _guess_chain_starts(buffer, filled, record_prefix, guesses, chain_count)
         if len(chain_starts) < 2 * _FEW_CHAINS:
             return _walk_sequentially(buffer, 0, filled, least)
-        starts, covers_window, stop, invalid = _walk_in_lockstep(
-            buffer, data, filled, chain_starts, least
-        )
+        proven, covers_window = _walk_in_lockstep(buffer, data, filled, chain_starts, least)
         if covers_window:
-            return FrameRun(starts, stop, invalid)
+            return proven
         if guesses is None:
             break
         guesses = None  # the index does not match this file, so search instead
-    rest = _walk_sequentially(buffer, stop, filled, least)
-    return FrameRun(np.concatenate((starts, rest.starts)), rest.stop, rest.invalid)
+    rest = _walk_sequentially(buffer, proven.stop, filled, least)
+    return FrameRun(
+        np.concatenate((proven.starts, rest.starts)), rest.stop, rest.invalid_length_follows
+    )
 
 
-def walk_by_address(data: Bytes, filled: int, address: bytes, min_length: int) -> FrameRun | None:
+def walk_older_frames(
+    data: Bytes, filled: int, topic_and_partition: bytes, min_length: int
+) -> FrameRun | None:
     """Like :func:`walk`, for older records, which have no index and come in small files.
 
-    ``address`` is the encoded topic and partition with which each record begins. All frames that
-    begin with it are found at once. The result is ``None`` unless they
-    follow each other from the first byte on, up to an incomplete frame or the end of the window.
+    All frames whose record begins with the bytes ``topic_and_partition`` are found at once. The
+    result is ``None`` unless they follow each other from the first byte on, up to an incomplete
+    frame or the end of the window.
     """
-    # The second byte is the length of the topic name, which is rare in text.
-    starts = np.flatnonzero(data[5:filled] == address[1])
-    head = address[:8] if len(address) >= 8 else address[:4]
+    # Narrow the candidates in two steps. First compare one byte that is rare in text: the low byte
+    # of the topic's length, which is byte 5 of a frame. Then compare 4 or 8 bytes as one integer.
+    starts = np.flatnonzero(data[5:filled] == topic_and_partition[1])
+    head = topic_and_partition[:8] if len(topic_and_partition) >= 8 else topic_and_partition[:4]
     # Overlapping views: element ``i`` has the bytes of a frame that would begin at byte ``i``.
-    words: NDArray[Any] = np.ndarray((filled,), f"u{len(head)}", data, 4, (1,))
-    starts = starts[words[starts] == np.frombuffer(head, words.dtype)[0]]
+    record_heads: NDArray[Any] = np.ndarray(
+        (filled,), f"u{len(head)}", data, offset=4, strides=(1,)
+    )
+    (expected_head,) = np.frombuffer(head, record_heads.dtype)
+    starts = starts[record_heads[starts] == expected_head]
     length_fields: NDArray[np.uint32] = np.ndarray((filled,), ">u4", data, strides=(1,))
     lengths = length_fields[starts].astype(np.int64)
     ends = starts + lengths + 4
-    if not len(starts) or starts[0] or (ends[:-1] != starts[1:]).any():
+    if not len(starts) or starts[0] != 0 or (ends[:-1] != starts[1:]).any():
         return None
     if lengths.min() < min_length or lengths.max() > MAX_RECORD_BYTES:
         return None
     if ends[-1] > filled:
-        return FrameRun(starts[:-1], int(starts[-1]), False)
-    return FrameRun(starts, int(ends[-1]), False) if filled - ends[-1] < 4 + min_length else None
+        return FrameRun(starts[:-1], int(starts[-1]))
+    return FrameRun(starts, int(ends[-1])) if filled - ends[-1] < 4 + min_length else None
 
 
 def _walk_sequentially(buffer: bytearray, begin: int, end: int, min_length: int) -> FrameRun:
@@ -143,11 +146,10 @@ def _walk_sequentially(buffer: bytearray, begin: int, end: int, min_length: int)
 
     Stop at the first frame that is invalid or extends past ``end``.
     """
-    walked = _follow_chain(
-        buffer, begin, end - 3, min_length
-    )  # an incomplete length field is not a frame
+    # A length field that begins in the last three bytes is incomplete.
+    walked = _follow_chain(buffer, begin, end - 3, min_length)
     if walked.stop > end:
-        return FrameRun(walked.starts[:-1], int(walked.starts[-1]), False)
+        return FrameRun(walked.starts[:-1], int(walked.starts[-1]))
     return walked
 
 
@@ -160,11 +162,14 @@ def _guess_chain_starts(
     """
     search_count = min(chain_count, _MAX_SEARCHED_CHAINS)
     if guesses is not None and len(guesses) >= search_count // 2:
-        nearest = np.searchsorted(guesses, np.arange(1, chain_count) * (filled // chain_count))
+        # Take the first index entry of each strip.
+        strip_starts = np.arange(1, chain_count) * (filled // chain_count)
+        nearest = np.searchsorted(guesses, strip_starts)
         starts = guesses[nearest[nearest < len(guesses)]]
-        starts = starts[np.diff(starts, prepend=0) > 0]
+        starts = starts[np.diff(starts, prepend=0) > 0]  # drop duplicates
         if len(starts) >= search_count // 2:
             return np.concatenate((np.zeros(1, np.int64), starts))
+    # The index has too few entries, so search each strip for the start of a record.
     matches = [0]
     strip_bytes = filled // search_count
     for target in range(strip_bytes, strip_bytes * search_count, strip_bytes):
@@ -179,28 +184,27 @@ def _guess_chain_starts(
 
 def _walk_in_lockstep(
     buffer: bytearray, data: Bytes, filled: int, chain_starts: Int64s, min_length: int
-) -> tuple[Int64s, bool, int, bool]:
+) -> tuple[FrameRun, bool]:
     """Follow all chains at once.
 
-    Returns the proven starts of frames, whether these frames cover the window, the position after
-    the last frame, and whether an invalid length follows.
+    Returns the proven frames, and whether a sequential walk would also have stopped after them.
     """
     starts, ends = _follow_chains(
         buffer, data, chain_starts, np.append(chain_starts[1:], filled - 3), min_length
     )
     # The numbers are unsigned. So if a length is too short, the subtraction wraps around to a very
     # large number, which is outside the valid range.
-    invalid = (ends - starts - (4 + min_length)).view(np.uint64) > np.uint64(
-        MAX_RECORD_BYTES - min_length
-    )
-    # The proven frames end at the first one that is invalid, or that the next does not touch.
-    stops = invalid.copy()
-    stops[:-1] |= ends[:-1] != starts[1:]
-    stops[-1] = True
-    last = int(stops.argmax())
-    if invalid[last] or ends[last] > filled:
-        return starts[:last], True, int(starts[last]), bool(invalid[last])
-    return starts[: last + 1], last == len(starts) - 1, int(ends[last]), False
+    excess_length = (ends - starts - (4 + min_length)).view(np.uint64)
+    is_invalid = excess_length > np.uint64(MAX_RECORD_BYTES - min_length)
+    # The proof ends at the first frame that is invalid, or that the next one does not touch.
+    ends_proof = is_invalid.copy()
+    ends_proof[:-1] |= ends[:-1] != starts[1:]
+    ends_proof[-1] = True
+    last = int(ends_proof.argmax())
+    if is_invalid[last] or ends[last] > filled:
+        return FrameRun(starts[:last], int(starts[last]), bool(is_invalid[last])), True
+    covers_window = last == len(starts) - 1
+    return FrameRun(starts[: last + 1], int(ends[last])), covers_window
 
 
 def _follow_chains(
@@ -231,8 +235,11 @@ def _follow_chains(
             chain, position, goal = chain[unfinished], position[unfinished], goal[unfinished]
     for number, begin, end in zip(chain.tolist(), position.tolist(), goal.tolist(), strict=True):
         walked = _follow_chain(buffer, begin, end, min_length)
-        # An invalid length field is listed as a frame without bytes.
-        bounds = np.append(walked.starts, [walked.stop] * (1 + walked.invalid))
+        bounds = np.append(walked.starts, walked.stop)
+        if (
+            walked.invalid_length_follows
+        ):  # list it as a frame without bytes, which the caller rejects
+            bounds = np.append(bounds, walked.stop)
         steps.append((np.full(len(bounds) - 1, number, chain.dtype), bounds[:-1], bounds[1:]))
     chains, starts, ends = map(np.concatenate, zip(*steps, strict=True))
     # A stable sort of 16-bit numbers is a radix sort, which is much faster than sorting positions.

@@ -26,7 +26,7 @@ class IndexComparison:
     """Compares index entries with records.
 
     ``prefix`` has the valid entries at the start of the index: offsets and their byte positions in
-    the log. Pass all valid records to :meth:`records` in order, then call :meth:`result`.
+    the log. Pass all valid records to :meth:`compare_records` in order, then call :meth:`result`.
     """
 
     def __init__(self, prefix: IndexPrefix) -> None:
@@ -43,17 +43,17 @@ class IndexComparison:
             and int(self.positions[self._compared_count]) < end
         )
 
-    def between(self, begin: int, end: int) -> Int64s:
+    def positions_between(self, begin: int, end: int) -> Int64s:
         """Return the positions in the index from ``begin`` to ``end``, without checking them."""
         bounds = np.array([max(begin, 0), max(begin, end, 0)], np.uint64)
         first, last = np.searchsorted(self.positions, bounds).tolist()
         return self.positions[first:last].astype(np.int64)
 
-    def skip(self, end: int) -> None:
+    def skip_before(self, end: int) -> None:
         """Skip the entries that point to a byte before ``end``. They were already compared."""
         self._compared_count = int(np.searchsorted(self.positions, np.uint64(end)))
 
-    def records(self, positions: Int64s, offsets: UInt64s, end: int) -> None:
+    def compare_records(self, positions: Int64s, offsets: UInt64s, end: int) -> None:
         """Compare the next records, up to byte ``end`` of the log."""
         begin = self._compared_count
         self._compared_count = int(np.searchsorted(self.positions, np.uint64(end)))

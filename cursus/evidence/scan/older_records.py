@@ -43,17 +43,17 @@ class OlderRecords:
         self._range_ends = self._range_starts
 
     def decode(self, data: bytes, implied_offset: int) -> tuple[OlderLayout, Record] | None:
-        """Decode a record. Layout A stores no offset, so it gets ``implied_offset``."""
+        """Decode a record. The oldest layout stores no offset, and gets ``implied_offset``."""
         return older_records.decode(
             data, self._topic, self._ref.partition, self._layouts_to_try, implied_offset
         )
 
-    def note(self, layout: OlderLayout, position: int) -> bool:
+    def add_layout(self, layout: OlderLayout, position: int) -> bool:
         """Note the layout of a record. Returns True if the layout is new."""
         if layout in self.layouts:
             return False
         self.layouts[layout] = position
-        if self._ref.number is None:  # at most one of these layouts fits, so the order is free
+        if self._ref.number is None:  # only one layout can fit, so try the latest one first
             self._layouts_to_try = (
                 layout,
                 *(item for item in self._possible_layouts if item != layout),
@@ -65,24 +65,28 @@ class OlderRecords:
         ordered = offsets if (offsets[1:] > offsets[:-1]).all() else np.sort(offsets)
         self.add_ranges(*_merge_adjacent_runs(ordered, ordered))
 
-    def add_ranges(self, first: UInt64s, last: UInt64s) -> None:
+    def add_ranges(self, starts: UInt64s, ends: UInt64s) -> None:
         """Add runs of offsets. The gaps in a compacted segment are not stored."""
-        first, last = np.append(self._range_starts, first), np.append(self._range_ends, last)
+        starts, ends = np.append(self._range_starts, starts), np.append(self._range_ends, ends)
         if self._ref.gaps_allowed:
-            self._range_starts, self._range_ends = first.min(keepdims=True), last.max(keepdims=True)
-        else:
-            # Each end cancels a start that continues it. So even if offsets are duplicated, the
-            # result does not depend on the sizes of the batches.
-            first, last = np.sort(first), np.sort(last)
-            before = first[first > 0] - _ONE
-            self._range_starts = np.append(
-                first[first == 0], _subtract_multiset(before, last) + _ONE
+            self._range_starts, self._range_ends = (
+                starts.min(keepdims=True),
+                ends.max(keepdims=True),
             )
-            self._range_ends = _subtract_multiset(last, before)
+        else:
+            # A range that ends at n joins one that starts at n + 1, so that this end and this start
+            # both disappear. Each end cancels only one start. So even if offsets are duplicated,
+            # the result does not depend on the sizes of the batches.
+            starts, ends = np.sort(starts), np.sort(ends)
+            starts_at_zero = starts[starts == 0]  # kept apart, because 0 - 1 would wrap around
+            offsets_before_starts = starts[starts > 0] - _ONE
+            unjoined_starts = _subtract_multiset(offsets_before_starts, ends) + _ONE
+            self._range_starts = np.append(starts_at_zero, unjoined_starts)
+            self._range_ends = _subtract_multiset(ends, offsets_before_starts)
 
     @property
     def ranges(self) -> tuple[tuple[int, int], ...]:
-        """See :attr:`SegmentScan.ranges`."""
+        """The first and last offset of each range, ascending. Duplicates make ranges overlap."""
         return tuple(zip(self._range_starts.tolist(), self._range_ends.tolist(), strict=True))
 
     @property
@@ -93,14 +97,13 @@ class OlderRecords:
 
 def _subtract_multiset(values: UInt64s, others: UInt64s) -> UInt64s:
     """Remove a value once for each time that it is in ``others``. Both arrays are sorted."""
-    # For each value: how many equal values precede it, and how often ``others`` has it.
-    earlier = np.arange(len(values)) - np.searchsorted(values, values)
-    times = np.searchsorted(others, values, "right") - np.searchsorted(others, values)
-    kept: UInt64s = values[earlier >= times]
-    return kept
+    equal_predecessors = np.arange(len(values)) - np.searchsorted(values, values)
+    count_in_others = np.searchsorted(others, values, "right") - np.searchsorted(others, values)
+    remaining: UInt64s = values[equal_predecessors >= count_in_others]
+    return remaining
 
 
-def _merge_adjacent_runs(first: UInt64s, last: UInt64s) -> tuple[UInt64s, UInt64s]:
+def _merge_adjacent_runs(starts: UInt64s, ends: UInt64s) -> tuple[UInt64s, UInt64s]:
     """Join each of the sorted runs with the previous run, if it continues that run exactly."""
-    breaks = np.flatnonzero((first[1:] != last[:-1] + _ONE) | (first[1:] == 0))
-    return first[np.append(0, breaks + 1)], last[np.append(breaks, len(last) - 1)]
+    breaks = np.flatnonzero((starts[1:] != ends[:-1] + _ONE) | (starts[1:] == 0))
+    return starts[np.append(0, breaks + 1)], ends[np.append(breaks, len(ends) - 1)]

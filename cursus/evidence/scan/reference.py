@@ -1,15 +1,15 @@
 """Scan one segment frame by frame. This module defines the correct result of a scan.
 
-``vectorized`` is faster, but uses this scan for each frame with a problem. This scan trusts
-neither the index, nor a length field, nor the file name. It finds out which records exist, where
-the valid frames end, and whether a torn tail or damage follows. A crash during an append causes a
-torn tail.
+``vectorized`` subclasses :class:`Scan` for speed, but uses this scan for each frame with a problem.
+This scan trusts neither the index, nor a length field, nor the file name. It finds out which
+records exist, where the valid frames end, and whether a torn tail or damage follows. A crash during
+an append causes a torn tail.
 
-A tail counts as torn only if both of these rules apply:
+A tail counts as torn only if both of these rules (B0 and B of the specification) apply:
 
-* Rule B0: the last frame is incomplete. If its fields end before the end of the file, only its
+* The last frame is incomplete. If its fields end before the end of the file, only its
   length field is wrong, and the code is ``record_length_corrupt``.
-* Rule B: no complete frame of this partition with a higher offset follows. If one follows, the code
+* No complete frame of this partition with a higher offset follows. If one follows, the code
   is ``corrupt_non_tail``.
 
 This broker rejects the records of older and later upstream releases, but they are not damage. With
@@ -47,7 +47,7 @@ from cursus.evidence.scan.damage_cause import (
     explain_damage,
     explain_decode_error,
 )
-from cursus.evidence.scan.findings import ScanFindings
+from cursus.evidence.scan.findings import NO_OFFSET, ScanFindings
 from cursus.evidence.scan.index_comparison import IndexComparison
 from cursus.evidence.scan.older_records import OlderRecords
 from cursus.evidence.scan.resync import BATCH_BYTES, BATCH_RECORDS, FramesAfterDamage
@@ -56,7 +56,8 @@ from cursus.formats.record import MAX_RECORD_BYTES, Record, decode
 from cursus.formats.segment import later_records
 from cursus.formats.segment.columns import record_prefix
 from cursus.formats.segment.offset_index import IndexPrefix
-from cursus.formats.segment.older_records import A, OlderLayout
+from cursus.formats.segment.older_records import A as LAYOUT_A
+from cursus.formats.segment.older_records import OlderLayout
 from cursus.formats.segment.text_column import UInt64s
 from cursus.formats.segment.versions import decode_any
 from cursus.layout import MAX_OFFSET
@@ -101,9 +102,8 @@ def _length_from_fields(data: bytes) -> int | None:
 class Scan:
     """The state of a scan.
 
-    ``position`` is the current end of the valid frames, ``count`` is their number, and ``first``
-    and ``last`` are their first and last offset. ``after_damage.runs`` are the series of valid
-    frames that follow damage.
+    ``position`` is the current end of the valid frames. The record count and the offsets describe
+    the frames before it.
     """
 
     def __init__(
@@ -119,17 +119,17 @@ class Scan:
         self.visit = visit = _wrap_visitor_errors(visit) if visit is not None else None
         self.window = Window(source, ref.size)
         self.findings = ScanFindings(ref)
-        self.index = IndexComparison(index) if index is not None else None
+        self.index_comparison = IndexComparison(index) if index is not None else None
         self.topic = ref.topic.encode("utf-8", "surrogateescape")
         # The first bytes of every record of this partition. The scan searches for them after a
         # damaged part of the file.
         self.record_prefix = record_prefix(self.topic, ref.partition)
         self.position = 0
-        self.count = 0
-        self.first: int | None = None
-        self.last: int | None = None
+        self.record_count = 0
+        self.first_offset: int | None = None
+        self.last_offset: int | None = None
         # The later formats that were reported, as (magic, whether it can be decoded).
-        self._later_formats: set[tuple[str, bool]] = set()
+        self._reported_later_formats: set[tuple[str, bool]] = set()
         self.older = OlderRecords(ref, self.topic)
         self.after_damage = FramesAfterDamage(self.window, self.record_prefix, ref, visit)
         if resume_from is not None:
@@ -137,15 +137,15 @@ class Scan:
 
     def _resume(self, resume_from: SegmentScan) -> None:
         """Continue where another scan found the end of the valid frames."""
-        self.position, self.count = resume_from.end_position, resume_from.record_count
-        self.first, self.last = resume_from.first_offset, resume_from.last_offset
-        if self.index is not None:
-            self.index.skip(resume_from.end_position)
+        self.position, self.record_count = resume_from.end_position, resume_from.record_count
+        self.first_offset, self.last_offset = resume_from.first_offset, resume_from.last_offset
+        if self.index_comparison is not None:
+            self.index_comparison.skip_before(resume_from.end_position)
 
     @property
-    def expected(self) -> int:
+    def expected_offset(self) -> int:
         """The offset that the next record should have."""
-        return self.ref.base if self.last is None else self.last + 1
+        return self.ref.base if self.last_offset is None else self.last_offset + 1
 
     def run(self) -> SegmentScan:
         """Scan the segment and return the result. Read errors become findings."""
@@ -173,13 +173,13 @@ class Scan:
             segment=self.ref,
             end=end,
             end_position=self.position,
-            first_offset=self.first,
-            last_offset=self.last,
-            record_count=self.count,
-            expected_next=self.expected,
-            findings=self.findings.close(),
+            first_offset=self.first_offset,
+            last_offset=self.last_offset,
+            record_count=self.record_count,
+            expected_next=self.expected_offset,
+            findings=self.findings.finish(),
             unreachable=tuple(self.after_damage.runs),
-            index=self.index.result() if self.index is not None else None,
+            index=self.index_comparison.result() if self.index_comparison is not None else None,
             layouts=tuple(sorted(self.older.layouts)),
             ranges=self.older.ranges,
             older_records=self.older.count,
@@ -196,18 +196,17 @@ class Scan:
         topic, partition = self.topic, self.ref.partition
         batch: list[ScannedRecord] = []
         batch_bytes = 0
-        buffer, start = b"", 0
+        buffer, buffer_start = b"", 0
         position = self.position
-        # The previous offset, or -1 before the first record.
-        last = -1 if self.last is None else self.last
+        last_offset = NO_OFFSET if self.last_offset is None else self.last_offset
         try:
             while True:
                 remaining = size - position
                 if remaining < 4:
                     break
-                in_buffer = position - start
+                in_buffer = position - buffer_start
                 if in_buffer + 4 > len(buffer):
-                    buffer, start = window.fill(position, 4)
+                    buffer, buffer_start = window.fill(position, 4)
                     in_buffer = 0
                 (length,) = unpack(buffer, in_buffer)
                 if not 0 < length <= MAX_RECORD_BYTES or length + 4 > remaining:
@@ -215,43 +214,48 @@ class Scan:
                 if in_buffer + 4 + length > len(buffer):
                     # Free this buffer, which may be large, before reading the next one.
                     buffer = b""
-                    buffer, start = window.fill(position, 4 + length)
+                    buffer, buffer_start = window.fill(position, 4 + length)
                     in_buffer = 0
                 try:
                     record = decode(buffer, in_buffer + 4, in_buffer + 4 + length)
                 except FormatError:
-                    later = self._later_record(
+                    later_record = self._decode_later_record(
                         position, buffer[in_buffer + 4 : in_buffer + 4 + length]
                     )
-                    if later is None:
+                    if later_record is None:
                         break
-                    record = later
+                    record = later_record
                 offset = record.offset
                 if record.topic != topic or record.partition != partition:
                     wrong_topic = record.topic[:MAX_REPORTED_TOPIC_BYTES]
                     self.findings.report_wrong_partition(
                         position, 4 + length, wrong_topic, record.partition, offset
                     )
-                if (offset != last + 1 or last < 0) and not self.older.count:
-                    self.findings.check_offset(position, 4 + length, last, offset)
-                if last < 0:
-                    self.first = offset
-                last = offset
+                if (offset != last_offset + 1 or last_offset == NO_OFFSET) and not self.older.count:
+                    self.findings.check_offset(position, 4 + length, last_offset, offset)
+                if last_offset == NO_OFFSET:
+                    self.first_offset = offset
+                last_offset = offset
                 batch.append(ScannedRecord(position, 4 + length, record))
                 batch_bytes += length
                 position += 4 + length
                 if len(batch) >= BATCH_RECORDS or batch_bytes >= BATCH_BYTES:
-                    self._deliver(batch, position, last)
+                    self._deliver(batch, position, last_offset)
                     batch, batch_bytes = [], 0
         finally:
-            self._deliver(batch, position, last)
+            self._deliver(batch, position, last_offset)
+
+    @property
+    def _is_from_older_release(self) -> bool:
+        """Does the file have older records, or the old kind of name with a serial number?"""
+        return self.older.count > 0 or self.ref.number is not None
 
     @property
     def accepts_older(self) -> bool:
         """Can the next record have the layout of an older release?"""
-        return self.ref.later_formats and self.count == self.older.count
+        return self.ref.later_formats and self.record_count == self.older.count
 
-    def older_at(
+    def read_older_frame(
         self, position: int, implied_offset: int
     ) -> tuple[OlderLayout, ScannedRecord] | None:
         """Return the older record at ``position``. ``implied_offset`` is its offset in layout A."""
@@ -262,39 +266,45 @@ class Scan:
         if head[4:7] == b"CDM" or length > min(4 + MAX_RECORD_BYTES, self.ref.size - position):
             return None
         decoded = self.older.decode(self.window.get(position + 4, length - 4), implied_offset)
-        # ``decoded`` is ``None`` or a pair of layout and record.
-        return decoded and (decoded[0], ScannedRecord(position, length, decoded[1]))
+        if decoded is None:
+            return None
+        layout, record = decoded
+        return layout, ScannedRecord(position, length, record)
 
     def _walk_older(self) -> None:
         """Read the records of older releases. Each batch has only one layout."""
         batch: list[ScannedRecord] = []
-        position, layout = self.position, A
+        position, layout = self.position, LAYOUT_A
         if not self.accepts_older:
             return
         try:
-            while decoded := self.older_at(position, min(self.expected + len(batch), MAX_OFFSET)):
+            while decoded := self.read_older_frame(
+                position, min(self.expected_offset + len(batch), MAX_OFFSET)
+            ):
+                frame_layout, frame = decoded
                 is_full = len(batch) >= BATCH_RECORDS or position - self.position >= BATCH_BYTES
-                if batch and (is_full or decoded[0] != layout):
-                    batch, ready = [], batch
-                    self._deliver_older(ready, layout)
-                    continue  # the count for layout A may have changed
-                layout = decoded[0]
-                batch.append(decoded[1])
-                position += decoded[1].length
+                if batch and (is_full or frame_layout != layout):
+                    # Empty ``batch`` first, so that an error cannot deliver it twice.
+                    finished_batch, batch = batch, []
+                    self._deliver_older(finished_batch, layout)
+                    continue  # read the frame again, because its counted offset may have changed
+                layout = frame_layout
+                batch.append(frame)
+                position += frame.length
         finally:
             if batch:
                 self._deliver_older(batch, layout)
 
     def _deliver_older(self, batch: list[ScannedRecord], layout: OlderLayout) -> None:
         """Report the layout of a batch of older records, count them, and deliver them."""
-        self.report_layout(layout, batch[0].position)
+        self.report_older_layout(layout, batch[0].position)
         self.older.count += len(batch)
         end = batch[-1].position + batch[-1].length
-        self._deliver(batch, end, -1, estimated=layout == A and self.ref.estimated)
+        self._deliver(batch, end, NO_OFFSET, estimated=layout == LAYOUT_A and self.ref.estimated)
 
-    def report_layout(self, layout: OlderLayout, position: int) -> None:
+    def report_older_layout(self, layout: OlderLayout, position: int) -> None:
         """Report the first record of each older layout."""
-        if self.older.note(layout, position):
+        if self.older.add_layout(layout, position):
             name = layout.name if layout.name == "unversioned" else f"layout {layout.name}"
             self.findings.add(
                 "unsupported_record_format",
@@ -309,15 +319,15 @@ class Scan:
                 },
             )
 
-    def take_unordered(self, offsets: UInt64s) -> None:
+    def add_unordered_offsets(self, offsets: UInt64s) -> None:
         """Add offsets to a segment that has older records, which can be out of order.
 
-        Sets ``first`` and ``last`` to the lowest and the highest offset so far.
+        Sets ``first_offset`` and ``last_offset`` to the lowest and the highest offset so far.
         """
         self.older.add_offsets(offsets)
-        self.first, self.last = self.older.bounds
+        self.first_offset, self.last_offset = self.older.bounds
 
-    def _later_record(self, position: int, data: bytes) -> Record | None:
+    def _decode_later_record(self, position: int, data: bytes) -> Record | None:
         """Return the valid record of a later release, if the scan accepts such records."""
         if not self.ref.later_formats:
             return None
@@ -325,42 +335,49 @@ class Scan:
             record = later_records.decode(data)
         except FormatError:
             return None
-        self.report_format(position, data[:4].decode())
+        self.report_later_format(position, data[:4].decode())
         return record
 
-    def report_format(self, position: int, generation: str, *, decoded: bool = True) -> None:
+    def report_later_format(self, position: int, magic: str, *, decoded: bool = True) -> None:
         """Report the first record of a later format.
 
-        ``generation`` is its magic. ``decoded`` means that its layout is known.
+        ``decoded`` means that its layout is known.
         """
-        if (generation, decoded) not in self._later_formats:
-            self._later_formats.add((generation, decoded))
+        if (magic, decoded) not in self._reported_later_formats:
+            self._reported_later_formats.add((magic, decoded))
             self.findings.add(
                 "unsupported_record_format",
                 position,
-                f"a later release wrote {generation} records from byte {position} on",
-                detail={"record_format": generation, "reason": generation, "decoded": decoded},
+                f"a later release wrote {magic} records from byte {position} on",
+                detail={"record_format": magic, "reason": magic, "decoded": decoded},
             )
 
     def _deliver(
-        self, batch: list[ScannedRecord], position: int, last: int, *, estimated: bool = False
+        self,
+        batch: list[ScannedRecord],
+        position: int,
+        last_offset: int,
+        *,
+        estimated: bool = False,
     ) -> None:
         """Advance past ``batch``, compare it with the index, and pass it to the visitor."""
         self.position = position
-        self.count += len(batch)
+        self.record_count += len(batch)
         if self.older.count:
             if batch:
-                self.take_unordered(np.array([item.record.offset for item in batch], np.uint64))
-        elif last >= 0:
-            self.last = last
-        if self.index is not None and self.index.has_entries_before(position):
-            self.index.records(
+                self.add_unordered_offsets(
+                    np.array([item.record.offset for item in batch], np.uint64)
+                )
+        elif last_offset != NO_OFFSET:
+            self.last_offset = last_offset
+        if self.index_comparison is not None and self.index_comparison.has_entries_before(position):
+            self.index_comparison.compare_records(
                 np.fromiter((item.position for item in batch), np.int64, len(batch)),
                 np.fromiter((item.record.offset for item in batch), np.uint64, len(batch)),
                 position,
             )
         if batch and self.visit is not None:
-            older = self.count == self.older.count
+            older = self.record_count == self.older.count
             self.visit(Batch(self.ref, batch, reachable=True, estimated=estimated, older=older))
 
     # -- the end of the valid frames -----------------------------------------------
@@ -397,14 +414,15 @@ class Scan:
         A value can contain anything. So if the file has no sign of an older release, older frames
         count only if there are no others.
         """
-        # Signs of an older release: older records, or a serial number in the file name.
         resync = self.after_damage
-        if not (self.older.count or self.ref.number is not None):
+        if not self._is_from_older_release:
             resync.search(position)
-            if resync.runs or resync.later or not self.accepts_older:
+            if resync.runs or resync.first_later_frames or not self.accepts_older:
                 return
-        for layout, first in resync.search_older(position, self.older, self.expected).items():
-            self.report_layout(layout, first)
+        for layout, first in resync.search_older(
+            position, self.older, self.expected_offset
+        ).items():
+            self.report_older_layout(layout, first)
 
     def _report_overlong_frame(self, length: int, remaining: int) -> ScanEnd:
         """Report a frame that extends past the end of the file.
@@ -414,15 +432,11 @@ class Scan:
         position = self.position
         actual_length = later_records.record_length(self.window.get, position + 4, self.ref.size)
         self._search_after_damage(position + 1)
-        if actual_length is None and self.older.layouts and remaining - 4 <= MAX_RECORD_BYTES:
-            decoded = self.older.decode(self.window.get(position + 4, remaining - 4), 0)
-            actual_length = remaining - 4 if decoded and decoded[0] in self.older.layouts else None
+        if actual_length is None and self._is_older_record(position + 4, remaining - 4):
+            actual_length = remaining - 4
         claim = f"its length field says {length:,} bytes"
-        detail = {"expected": self.expected, "found_length": length}
-        # The offsets of the valid frames after this one, for rule B.
-        offsets = [run.last_offset for run in self.after_damage.runs]
-        offsets += (frame.offset for frame in self.after_damage.later.values())
-        if max(offsets, default=0) > self.expected or (offsets and self.older.layouts):
+        detail = {"expected": self.expected_offset, "found_length": length}
+        if self._has_newer_frames_after_damage():
             message = f"{claim}, but only {remaining - 4:,} remain in the file"
             return self._report_damage("corrupt_non_tail", message, detail)
         if actual_length is not None:
@@ -438,6 +452,24 @@ class Scan:
         )
         return self._report_torn_tail("torn_record_body", message)
 
+    def _is_older_record(self, position: int, length: int) -> bool:
+        """Are these bytes exactly one record, in an older layout that this file already has?"""
+        if not self.older.layouts or length > MAX_RECORD_BYTES:
+            return False
+        decoded = self.older.decode(self.window.get(position, length), implied_offset=0)
+        if decoded is None:
+            return False
+        layout, _ = decoded
+        return layout in self.older.layouts
+
+    def _has_newer_frames_after_damage(self) -> bool:
+        """Did the search find a frame that was appended after the invalid one?"""
+        offsets = [run.last_offset for run in self.after_damage.runs]
+        offsets += (frame.offset for frame in self.after_damage.first_later_frames.values())
+        if self.older.layouts:  # older records are out of order, so any offset counts
+            return bool(offsets)
+        return max(offsets, default=0) > self.expected_offset
+
     def _report_torn_tail(self, code: str, message: str) -> ScanEnd:
         """Report an unfinished last frame.
 
@@ -445,7 +477,10 @@ class Scan:
         """
         ref = self.ref
         position, remaining = self.position, ref.size - self.position
-        lost = Lost(remaining, None, self.expected if self._is_ordered else None)
+        lost = Lost(
+            bytes=remaining,
+            first_offset=self.expected_offset if self._is_next_offset_known else None,
+        )
         if ref.active and ref.in_use and not ref.deleted:
             message += ". A broker is using the directory and may be writing this record"
             self.findings.add("write_in_progress", position, message, length=remaining)
@@ -466,14 +501,14 @@ class Scan:
         """Report the first record that cannot be decoded, with its record format."""
         detail: dict[str, object] = dict(error.detail)
         message = explain_decode_error(error)
-        if (self.older.count or self.ref.number is not None) and data[:3] != b"CDM":
+        if self._is_from_older_release and data[:3] != b"CDM":
             message, detail = "its fields do not fit its length or its partition", {}
             error = FormatError("record_field_truncated", message)
         elif error.code == "unsupported_record_format":
             try:
                 foreign = decode_any(data, self.topic, self.ref.partition)
             except FormatError as other:
-                if self.ref.later_formats and self._is_later(other, data):
+                if self.ref.later_formats and self._is_damaged_later_record(other, data):
                     return self._report_damaged_later_record(other, data)
                 if data[:3] == b"CDM":
                     magic = data[:4].decode("latin-1")
@@ -483,7 +518,7 @@ class Scan:
                 # The walk has read all valid older records, so this one has bytes left over.
                 if not (foreign.generation == "unversioned" and self.accepts_older):
                     return self._report_other_release(
-                        foreign.generation, foreign.record is not None
+                        foreign.generation, decoded=foreign.record is not None
                     )
                 message = "its fields do not fit its length"
         self._search_after_damage(self.position + 1)
@@ -491,31 +526,33 @@ class Scan:
             return self._report_damage("record_field_truncated", message, {})
         return self._report_damage(error.code, message, detail)
 
-    def _is_later(self, error: FormatError, data: bytes) -> bool:
+    def _is_damaged_later_record(self, error: FormatError, data: bytes) -> bool:
         """Is it certain that a later release wrote this invalid record?"""
         if error.code == "unsupported_record_format":
             return False
-        return bool(self._later_formats) or _length_from_fields(data) == len(data)
+        return bool(self._reported_later_formats) or _length_from_fields(data) == len(data)
 
     def _report_damaged_later_record(self, error: FormatError, data: bytes) -> ScanEnd:
         """Report an invalid record of a later release."""
-        generation = data[:4].decode("latin-1")
-        if not self._later_formats:
-            self.report_format(self.position, generation)
+        magic = data[:4].decode("latin-1")
+        if not self._reported_later_formats:
+            self.report_later_format(self.position, magic)
         self.after_damage.search(self.position + 1)
-        detail = {**error.detail, "record_format": generation}
+        detail = {**error.detail, "record_format": magic}
         actual_length = len(data) if _length_from_fields(data) == len(data) else None
         return self._report_damage(error.code, explain_decode_error(error), detail, actual_length)
 
-    def _report_other_release(self, generation: str, decoded: bool) -> ScanEnd:
+    def _report_other_release(self, generation: str, *, decoded: bool) -> ScanEnd:
         """Report records that an older or newer build wrote, from the current position onwards."""
         position = self.position
         is_older = generation in {"unversioned", "A"}
         if not (is_older and self.ref.skips_older):
-            end = self.after_damage.walk_other_generations(position, self.topic, self.ref.partition)
+            end = self.after_damage.read_frames_of_other_releases(
+                position, self.topic, self.ref.partition
+            )
             self.after_damage.search(end)
-        lost = self._damaged_region(None).lost
-        self._later_formats.add((generation, decoded))
+        lost = self._read_damaged_region(actual_length=None).lost
+        self._reported_later_formats.add((generation, decoded))
         self.findings.add(
             "unsupported_record_format",
             position,
@@ -529,7 +566,7 @@ class Scan:
                 "decoded": decoded,
             },
         )
-        self._report_later()
+        self._report_later_formats_after_damage()
         return "damaged"
 
     def _report_damage(
@@ -540,7 +577,7 @@ class Scan:
         actual_length: int | None = None,
     ) -> ScanEnd:
         """Report a damaged part of the file. The caller has already searched for later frames."""
-        region = self._damaged_region(actual_length)
+        region = self._read_damaged_region(actual_length)
         damage = explain_damage(region, symptom)
         has_own_advice = code == "record_checksum_mismatch"
         self.findings.add(
@@ -552,30 +589,37 @@ class Scan:
             detail={**detail, **damage.detail},
             action=None if has_own_advice else damage.action,
         )
-        self._report_later()
+        self._report_later_formats_after_damage()
         return "damaged"
 
-    def _report_later(self) -> None:
+    def _report_later_formats_after_damage(self) -> None:
         """Report records of a later release that follow a damaged part of the file."""
-        for frame in self.after_damage.later.values():
-            self.report_format(frame.position, frame.generation, decoded=frame.decoded)
+        for frame in self.after_damage.first_later_frames.values():
+            self.report_later_format(frame.position, frame.magic, decoded=frame.decoded)
 
-    def _damaged_region(self, actual_length: int | None) -> DamagedRegion:
+    def _read_damaged_region(self, actual_length: int | None) -> DamagedRegion:
         """Collect the bytes and neighbours of the damage at ``position``, for ``damage_cause``."""
         runs = self.after_damage.runs
         end = runs[0].position if runs else self.ref.size
         length = min(end - self.position, MAX_EXAMINED_BYTES)
         data = self.window.probe(self.position, length)
-        in_sector = self.position % SECTOR if self.count else 0
+        in_sector = self.position % SECTOR if self.record_count else 0
         before = self.window.probe(self.position - in_sector, in_sector)
-        ordered = self._is_ordered and self.after_damage.ordered
+        ordered = self._is_next_offset_known and self.after_damage.offsets_in_order
         return DamagedRegion(
-            self.ref, self.position, data, self.expected, runs, actual_length, before, ordered
+            self.ref,
+            self.position,
+            data,
+            expected_offset=self.expected_offset,
+            runs=runs,
+            length_from_fields=actual_length,
+            sector_head=before,
+            offsets_in_order=ordered,
         )
 
     @property
-    def _is_ordered(self) -> bool:
-        """Is ``expected`` the offset of the record at ``position``?"""
-        ranges = self.older.ranges
-        whole = not ranges or (len(ranges) == 1 and ranges[0][0] == self.ref.base)
-        return whole and not self.ref.estimated
+    def _is_next_offset_known(self) -> bool:
+        """Is ``expected_offset`` the offset of the record at ``position``?"""
+        # Older records must form one range of offsets that begins at the base offset.
+        range_starts = [first for first, _ in self.older.ranges]
+        return range_starts in ([], [self.ref.base]) and not self.ref.estimated

@@ -1,6 +1,6 @@
 """Find complete frames after a damaged part of a segment.
 
-These frames show what truncating the file would lose.
+The segment scan (``reference``) uses them to report what truncating the file would lose.
 
 The search looks for the topic and partition that follow the magic of a record. A match counts if
 the length before it is plausible, and the record is complete and valid. Later releases begin their
@@ -32,7 +32,8 @@ from cursus.findings import FormatError
 from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, MIN_RECORD_BYTES, Record, decode
 from cursus.formats.segment import later_records
 from cursus.formats.segment.columns import RecordColumns
-from cursus.formats.segment.older_records import MIN_OLDER_BYTES, A, OlderLayout
+from cursus.formats.segment.older_records import MIN_OLDER_BYTES, OlderLayout
+from cursus.formats.segment.older_records import A as LAYOUT_A
 from cursus.formats.segment.versions import decode_any
 from cursus.layout import MAX_OFFSET
 from cursus.replay.batches import Batch, ColumnBatch
@@ -45,6 +46,8 @@ BATCH_BYTES: Final = 4 << 20
 #: Maximum number of runs of frames that are stored. Further runs are merged into the last one.
 MAX_RUNS: Final = 10_000
 
+#: Later releases count up from the current magic, ``CDM2``.
+_LAST_MAGIC: Final = b"CDM9"
 _U32 = struct.Struct(">I")
 
 #: The fast path (``resync_vectorized``). It gets a frame, its layout or magic, and the highest
@@ -56,11 +59,11 @@ FastPath = Callable[[ScannedRecord, OlderLayout | bytes, int], Iterable[RecordCo
 class LaterFrame(NamedTuple):
     """A frame of a later upstream release.
 
-    ``generation`` is its magic, and ``decoded`` means that its layout is known.
+    ``decoded`` means that its layout is known.
     """
 
     position: int
-    generation: str
+    magic: str
     offset: int
     decoded: bool
 
@@ -76,6 +79,13 @@ class _OpenRun:
     highest_offset: int
 
 
+@dataclass(slots=True)
+class _ReadBudget:
+    """Limits the bytes that are read for false matches, so that a search cannot take long."""
+
+    bytes_left: int
+
+
 class FramesAfterDamage:
     """Finds frames, delivers them in batches, and groups them into consecutive runs.
 
@@ -86,19 +96,23 @@ class FramesAfterDamage:
         self, window: Window, record_prefix: bytes, ref: SegmentRef, visit: Visit | None
     ) -> None:
         # Set by the vectorized scan, to read the rest of a run faster.
-        self.following: FastPath | None = None
+        self.fast_path: FastPath | None = None
         self.runs: list[UnreachableRun] = []
         #: The first frame of each later format that was found, by its magic and layout.
-        self.later: dict[tuple[str, bool], LaterFrame] = {}
+        self.first_later_frames: dict[tuple[str, bool], LaterFrame] = {}
         #: False if older records were found whose offsets are unknown or out of order.
-        self.ordered = True
+        self.offsets_in_order = True
         # True while the waiting batch has counted offsets (layout A).
-        self._estimated = False
+        self._batch_is_estimated = False
         self._window = window
-        # The bytes that may still be read for false matches, so that these do not take long. The
-        # key is True for frames whose fields fit their length, which are more likely to be real.
-        self._budgets = dict.fromkeys((False, True), 2 * window.size)
+        # A frame whose fields fit its length is more likely to be real. It has a separate budget,
+        # which the other matches cannot use up.
+        self._likely_budget = _ReadBudget(2 * window.size)
+        self._unlikely_budget = _ReadBudget(2 * window.size)
         self._record_prefix = record_prefix
+        self._topic_and_partition = record_prefix[len(MAGIC) :]
+        # ``Window.find`` cannot search for leading zeros.
+        self._search_bytes = self._topic_and_partition.lstrip(b"\0")
         self._ref, self._visit = ref, visit
         self._batch: list[ScannedRecord] = []
         self._batch_bytes = 0
@@ -107,84 +121,92 @@ class FramesAfterDamage:
     def search(self, position: int) -> None:
         """Find every complete frame of this partition from ``position`` onwards."""
         size = self._window.size
-        # Without the magic, and without leading zeros, for which ``Window.find`` cannot search.
-        topic_and_partition = self._record_prefix[4:].lstrip(b"\0")
         # The distance from the start of a frame to a match.
-        header_bytes = 4 + len(self._record_prefix) - len(topic_and_partition)
+        header_bytes = 4 + len(self._record_prefix) - len(self._search_bytes)
         while position + 4 + MIN_RECORD_BYTES <= size:
-            frame = self._frame_at(position)
+            frame = self._read_frame_with_magic(position)
             if frame is None:
                 self._end_run()
-                match = self._window.find(topic_and_partition, position + header_bytes + 1)
+                match = self._window.find(self._search_bytes, position + header_bytes + 1)
                 if match is None:
                     break
                 position = match - header_bytes
                 continue
             self._add_frame(position, frame.length, frame.record)
-            position, _, _ = self._add_following_frames(frame, None)
+            position, _, _ = self._add_following_frames(frame, layout=None)
         self._close()
 
     def search_older(
-        self, position: int, older: OlderRecords, expected: int
+        self, position: int, older: OlderRecords, damaged_offset: int
     ) -> dict[OlderLayout, int]:
         """Like :meth:`search`, but also find the records of older releases.
 
-        ``expected`` is the offset of the damaged record. In layout A, each damaged part counts as
-        one record. Returns the position of the first record of each layout.
+        In layout A, each damaged part counts as one record. Returns the position of the first
+        record of each layout.
         """
         layouts: dict[OlderLayout, int] = {}
-        topic_and_partition = self._record_prefix[4:].lstrip(b"\0")
-        header_bytes = len(self._record_prefix) - len(topic_and_partition)
-        start, implied_offset = position, min(expected + 1, MAX_OFFSET - 1)
+        # The same distance as in ``search``, but without the four bytes of a magic.
+        header_bytes = len(self._record_prefix) - len(self._search_bytes)
+        unread_from = position
+        implied_offset = min(damaged_offset + 1, MAX_OFFSET - 1)
         while position + 4 + MIN_OLDER_BYTES <= self._window.size:
-            layout, frame = self._older_at(position, older, implied_offset)
-            if frame is None and self._run is None and position - len(MAGIC) >= start:
-                frame = self._frame_at(position - len(MAGIC))  # a magic may precede the topic
+            layout, frame = self._read_frame_of_any_layout(position, older, implied_offset)
+            if frame is None and self._run is None and position - len(MAGIC) >= unread_from:
+                frame = self._read_frame_with_magic(
+                    position - len(MAGIC)
+                )  # a magic may precede the topic
             if frame is None:
-                # If a run ends here, count the damaged part as one record.
-                implied_offset += self._run is not None
+                if self._run is not None:
+                    implied_offset += 1  # count the damaged part after the run as one record
                 self._end_run()
-                match = self._window.find(topic_and_partition, position + header_bytes + 1)
+                match = self._window.find(self._search_bytes, position + header_bytes + 1)
                 if match is None:
                     break
                 position = match - header_bytes
                 continue
-            if (layout == A) != self._estimated:
-                self.deliver()
-                self._estimated = layout == A
+            is_estimated = layout == LAYOUT_A
+            if is_estimated != self._batch_is_estimated:
+                self.deliver()  # a batch cannot mix counted and stored offsets
+                self._batch_is_estimated = is_estimated
             if layout is not None:
                 layouts.setdefault(layout, frame.position)
             offset = frame.record.offset
-            self.ordered &= layout != A and (
-                offset == implied_offset or (offset > implied_offset and not self._run)
-            )
+            skips_only_damage = offset > implied_offset and self._run is None
+            if is_estimated or not (offset == implied_offset or skips_only_damage):
+                self.offsets_in_order = False
             self._add_frame(frame.position, frame.length, frame.record)
             position, offset, in_order = self._add_following_frames(frame, layout)
-            self.ordered &= in_order
-            start = position
+            self.offsets_in_order &= in_order
+            unread_from = position
             implied_offset = min(offset + 1, MAX_OFFSET - 1)
         self._close()
         return layouts
 
-    def _older_at(
+    def _read_frame_of_any_layout(
         self, position: int, older: OlderRecords, implied_offset: int
     ) -> tuple[OlderLayout | None, ScannedRecord | None]:
-        """Return the frame at ``position``, with its layout if it is an older one."""
+        """Return the older layout and the frame at ``position``.
+
+        The layout is ``None`` if the record has a magic. Both are ``None`` if it is invalid.
+        """
         head = self._window.probe(
             position, min(len(self._record_prefix), self._window.size - position)
         )
         (length,) = _U32.unpack_from(head, 0)
-        if head[4:] != self._record_prefix[4:]:
-            return None, self._frame_at(position)
-        if length > min(MAX_RECORD_BYTES, self._window.size - position - 4, self._budgets[False]):
+        if head[4:] != self._topic_and_partition:
+            return None, self._read_frame_with_magic(position)
+        if length > min(
+            MAX_RECORD_BYTES, self._window.size - position - 4, self._unlikely_budget.bytes_left
+        ):
             return None, None
         decoded = older.decode(self._window.probe(position + 4, length), implied_offset)
         if decoded is None:
-            self._budgets[False] -= length
+            self._unlikely_budget.bytes_left -= length
             return None, None
-        return decoded[0], ScannedRecord(position, 4 + length, decoded[1])
+        layout, record = decoded
+        return layout, ScannedRecord(position, 4 + length, record)
 
-    def walk_other_generations(self, position: int, topic: bytes, partition: int) -> int:
+    def read_frames_of_other_releases(self, position: int, topic: bytes, partition: int) -> int:
         """Read consecutive frames that were written by older or newer builds.
 
         This method does not search for frames. Returns the position of the first invalid frame.
@@ -199,13 +221,14 @@ class FramesAfterDamage:
                 decoded = decode_any(data, topic, partition)
             except FormatError:
                 break
+            # ``extended`` is the record of a later release, if its layout is known.
             if (record := decoded.extended or decoded.record) is not None:
                 self._add_frame(position, 4 + length, record)
             position += 4 + length
         self._close()
         return position
 
-    def _frame_at(self, position: int) -> ScannedRecord | None:
+    def _read_frame_with_magic(self, position: int) -> ScannedRecord | None:
         """Return the record if a complete and valid frame begins at ``position``.
 
         Fast checks come first, so that a file full of false matches does not take long.
@@ -214,34 +237,38 @@ class FramesAfterDamage:
         # The length field, the magic, the topic and partition, and the 8-byte offset.
         head = window.probe(position, min(4 + len(self._record_prefix) + 8, window.size - position))
         (length,) = _U32.unpack_from(head, 0)
-        magic, end = head[4:8], position + 4 + length
+        magic, topic_and_partition, offset_field = head[4:8], head[8:-8], head[-8:]
+        end = position + 4 + length
         if not MIN_RECORD_BYTES <= length <= MAX_RECORD_BYTES or end > window.size:
             return None
-        if not MAGIC <= magic <= b"CDM9" or head[8:-8] != self._record_prefix[4:]:
+        if not MAGIC <= magic <= _LAST_MAGIC or topic_and_partition != self._topic_and_partition:
             return None
-        fits = later_records.record_length(window.probe, position + 4, end) == length
+        fields_fit_length = later_records.record_length(window.probe, position + 4, end) == length
         if magic != MAGIC:
-            return self._later_frame(position, length, int.from_bytes(head[-8:], "big"), fits)
-        if not fits:
+            return self._read_later_frame(
+                position, length, int.from_bytes(offset_field, "big"), fields_fit_length
+            )
+        if not fields_fit_length:
             return None
         return ScannedRecord(position, 4 + length, decode(window.get(position + 4, length)))
 
-    def _later_frame(
-        self, position: int, length: int, offset: int, fits: bool
+    def _read_later_frame(
+        self, position: int, length: int, offset: int, fields_fit_length: bool
     ) -> ScannedRecord | None:
         """Note a frame of a later release, and return its record if its layout is known."""
-        if length > self._budgets[fits]:
+        budget = self._likely_budget if fields_fit_length else self._unlikely_budget
+        if length > budget.bytes_left:
             return None
         with suppress(FormatError):
             decoded = decode_any(self._window.probe(position + 4, length), b"", 0)
-            name, record = decoded.generation, decoded.extended
+            magic, record = decoded.generation, decoded.extended
             is_known_layout = record is not None
-            self.later.setdefault(
-                (name, is_known_layout), LaterFrame(position, name, offset, is_known_layout)
+            self.first_later_frames.setdefault(
+                (magic, is_known_layout), LaterFrame(position, magic, offset, is_known_layout)
             )
             if record is not None:
                 return ScannedRecord(position, 4 + length, record)
-        self._budgets[fits] -= length
+        budget.bytes_left -= length
         return None
 
     def _add_frame(self, position: int, length: int, record: Record) -> None:
@@ -249,8 +276,14 @@ class FramesAfterDamage:
         self._batch.append(ScannedRecord(position, length, record))
         self._batch_bytes += length
         if self._run is None:
-            self._run = _OpenRun(position, position, 0, record.offset, record.offset)
-        self._extend_run(position + length, 1, record.offset)
+            self._run = _OpenRun(
+                start=position,
+                end=position,
+                records=0,
+                first_offset=record.offset,
+                highest_offset=record.offset,
+            )
+        self._extend_run(position + length, records=1, highest_offset=record.offset)
         if len(self._batch) >= BATCH_RECORDS or self._batch_bytes >= BATCH_BYTES:
             self.deliver()
 
@@ -261,33 +294,36 @@ class FramesAfterDamage:
 
         Returns the end and the offset of the last frame, and whether the offsets were consecutive.
         """
-        end, last, in_order = frame.position + frame.length, frame.record.offset, True
-        if self.following is None:
-            return end, last, in_order
+        end = frame.position + frame.length
+        last_offset = frame.record.offset
+        in_order = True
+        if self.fast_path is None:
+            return end, last_offset, in_order
         record_format = layout or self._window.probe(frame.position + 4, len(MAGIC))
         # Other formats must respect the same limit as in the frame-by-frame search.
-        longest = MAX_RECORD_BYTES if record_format == MAGIC else self._budgets[layout is None]
-        for columns in self.following(frame, record_format, longest):
+        budget = self._likely_budget if layout is None else self._unlikely_budget
+        max_length = MAX_RECORD_BYTES if record_format == MAGIC else budget.bytes_left
+        for columns in self.fast_path(frame, record_format, max_length):
             self.deliver()
             offsets = columns.offset
-            previous_offsets = np.minimum(
-                np.append(np.uint64(last), offsets[:-1]), np.uint64(MAX_OFFSET - 2)
-            )
+            previous_offsets = np.append(np.uint64(last_offset), offsets[:-1])
+            # As in ``search_older``, the expected offset stops at ``MAX_OFFSET - 1``.
+            previous_offsets = np.minimum(previous_offsets, np.uint64(MAX_OFFSET - 2))
             in_order &= np.array_equal(offsets, previous_offsets + np.uint64(1))
-            end, last = int(columns.position[-1] + columns.length[-1]), int(offsets[-1])
+            end, last_offset = int(columns.position[-1] + columns.length[-1]), int(offsets[-1])
             self._extend_run(end, len(columns), int(offsets.max()))
             if self._visit is not None:
-                estimated = self._estimated
+                estimated = self._batch_is_estimated
                 self._visit(ColumnBatch(self._ref, columns, reachable=False, estimated=estimated))
             del columns  # so that its buffer can be reused
-        return end, last, in_order
+        return end, last_offset, in_order
 
-    def _extend_run(self, end: int, records: int, highest: int) -> None:
+    def _extend_run(self, end: int, records: int, highest_offset: int) -> None:
         run = self._run
         assert run is not None
         run.end = end
         run.records += records
-        run.highest_offset = max(run.highest_offset, highest)
+        run.highest_offset = max(run.highest_offset, highest_offset)
 
     def _end_run(self) -> None:
         """End the current run, because the next frame is not consecutive."""
@@ -295,14 +331,14 @@ class FramesAfterDamage:
             return
         run, self._run = self._run, None
         start, end, records = run.start, run.end, run.records
-        first, last = run.first_offset, run.highest_offset
+        first, last_offset = run.first_offset, run.highest_offset
         if len(self.runs) == MAX_RUNS:
             # Merge the runs, so that a file full of short runs does not use unlimited memory.
             previous = self.runs.pop()
             start, first = previous.position, previous.first_offset
             records += previous.records
-            last = max(last, previous.last_offset)
-        self.runs.append(UnreachableRun(start, end - start, records, first, last))
+            last_offset = max(last_offset, previous.last_offset)
+        self.runs.append(UnreachableRun(start, end - start, records, first, last_offset))
 
     def _close(self) -> None:
         """End the last run, and deliver the last batch."""
@@ -313,4 +349,6 @@ class FramesAfterDamage:
         """Pass the waiting records to the visitor."""
         batch, self._batch, self._batch_bytes = self._batch, [], 0
         if batch and self._visit is not None:
-            self._visit(Batch(self._ref, batch, reachable=False, estimated=self._estimated))
+            self._visit(
+                Batch(self._ref, batch, reachable=False, estimated=self._batch_is_estimated)
+            )

@@ -72,14 +72,14 @@ class SmallSegments:
     def __init__(self, size_limit: int) -> None:
         self._size_limit = size_limit
         self._waiting: deque[Entry] = deque()
-        self._ready: dict[str, _IntactSegment] = {}
+        self._intact_by_path: dict[str, _IntactSegment] = {}
 
     def prefetch(self, entries: Iterable[Entry]) -> None:
         """Announce the segments that will be scanned next, in this order.
 
         This replaces earlier announcements.
         """
-        self._ready = {}
+        self._intact_by_path = {}
         self._waiting = deque(filter(self._is_small, entries))
 
     def _is_small(self, entry: Entry) -> bool:
@@ -87,7 +87,7 @@ class SmallSegments:
             entry.type == "file"
             and 0 < entry.size < self._size_limit
             and entry.base is not None
-            and entry.base < 1 << 63
+            and entry.base < 1 << 63  # so that adding row numbers cannot overflow
         )
 
     def scan(
@@ -103,30 +103,36 @@ class SmallSegments:
         """
         if self._waiting and self._waiting[0].path == ref.path:
             self._read_next_chunk(open_file)
-        intact = self._ready.pop(ref.path, None)
+        intact = self._intact_by_path.pop(ref.path, None)
         if intact is None or not intact.matches(ref):
             return None
         index_match = None
         if index is not None:
             comparison = IndexComparison(index)
             if comparison.has_entries_before(ref.size):
-                comparison.records(*intact.positions_and_offsets(), ref.size)
+                comparison.compare_records(*intact.positions_and_offsets(), ref.size)
             index_match = comparison.result()
         if visit is not None:
             intact.deliver(ref, visit)
-        # The fields: segment, end, end position, first and last offset, record count, next offset,
-        # findings, records after damage, and index comparison.
-        last = ref.base + intact.count - 1
+        next_offset = ref.base + intact.count
         return SegmentScan(
-            ref, "clean", ref.size, ref.base, last, intact.count, last + 1, (), (), index_match
+            segment=ref,
+            end="clean",
+            end_position=ref.size,
+            first_offset=ref.base,
+            last_offset=next_offset - 1,
+            record_count=intact.count,
+            expected_next=next_offset,
+            findings=(),
+            index=index_match,
         )
 
     def _read_next_chunk(self, open_file: OpenFunction) -> None:
-        """Read the next waiting files, and replace ``_ready`` with those that are intact."""
+        """Read the next waiting files, and replace ``_intact_by_path`` with the intact ones."""
         files: list[Entry] = []
         parts: list[bytes] = []
         size = 0
-        self._ready = {}
+        self._intact_by_path = {}
         while self._waiting and size < CHUNK_BYTES and len(files) < CHUNK_FILES:
             entry = self._waiting.popleft()
             data = _read_whole_file(open_file, entry)
@@ -135,7 +141,7 @@ class SmallSegments:
                 parts.append(data)
                 size += len(data)
         if files:
-            self._ready = _find_intact_segments(files, b"".join((*parts, _PADDING)))
+            self._intact_by_path = _find_intact_segments(files, b"".join((*parts, _PADDING)))
 
 
 def _read_whole_file(open_file: OpenFunction, entry: Entry) -> bytes | None:
@@ -168,11 +174,11 @@ class _Chunk:
 
 @dataclass(slots=True)
 class _IntactSegment:
-    """An intact file. Its records are ``count`` rows of the chunk, from row ``begin`` onwards."""
+    """An intact file. Its records are ``count`` rows of the chunk, from ``first_row`` onwards."""
 
     chunk: _Chunk
     entry: Entry
-    begin: int
+    first_row: int
     count: int
 
     def matches(self, ref: SegmentRef) -> bool:
@@ -187,11 +193,11 @@ class _IntactSegment:
 
     def positions_and_offsets(self) -> tuple[Int64s, UInt64s]:
         """Return the positions and the offsets of the records."""
-        rows = slice(self.begin, self.begin + self.count)
+        rows = slice(self.first_row, self.first_row + self.count)
         return self.chunk.columns.position[rows], self.chunk.columns.offset[rows]
 
     def deliver(self, ref: SegmentRef, visit: Visit) -> None:
-        begin, end = self.begin, self.begin + self.count
+        begin, end = self.first_row, self.first_row + self.count
         if self.count < _MIN_COLUMN_RECORDS:
             visit(Batch(ref, self.chunk.records(begin, end), reachable=True))
         else:
@@ -225,6 +231,7 @@ def _find_intact_segments(files: list[Entry], raw: bytes) -> dict[str, _IntactSe
         is_intact[file_number[len(columns)]] = False
     else:
         return {}
+    # Row n of a file must have the file's base offset plus n, and the file's topic and partition.
     counts = np.bincount(file_number, minlength=len(files))
     first_rows = np.cumsum(counts) - counts
     bases = np.array([entry.base for entry in files], np.uint64)

@@ -15,7 +15,7 @@ receives its records.
 
 Every record begins with ``record_prefix``: a 4-byte *magic* that names its format, then its topic
 and partition. Records of *older* upstream releases have no magic, and one of several field
-*layouts*. Layout ``A``, the oldest, stores no offsets, so the scan counts them.
+*layouts*. Layout A, the oldest, stores no offsets, so the scan counts them.
 
 Source: docs/spec/segments.md, sections 10, 11 and 18; docs/design.md, principles 6 and 10.
 """
@@ -29,14 +29,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cursus.evidence.fs.read_buffer import FrameWindow, OnBytes, OnHole
-from cursus.evidence.scan.frame_boundaries import FrameRun, Tuning, walk, walk_by_address
+from cursus.evidence.scan.findings import NO_OFFSET
+from cursus.evidence.scan.frame_boundaries import FrameRun, Tuning, walk, walk_older_frames
 from cursus.evidence.scan.reference import MAX_REPORTED_TOPIC_BYTES, Scan, VisitError
 from cursus.evidence.scan.resync_vectorized import MAX_IMPLIED_OFFSET, RunReader
 from cursus.formats.record import MAGIC, MAX_RECORD_BYTES, MIN_RECORD_BYTES
 from cursus.formats.segment.columns import MAGICS, RecordColumns, decode_frames, decode_older
 from cursus.formats.segment.compaction_marker import follows
 from cursus.formats.segment.offset_index import IndexPrefix
-from cursus.formats.segment.older_records import MIN_OLDER_BYTES, A, OlderLayout
+from cursus.formats.segment.older_records import MIN_OLDER_BYTES, OlderLayout
+from cursus.formats.segment.older_records import A as LAYOUT_A
 from cursus.formats.segment.text_column import Int64s, Mask, UInt64s
 from cursus.replay.batches import ColumnBatch
 from cursus.replay.interfaces import ByteSource, SegmentRef, SegmentScan, Visit
@@ -45,7 +47,8 @@ DEFAULT: Final = Tuning()
 
 Rows = NDArray[np.intp]
 NO_ROWS: Final[Rows] = np.empty(0, np.intp)
-_JUMP: Final = "record_offset_not_contiguous"
+_WRONG_PARTITION: Final = "record_identity_mismatch"
+_OFFSET_JUMP: Final = "record_offset_not_contiguous"
 
 
 def scan_segment(
@@ -85,21 +88,19 @@ def revisit(source: ByteSource, scan: SegmentScan, visit: Visit) -> bool:
     Returns False if that does not give the same runs. The caller must then discard the batches and
     scan the segment.
     """
-    ref, highest_offset = (
-        scan.segment,
-        max((run.last_offset for run in scan.unreachable), default=0),
-    )
-    if A in scan.layouts and (len(scan.layouts) > 1 or highest_offset >= MAX_IMPLIED_OFFSET):
+    ref = scan.segment
+    highest_offset = max((run.last_offset for run in scan.unreachable), default=0)
+    if LAYOUT_A in scan.layouts and (len(scan.layouts) > 1 or highest_offset >= MAX_IMPLIED_OFFSET):
         return False  # only the search knows from where it has counted these offsets
     before_damage = scan_segment(source, replace(ref, size=scan.end_position), visit)
     if (before_damage.end, before_damage.record_count) != ("clean", scan.record_count):
         return False
     for run in scan.unreachable:
-        # After a loss, the offsets of layout A are estimated. They continue from ``last``.
+        # After a loss, the offsets of layout A are estimated, by counting on from the last one.
         up_to_run_end = replace(ref, size=run.position + run.length, estimated=True)
-        last = run.first_offset - 1 if run.first_offset else None
+        previous_offset = run.first_offset - 1 if run.first_offset else None
         resume_point = replace(
-            before_damage, end_position=run.position, record_count=0, last_offset=last
+            before_damage, end_position=run.position, record_count=0, last_offset=previous_offset
         )
         rescan = scan_segment(source, up_to_run_end, visit, resume_from=resume_point)
         if (rescan.end, rescan.record_count) != ("clean", run.records):
@@ -110,10 +111,9 @@ def revisit(source: ByteSource, scan: SegmentScan, visit: Visit) -> bool:
 class _ColumnScan(Scan):
     """A :class:`Scan` that reads the valid frames as arrays, one window at a time.
 
-    It advances the state of the base class: ``position`` is the end of the valid frames, ``count``
-    is their number, and ``first`` and ``last`` are their first and last offset. ``expected`` is the
-    next offset. ``older`` decodes and counts older records, and ``index`` compares the offset index
-    with the records.
+    It advances the state of the base class: ``position`` is the end of the valid frames, and the
+    record count and the offsets describe the frames before it. ``older`` decodes and counts older
+    records.
     """
 
     def __init__(
@@ -131,18 +131,18 @@ class _ColumnScan(Scan):
         self.on_bytes = on_bytes
         self.on_hole = on_hole
         self.tuning = tuning
-        self.layout: OlderLayout | None = None  # of the next records, if they are older ones
+        self.older_layout: OlderLayout | None = None  # ``None`` if the next records have a magic
         # Lets the search after damage read long series of valid frames by columns, too.
-        self.after_damage.following = RunReader(source, ref, self.record_prefix, tuning)
+        self.after_damage.fast_path = RunReader(source, ref, self.record_prefix, tuning)
         # So few bytes remain that the reference scan is faster than array operations.
-        self.small = ref.size - self.position < tuning.plain_below
+        self.is_small = ref.size - self.position < tuning.plain_below
         self.frame_bytes = 0  # approximate frame length in the last window
 
     def run(self) -> SegmentScan:
         """Scan the segment, and then pass any unread bytes to ``on_bytes``."""
-        if self.small and self.on_bytes is None:
+        if self.is_small and self.on_bytes is None:
             return super().run()
-        self.frames = FrameWindow(
+        self.frame_window = FrameWindow(
             self.source,
             self.ref.size,
             self.tuning.window,
@@ -153,12 +153,12 @@ class _ColumnScan(Scan):
             result = super().run()
             if self.on_bytes is not None:
                 try:
-                    self.frames.drain(self.on_hole)
+                    self.frame_window.drain(self.on_hole)
                 except VisitError as error:
                     raise error.error from None
             return result
         finally:
-            del self.frames  # breaks a reference cycle, so that the memory is freed
+            del self.frame_window  # breaks a reference cycle, so that the memory is freed
 
     def _forward_bytes(self, position: int, part: memoryview) -> None:
         """Call ``on_bytes``, and wrap its errors so that they are not taken for read errors."""
@@ -170,23 +170,23 @@ class _ColumnScan(Scan):
 
     def walk(self) -> None:
         """Read as many frames as possible by columns, and the rest with the reference scan."""
-        if not self.small:
+        if not self.is_small:
             self._scan_by_columns()
         if self.position < self.ref.size:
             super().walk()
 
     def _scan_by_columns(self) -> None:
         """Read window after window, up to the end of the file or the first invalid frame."""
-        window = self.frames
+        window = self.frame_window
         # The bytes to drop from the window, and the bytes that the next window must hold.
         consumed_bytes = needed_bytes = 0
         while window.advance(consumed_bytes, needed_bytes):
             # Older records can only be at the start of a file.
             if not consumed_bytes and self.accepts_older:
-                self.layout = self._layout_at(0)
+                self.older_layout = self._detect_older_layout(0)
             boundaries = self._walk_window()
             valid_end = self._decode_window(boundaries)
-            if valid_end < boundaries.stop or boundaries.invalid or window.at_end:
+            if valid_end < boundaries.stop or boundaries.invalid_length_follows or window.at_end:
                 return
             consumed_bytes, needed_bytes = boundaries.stop, 4
             remaining = window.filled - consumed_bytes
@@ -202,69 +202,83 @@ class _ColumnScan(Scan):
                     return
 
     @property
-    def _min_record_bytes(self) -> int:
-        return MIN_OLDER_BYTES if self.layout else MIN_RECORD_BYTES
+    def _magic(self) -> bytes:
+        return self.record_prefix[: len(MAGIC)]
 
-    def _layout_at(self, position: int) -> OlderLayout | None:
+    @property
+    def _topic_and_partition(self) -> bytes:
+        return self.record_prefix[len(MAGIC) :]
+
+    @property
+    def _min_record_bytes(self) -> int:
+        return MIN_OLDER_BYTES if self.older_layout else MIN_RECORD_BYTES
+
+    def _detect_older_layout(self, position: int) -> OlderLayout | None:
         """Return the layout of the frame at this position in the buffer, if it is an older one."""
-        raw = self.frames.buffer.raw
+        raw = self.frame_window.buffer.raw
         # Every magic begins with the same three bytes, and older records have none.
         if raw[position + 4 : position + 7] == MAGIC[:3]:
             return None
         end = position + 4 + int.from_bytes(raw[position : position + 4], "big")
-        if end > self.frames.filled:
-            older_frame = self.older_at(self.frames.start + position, 0)
-            # Both kinds of result are ``None`` or a pair of layout and record.
-            return older_frame and older_frame[0]
-        decoded = self.older.decode(bytes(raw[position + 4 : end]), 0)
-        return decoded and decoded[0]
+        decoded: tuple[OlderLayout, object] | None
+        if end > self.frame_window.filled:  # the frame extends past the window, so read the file
+            decoded = self.read_older_frame(self.frame_window.start + position, implied_offset=0)
+        else:
+            decoded = self.older.decode(bytes(raw[position + 4 : end]), implied_offset=0)
+        if decoded is None:
+            return None
+        layout, _ = decoded
+        return layout
 
     def _walk_window(self) -> FrameRun:
         """Find where the complete frames of the current window begin and end."""
-        window = self.frames
-        if self.layout is not None:
-            topic_and_partition = self.record_prefix[4:]
-            if boundaries := walk_by_address(
+        window = self.frame_window
+        if self.older_layout is not None:
+            topic_and_partition = self._topic_and_partition
+            if boundaries := walk_older_frames(
                 window.buffer.data, window.filled, topic_and_partition, self._min_record_bytes
             ):
                 return boundaries
         guesses: Int64s | None = None
-        if self.index is not None:
+        if self.index_comparison is not None:
             start, end = window.start, window.start + window.filled - 4 - MIN_RECORD_BYTES
-            guesses = self.index.between(start + 1, end) - start
+            guesses = self.index_comparison.positions_between(start + 1, end) - start
         return walk(
             window.buffer.raw,
             window.buffer.data,
             window.filled,
-            record_prefix=self.record_prefix[4:] if self.layout else self.record_prefix,
+            record_prefix=self._topic_and_partition if self.older_layout else self.record_prefix,
             least=self._min_record_bytes,
             guesses=guesses,
             frame_bytes=self.frame_bytes,
-            lanes=self.tuning.lanes,
+            max_chains=self.tuning.lanes,
         )
 
-    def _decode_window(self, walked: FrameRun) -> int:
+    def _decode_window(self, boundaries: FrameRun) -> int:
         """Decode and deliver the frames. Return the end of the valid frames in the buffer."""
-        starts = walked.starts
+        starts = boundaries.starts
         if not len(starts):
-            return walked.stop
-        self.frame_bytes = walked.stop // len(starts)
-        lengths = np.append(starts[1:], walked.stop) - starts
+            return boundaries.stop
+        self.frame_bytes = boundaries.stop // len(starts)
+        lengths = np.append(starts[1:], boundaries.stop) - starts
         begin = 0
         while begin < len(starts):
             part = slice(begin, begin + self.tuning.records)
             start, length = starts[part], lengths[part]
-            data = self.frames.buffer.data
+            data = self.frame_window.buffer.data
             # The buffer, then each frame's position in it, length, and position in the file.
-            frame_arrays = (data, start, length, start + self.frames.start)
-            if self.layout is None:
+            frame_arrays = (data, start, length, start + self.frame_window.start)
+            if self.older_layout is None:
                 # ``same_prefix`` proves that all records have the right topic and partition.
                 columns, same_prefix = decode_frames(*frame_arrays, self.record_prefix)
-            elif self.layout == A and self.expected >= MAX_IMPLIED_OFFSET:
+            elif self.older_layout == LAYOUT_A and self.expected_offset >= MAX_IMPLIED_OFFSET:
                 return int(start[0])  # counting offsets in arrays could overflow
             else:
                 columns = decode_older(
-                    *frame_arrays, self.record_prefix[4:], self.layout, self.expected
+                    *frame_arrays,
+                    self._topic_and_partition,
+                    self.older_layout,
+                    self.expected_offset,
                 )
                 same_prefix = True
             count = len(columns)
@@ -274,7 +288,7 @@ class _ColumnScan(Scan):
             if count < len(start) and not self._change_format(int(start[count])):
                 return int(start[count])
             begin += count
-        return walked.stop
+        return boundaries.stop
 
     def _change_format(self, position: int) -> bool:
         """Switch to the format of the frame at this position in the buffer, if it is newer.
@@ -282,42 +296,43 @@ class _ColumnScan(Scan):
         Returns whether the scan can continue by columns. Upgrades only lead to newer formats. The
         reference scan reads any other mixture.
         """
-        magic = bytes(self.frames.buffer.raw[position + 4 : position + 8])
-        if self.layout is not None:
-            previous, self.layout = self.layout, self._layout_at(position)
-            if self.layout is not None:
-                return self.layout > previous
+        magic = bytes(self.frame_window.buffer.raw[position + 4 : position + 8])
+        if self.older_layout is not None:
+            previous, self.older_layout = self.older_layout, self._detect_older_layout(position)
+            if self.older_layout is not None:
+                return self.older_layout > previous
             if magic == MAGIC:
                 return True
-        if not (self.ref.later_formats and magic in MAGICS and magic > self.record_prefix[:4]):
+        if not (self.ref.later_formats and magic in MAGICS and magic > self._magic):
             return False
-        self.record_prefix = magic + self.record_prefix[4:]
+        self.record_prefix = magic + self._topic_and_partition
         return True
 
     # -- the checks of a batch -------------------------------------------------------------
 
     def _deliver_columns(self, columns: RecordColumns, *, same_prefix: bool) -> None:
         """Check decoded records, advance the scan past them, and pass them to the visitor."""
-        if self.layout is not None:
-            self.report_layout(self.layout, int(columns.position[0]))
+        if self.older_layout is not None:
+            self.report_older_layout(self.older_layout, int(columns.position[0]))
             self.older.count += len(columns)
-        elif self.record_prefix[:4] != MAGIC:
-            self.report_format(int(columns.position[0]), self.record_prefix[:4].decode())
+        elif self._magic != MAGIC:
+            self.report_later_format(int(columns.position[0]), self._magic.decode())
         self._check_records(columns, same_prefix=same_prefix)
         end = int(columns.position[-1]) + int(columns.length[-1])
-        if self.first is None:
-            self.first = int(columns.offset[0])
+        if self.first_offset is None:
+            self.first_offset = int(columns.offset[0])
         self.position = end
-        self.count += len(columns)
-        self.last = int(columns.offset[-1])
+        self.record_count += len(columns)
+        self.last_offset = int(columns.offset[-1])
         if self.older.count:
             # Older records are out of order, so use the lowest and the highest offset instead.
-            self.take_unordered(columns.offset)
-        if self.index is not None and self.index.has_entries_before(end):
-            self.index.records(columns.position, columns.offset, end)
+            self.add_unordered_offsets(columns.offset)
+        if self.index_comparison is not None and self.index_comparison.has_entries_before(end):
+            self.index_comparison.compare_records(columns.position, columns.offset, end)
         if self.visit is not None:
             # Counted offsets are only estimates if earlier records of the log are lost.
-            older, estimated = self.layout is not None, self.layout == A and self.ref.estimated
+            estimated = self.older_layout == LAYOUT_A and self.ref.estimated
+            older = self.older_layout is not None
             self.visit(
                 ColumnBatch(self.ref, columns, reachable=True, estimated=estimated, older=older)
             )
@@ -330,22 +345,14 @@ class _ColumnScan(Scan):
             return
         # The offset of the first record is compared with the file name. A mismatch has its own
         # error code.
-        first_is_wrong = self.last is None and jump_rows.size and not jump_rows[0]
-        # Findings beyond the limit of a code are only counted: (first row, code, count).
-        over_limit: list[tuple[int, str, int]] = []
-        reported: list[set[int]] = []
-        for code, rows in (
-            ("record_identity_mismatch", foreign_rows),
-            (_JUMP, jump_rows[bool(first_is_wrong) :]),  # without row 0 if it is that mismatch
-        ):
-            capacity = self.findings.remaining_capacity(code)
-            reported.append(set(rows[:capacity].tolist()))
-            if len(rows) > capacity:
-                over_limit.append((int(rows[capacity]), code, len(rows) - capacity))
-        reported_foreign, reported_jumps = reported
+        first_is_wrong = self.last_offset is None and jump_rows.size > 0 and jump_rows[0] == 0
+        if first_is_wrong:
+            jump_rows = jump_rows[1:]
+        reported_foreign, omitted_foreign = self._split_at_limit(_WRONG_PARTITION, foreign_rows)
+        reported_jumps, omitted_jumps = self._split_at_limit(_OFFSET_JUMP, jump_rows)
         if first_is_wrong:
             reported_jumps.add(0)
-        previous_offsets = np.append(np.uint64(self.last or 0), columns.offset[:-1])
+        previous_offsets = np.append(np.uint64(self.last_offset or 0), columns.offset[:-1])
         for row in sorted(reported_foreign | reported_jumps):
             position_and_length = int(columns.position[row]), int(columns.length[row])
             offset = int(columns.offset[row])
@@ -355,11 +362,19 @@ class _ColumnScan(Scan):
                     *position_and_length, topic, int(columns.partition[row]), offset
                 )
             if row in reported_jumps:
-                # -1 means that there is no previous record.
-                previous_offset = -1 if first_is_wrong and row == 0 else int(previous_offsets[row])
+                previous_offset = (
+                    NO_OFFSET if first_is_wrong and row == 0 else int(previous_offsets[row])
+                )
                 self.findings.check_offset(*position_and_length, previous_offset, offset)
-        for row, code, count in sorted(over_limit):
-            self.findings.hide(code, count, int(columns.position[row]))
+        omitted = {_WRONG_PARTITION: omitted_foreign, _OFFSET_JUMP: omitted_jumps}
+        first_omitted = [(int(rows[0]), code) for code, rows in omitted.items() if rows.size]
+        for row, code in sorted(first_omitted):
+            self.findings.count_omitted(code, len(omitted[code]), int(columns.position[row]))
+
+    def _split_at_limit(self, code: str, rows: Rows) -> tuple[set[int], Rows]:
+        """Return the rows that get a finding with ``code``, and those that are only counted."""
+        capacity = self.findings.remaining_capacity(code)
+        return set(rows[:capacity].tolist()), rows[capacity:]
 
     def _find_foreign_rows(self, columns: RecordColumns, *, same_prefix: bool) -> Rows:
         """Return the rows of records that belong to another topic or partition."""
@@ -374,11 +389,11 @@ class _ColumnScan(Scan):
 
         A compacted segment can have gaps, so there the offsets only need to increase.
         """
-        last, gaps = self.expected - 1, self.ref.gaps_allowed
+        previous_offset, gaps = self.expected_offset - 1, self.ref.gaps_allowed
         jumps = np.zeros(len(offset), np.bool_)
         jumps[1:] = offset[1:] <= offset[:-1]
         if not gaps:
             # The offsets are unsigned. The line above has already found offsets that wrap around.
             jumps[1:] |= offset[1:] != offset[:-1] + np.uint64(1)
-        jumps[0] = not follows(last, int(offset[0]), gaps=gaps)
+        jumps[0] = not follows(previous_offset, int(offset[0]), gaps=gaps)
         return np.flatnonzero(jumps)

@@ -105,7 +105,7 @@ def test_a_journal_with_a_hole() -> None:
     source = Sparse(TERABYTE, {})
     scan = scan_journal(source, TERABYTE)
     assert scan.problem is not None
-    assert (scan.problem.code, scan.searched) == ("journal_frame_length_invalid", True)
+    assert (scan.problem.code, scan.searched_to_end) == ("journal_frame_length_invalid", True)
 
 
 def test_keys_are_counted_however_few_differ(monkeypatch: pytest.MonkeyPatch) -> None:

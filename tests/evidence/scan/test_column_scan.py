@@ -54,7 +54,7 @@ FIXTURES = Path(__file__).resolve().parents[3] / "fixtures"
 Seen = list[tuple[bool, ScannedRecord]]
 
 
-def by_plain(
+def scan_with_reference(
     data: bytes, segment: SegmentRef, index: IndexPrefix | None
 ) -> tuple[SegmentScan, Seen]:
     seen: Seen = []
@@ -64,7 +64,7 @@ def by_plain(
     return found, seen
 
 
-def by_columns(
+def scan_by_columns(
     data: bytes, segment: SegmentRef, index: IndexPrefix | None, tuning: Tuning
 ) -> tuple[SegmentScan, Seen]:
     """The records both ways: walked over, and out of the columns."""
@@ -93,8 +93,8 @@ def by_columns(
 def compare(
     data: bytes, segment: SegmentRef, index: IndexPrefix | None, tuning: Tuning
 ) -> SegmentScan:
-    expected = by_plain(data, segment, index)
-    found = by_columns(data, segment, index, tuning)
+    expected = scan_with_reference(data, segment, index)
+    found = scan_by_columns(data, segment, index, tuning)
     assert found == expected
     return found[0]
 
@@ -399,9 +399,13 @@ def test_the_walk_is_the_plain_walk(
             len(data),
             record_prefix=b"CDM2",
             guesses=places if guesses else None,
-            lanes=lanes,
+            max_chains=lanes,
         )
-    assert (found.starts.tolist(), found.stop, found.invalid) == (expected, at, invalid)
+    assert (found.starts.tolist(), found.stop, found.invalid_length_follows) == (
+        expected,
+        at,
+        invalid,
+    )
 
 
 def test_frames_outside_of_the_window_are_not_decoded() -> None:
@@ -490,7 +494,7 @@ class Failing(Source):
 def test_a_file_is_used_up_to_the_byte_where_it_fails(error: bool) -> None:
     data = log_of(records(60, random.Random(6)))
     for end in range(0, len(data), 197):
-        whole = by_plain(data[:end], ref(end), None)[0]
+        whole = scan_with_reference(data[:end], ref(end), None)[0]
         results = []
         for tuning in (None, *TUNINGS):
             source = Failing(data, end, error=error)

@@ -32,7 +32,9 @@ def errors(log_dir: Path) -> dict[str, Finding]:
     return by_path
 
 
-def judged(tmp_path: Path, data: bytes, *following: tuple[int, bytes]) -> list[Finding]:
+def find_errors_in_segments(
+    tmp_path: Path, data: bytes, *following: tuple[int, bytes]
+) -> list[Finding]:
     """Errors in a partition whose first segment is ``data``."""
     (tmp_path / "t").mkdir()
     for base, content in ((0, data), *following):
@@ -45,7 +47,7 @@ def test_a_lost_sector(tmp_path: Path) -> None:
     data[SECTOR : 2 * SECTOR] = bytes(SECTOR)
     size = len(frames(1)[0])
     first, last = SECTOR // size, (2 * SECTOR - 1) // size
-    (item,) = judged(tmp_path, bytes(data))
+    (item,) = find_errors_in_segments(tmp_path, bytes(data))
     # The first of these records has lost a part of its payload only, so it still decodes.
     assert item.message == (
         f"records {first + 1} to {last} are damaged. A disk sector was lost: the 512 bytes from "
@@ -69,14 +71,14 @@ def test_zeros_in_a_payload_are_no_lost_write(
     """Only the length of the first record is wrong, although its payload is full of zeros."""
     data = b"".join(frames(count, bytes(600)))
     length = int.from_bytes(data[:4], "big") ^ bits
-    (item,) = judged(tmp_path, length.to_bytes(4, "big") + data[4:])
+    (item,) = find_errors_in_segments(tmp_path, length.to_bytes(4, "big") + data[4:])
     assert told in item.message.lower()
 
 
 def test_a_copy_in_text_mode(tmp_path: Path) -> None:
     items = frames(8)
     items[3] = encode_frame(Record(topic=b"t", offset=3, payload=b"two\nlines\n"))
-    (item,) = judged(tmp_path, b"".join(items).replace(b"\n", b"\r\n"))
+    (item,) = find_errors_in_segments(tmp_path, b"".join(items).replace(b"\n", b"\r\n"))
     assert item.message.startswith("record 3 is damaged. The file was copied in text mode")
     assert item.action.startswith("Copy the whole log directory again in binary mode")
 
@@ -90,13 +92,15 @@ def test_a_copy_in_text_mode(tmp_path: Path) -> None:
     ],
 )
 def test_foreign_bytes(foreign: bytes, told: str, tmp_path: Path) -> None:
-    (item,) = judged(tmp_path, b"".join(frames(3)) + foreign)
+    (item,) = find_errors_in_segments(tmp_path, b"".join(frames(3)) + foreign)
     assert told in item.message[0] + item.message[1:].replace(". A", ". a")
 
 
 def test_the_damaged_end_of_a_closed_segment_reaches_to_the_next_one(tmp_path: Path) -> None:
     items = frames(10)
-    (item,) = judged(tmp_path, b"".join(items[:5]) + b"\xff" * 40, (8, b"".join(items[8:])))
+    (item,) = find_errors_in_segments(
+        tmp_path, b"".join(items[:5]) + b"\xff" * 40, (8, b"".join(items[8:]))
+    )
     assert item.message.startswith("records 5 to 7 are damaged")
     assert item.lost is not None
     assert (item.lost.records, item.lost.first_offset, item.lost.last_offset) == (3, 5, 7)
@@ -105,7 +109,9 @@ def test_the_damaged_end_of_a_closed_segment_reaches_to_the_next_one(tmp_path: P
 def test_three_files_whose_names_went_round(tmp_path: Path) -> None:
     items = frames(9)
     parts = {0: items[3:6], 3: items[6:], 6: items[:3]}
-    found = judged(tmp_path, b"".join(parts[0]), (3, b"".join(parts[3])), (6, b"".join(parts[6])))
+    found = find_errors_in_segments(
+        tmp_path, b"".join(parts[0]), (3, b"".join(parts[3])), (6, b"".join(parts[6]))
+    )
     right = {item.path: item.detail["names_exchanged_with"] for item in found}
     names = {base: f"t/{layout.segment_log(0, base)}" for base in parts}
     assert right == {names[0]: names[3], names[3]: names[6], names[6]: names[0]}

@@ -29,22 +29,22 @@ def frames(form, offsets):
     return b"".join(frame(form, offset, b"value %03d" % offset) for offset in offsets)
 
 
-def numbered(number):
+def numbered_name(number):
     return f"partition_0_segment_{number}.log"
 
 
-def based(base):
+def base_offset_name(base):
     return f"partition_0_segment_{base:020d}.log"
 
 
-def written(tmp_path, files):
+def write_logs(tmp_path, files):
     (tmp_path / "logs" / "orders").mkdir(parents=True)
     for name, data in files.items():
         (tmp_path / "logs" / "orders" / name).write_bytes(data)
     return tmp_path / "logs"
 
 
-def judged(log_dir):
+def plan_startup(log_dir):
     with LogDirectory.at(str(log_dir)) as evidence:
         return plan(evidence)
 
@@ -59,7 +59,7 @@ def database(log_dir):
     return closing(sqlite3.connect(path))
 
 
-def dumped(path):
+def dump_rows(path):
     rows = []
     dump(path, rows.append)
     return [row.values for row in rows if isinstance(row, Row)]
@@ -81,7 +81,7 @@ def value_of(item):
 @pytest.mark.parametrize("name", older_storage.NAMES)
 def test_the_database_and_dump_have_what_the_broker_wrote(name, tmp_path):
     truth, log_dir = older_storage.truth(name), older_storage.unpack_log_dir(name, tmp_path)
-    found = judged(log_dir)
+    found = plan_startup(log_dir)
     assert found.verdict == "refuses"
     assert [losses(part.log) for part in found.partitions.values() if losses(part.log)] == []
     with database(log_dir) as db:
@@ -98,7 +98,7 @@ def test_the_database_and_dump_have_what_the_broker_wrote(name, tmp_path):
     in_files = [
         (item["offset"], item["key"], item["payload"])
         for path in sorted({row[5] for row in rows})
-        for item in dumped(log_dir / path)
+        for item in dump_rows(log_dir / path)
     ]
     assert in_files == [row[2:5] for row in rows]
     assert "unreachable" not in {row[6] for row in rows}
@@ -130,7 +130,7 @@ def test_the_database_and_dump_have_what_the_broker_wrote(name, tmp_path):
 # -- columns and single records ---------------------------------------------------------------
 
 
-def scanned(scan, data, segment, **options):
+def run_scan(scan, data, segment, **options):
     seen = []
 
     def visit(batch):
@@ -162,18 +162,18 @@ def test_columns_give_the_same_as_single_records(seed):
         whole[:at] + bytes([whole[at] ^ 1 << seed % 8]) + whole[at + 1 :],
     ):
         segment = ref(len(data), topic=topic.decode(), later_formats=True, number=number)
-        expected = scanned(scan_plain, data, segment)
+        expected = run_scan(scan_plain, data, segment)
         if data is whole and forms[0] != "CDM2":
             assert (expected[0].end, expected[0].record_count) == ("clean", 60)
         for tuning in (TUNINGS[0], TUNINGS[1 + seed % 4]):
-            assert scanned(scan_segment, data, segment, tuning=tuning) == expected
+            assert run_scan(scan_segment, data, segment, tuning=tuning) == expected
 
 
 # -- damage -------------------------------------------------------------------------------------
 
 
 def segments(form, count=3):
-    return {numbered(n): frames(form, range(10 * n, 10 * n + 10)) for n in range(count)}
+    return {numbered_name(n): frames(form, range(10 * n, 10 * n + 10)) for n in range(count)}
 
 
 def zeroed(data):
@@ -199,11 +199,11 @@ def test_a_loss_is_reported_and_no_offset_is_wrong(
     tmp_path, form, which, change, code, known, count
 ):
     files = segments(form)
-    data = files.pop(numbered(which))
+    data = files.pop(numbered_name(which))
     if change is not None:
-        files[numbered(which)] = change(data)
-    log_dir = written(tmp_path, files)
-    (loss,) = losses(judged(log_dir).partitions["orders", 0].log)
+        files[numbered_name(which)] = change(data)
+    log_dir = write_logs(tmp_path, files)
+    (loss,) = losses(plan_startup(log_dir).partitions["orders", 0].log)
     assert loss.code == (code or ("segment_ends_early" if form == "A" else "segment_offsets_gap"))
     with database(log_dir) as db:
         register(
@@ -221,7 +221,7 @@ def test_a_loss_is_reported_and_no_offset_is_wrong(
     assert len(rows) == count
     assert [row[0] for row in rows] == [json.loads(row[2])["offset"] for row in rows] == offsets
     paths = [log_dir / "orders" / name for name in sorted(files)]
-    assert [item["offset"] for path in paths for item in dumped(path)] == offsets
+    assert [item["offset"] for path in paths for item in dump_rows(path)] == offsets
 
 
 @pytest.mark.parametrize(
@@ -239,8 +239,10 @@ def test_a_loss_is_reported_and_no_offset_is_wrong(
     ],
 )
 def test_offsets_may_come_in_any_order_but_only_once(tmp_path, files, end, expected):
-    log_dir = written(tmp_path, {based(base): frames(2, each) for base, each in files.items()})
-    log = judged(log_dir).partitions["orders", 0].log
+    log_dir = write_logs(
+        tmp_path, {base_offset_name(base): frames(2, each) for base, each in files.items()}
+    )
+    log = plan_startup(log_dir).partitions["orders", 0].log
     assert [(item.code, item.lost and item.lost.first_offset) for item in losses(log)] == expected
     assert (log.log_start, log.log_end) == (0, end)
     assert log.record_count == sum(map(len, files.values()))
@@ -249,16 +251,20 @@ def test_offsets_may_come_in_any_order_but_only_once(tmp_path, files, end, expec
 def test_the_records_after_a_partly_zeroed_first_record_are_found(tmp_path):
     first = frame(1, 0, b"x" * 100)
     data = first[:16] + bytes(len(first) - 16) + frames(1, range(1, 4))
-    log_dir = written(tmp_path, {based(0): data})
-    assert [item["offset"] for item in dumped(log_dir / "orders" / based(0))] == [1, 2, 3]
-    (loss,) = losses(judged(log_dir).partitions["orders", 0].log)
+    log_dir = write_logs(tmp_path, {base_offset_name(0): data})
+    assert [item["offset"] for item in dump_rows(log_dir / "orders" / base_offset_name(0))] == [
+        1,
+        2,
+        3,
+    ]
+    (loss,) = losses(plan_startup(log_dir).partitions["orders", 0].log)
     assert loss.code == "record_field_truncated"
 
 
 @pytest.mark.parametrize("after", [range(20, 25), ()])
 def test_an_upgrade_continues_in_the_file_with_base_zero(tmp_path, after):
-    log_dir = written(tmp_path, segments("A", 2) | {based(0): frames(2, after)})
-    log = judged(log_dir).partitions["orders", 0].log
+    log_dir = write_logs(tmp_path, segments("A", 2) | {base_offset_name(0): frames(2, after)})
+    log = plan_startup(log_dir).partitions["orders", 0].log
     assert losses(log) == []
     assert (log.log_start, log.log_end, log.next_offset) == (0, 20 + len(after), 20 + len(after))
 
@@ -266,21 +272,21 @@ def test_an_upgrade_continues_in_the_file_with_base_zero(tmp_path, after):
 @pytest.mark.parametrize(
     "files",
     [
-        {numbered(0): frames("CDM2", range(3))},
-        {based(0): bytes(8) + frames("CDM2", range(3))[8:]},
-        {based(0): bytes(8) + frame("CDM2", 0, frame(2, 0))[8:] + frame("CDM2", 1)},
-        {based(0): frame("CDM2", 0) + bytes(8) + frame("CDM2", 1, frame(2, 1))[8:]},
+        {numbered_name(0): frames("CDM2", range(3))},
+        {base_offset_name(0): bytes(8) + frames("CDM2", range(3))[8:]},
+        {base_offset_name(0): bytes(8) + frame("CDM2", 0, frame(2, 0))[8:] + frame("CDM2", 1)},
+        {base_offset_name(0): frame("CDM2", 0) + bytes(8) + frame("CDM2", 1, frame(2, 1))[8:]},
     ],
 )
 def test_renamed_or_damaged_current_storage_is_not_older(tmp_path, files):
-    found = judged(written(tmp_path, files))
+    found = plan_startup(write_logs(tmp_path, files))
     assert not [item for item in found.findings if "older_format" in item.detail]
     assert not [part for part in found.partitions.values() if part.log.layouts]
 
 
-@pytest.mark.parametrize("name", [numbered(0), "partition_0_00000.log"])
+@pytest.mark.parametrize("name", [numbered_name(0), "partition_0_00000.log"])
 def test_the_logs_of_the_first_builds_are_named_but_not_decoded(tmp_path, name):
-    found = judged(written(tmp_path, {name: b"\0\0\0\5hello"}))
+    found = plan_startup(write_logs(tmp_path, {name: b"\0\0\0\5hello"}))
     assert [
         item.detail.get("older_name") for item in found.findings if item.path.endswith(name)
     ] == ["undecoded"]
@@ -289,5 +295,5 @@ def test_the_logs_of_the_first_builds_are_named_but_not_decoded(tmp_path, name):
 
 def test_segment_numbers_are_not_offsets():
     assert layout.numbered_segment("t/partition_2_segment_10.log") == (2, 10)
-    assert layout.numbered_segment(based(0)) is None
+    assert layout.numbered_segment(base_offset_name(0)) is None
     assert layout.numbered_segment("partition_0_segment_01.log") is None

@@ -12,7 +12,7 @@ from cursus.formats.record import Record, encode_frame
 from cursus.replay.batches import ColumnBatch
 
 
-def scanned(scan, source, segment, **options):
+def run_scan(scan, source, segment, **options):
     seen = []
 
     def visit(batch):
@@ -25,9 +25,9 @@ def compare(form, damage, seed):
     chance = random.Random(f"{form} {damage} {seed}")
     data, number = damaged_log(form, damage, chance)
     segment = ref(len(data), later_formats=chance.random() < 0.8, number=number)
-    expected, records = scanned(scan_plain, Source(data), segment)
+    expected, records = run_scan(scan_plain, Source(data), segment)
     for tuning in (replace(TUNINGS[0], lanes=40), chance.choice(TUNINGS[1:])):
-        assert scanned(scan_segment, Source(data), segment, tuning=tuning) == (expected, records)
+        assert run_scan(scan_segment, Source(data), segment, tuning=tuning) == (expected, records)
     again = []
     if revisit(Source(data), expected, lambda it: again.extend((it.estimated, at) for at in it)):
         assert again == [(estimated, item) for _, estimated, _, item in records]
@@ -63,9 +63,9 @@ def test_the_scan_returns_to_the_columns(form):
 def test_counted_offsets_end_at_the_highest_one():
     data = frame(0, 2**64 - 1) + frame("A", 0) * 2 + bytes(9) + frame("A", 0) * 2
     segment = ref(len(data), later_formats=True, number=0)
-    expected = scanned(scan_plain, Source(data), segment)
+    expected = run_scan(scan_plain, Source(data), segment)
     assert [2**64 - item.record.offset for *_, item in expected[1]] == [1, 1, 1, 2, 2]
-    assert scanned(scan_segment, Source(data), segment, tuning=TUNINGS[0]) == expected
+    assert run_scan(scan_segment, Source(data), segment, tuning=TUNINGS[0]) == expected
 
 
 class Failing(Source):
@@ -86,7 +86,7 @@ def test_records_between_damage_and_an_unreadable_byte_are_delivered(end):
     frames = [encode_frame(Record(b"orders", 0, at, payload=bytes(10))) for at in range(100)]
     data = bytes(100) + b"".join(frames[1:])
     assert len(data) == 10_000
-    expected = scanned(scan_plain, Failing(data, end), ref(len(data)))
+    expected = run_scan(scan_plain, Failing(data, end), ref(len(data)))
     assert (expected[0].end, len(expected[1])) == ("unreadable", end // 100 - 1)
     for tuning in TUNINGS:
-        assert scanned(scan_segment, Failing(data, end), ref(len(data)), tuning=tuning) == expected
+        assert run_scan(scan_segment, Failing(data, end), ref(len(data)), tuning=tuning) == expected

@@ -71,7 +71,7 @@ def ref_of(entry: Entry, **changes: bool) -> SegmentRef:
     )
 
 
-def scanned(
+def scan_all_logs(
     evidence: LogDirectory, index: Callable[[Entry], IndexPrefix | None], *, expected: bool
 ) -> list[Answer]:
     """Every segment, as somebody judges it who walks over the records and over the columns."""
@@ -110,8 +110,8 @@ def compare(
         LogDirectory.at(str(log_dir)) as together,
         ReferenceScanDirectory.at(str(log_dir)) as alone,
     ):
-        found = scanned(together, index, expected=True)
-        assert found == scanned(alone, index, expected=False)
+        found = scan_all_logs(together, index, expected=True)
+        assert found == scan_all_logs(alone, index, expected=False)
     return [scan.end for scan, _ in found]
 
 

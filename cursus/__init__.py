@@ -89,8 +89,8 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module 'cursus' has no attribute {name!r}")
     from importlib import import_module
 
-    found = globals()[name] = getattr(import_module(module), name)
-    return found
+    value = globals()[name] = getattr(import_module(module), name)
+    return value
 
 
 def __dir__() -> list[str]:

@@ -142,7 +142,7 @@ class AdminClient:
         """Change an existing topic."""
 
         def work(client: sync.Client) -> TopicDefinition:
-            client.topic(topic)
+            client.topic(topic)  # raises if the topic does not exist
             return _convert_definition(client.create_topic(topic, **asdict(patch)))
 
         return self._run_with_client(work)

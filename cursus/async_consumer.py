@@ -2,21 +2,18 @@
 
 It wraps :class:`cursus.client.Consumer` and decodes records as text. The blocking
 :mod:`cursus.consumer` also uses the conversion functions in this module.
-
-``to_official_error(..., refusals=False)`` converts an error to the official client's class, and
-makes a refused request a ``ConnectionError`` too, as that client's consumer does.
 """
 
 from __future__ import annotations
 
 from types import TracebackType
-from typing import Self
+from typing import Literal, Self, cast
 
 from cursus import client
 from cursus.client import Assignment, CursusError, Record
 from cursus.client.sync import ConsumerOptions
 from cursus.config import ConsumerConfig, connection_options
-from cursus.connecting import attempt_seconds, connect, require_same_loop
+from cursus.connecting import connect, require_same_loop, total_backoff_seconds
 from cursus.errors import ConnectionError, ProtocolError, to_official_error
 from cursus.formats.consumer_offsets.keys import DEFAULT_GROUP
 from cursus.formats.enum_names import enum_text
@@ -40,9 +37,7 @@ def consumer_options(config: ConsumerConfig) -> ConsumerOptions:
         commit=config.auto_commit_interval_s,
         heartbeat=config.heartbeat_interval_ms / 1000,
     )
-    options["reset"] = (
-        "latest" if reset == "latest" else "error" if reset == "error" else "earliest"
-    )
+    options["reset"] = cast(Literal["earliest", "latest", "error"], reset)
     return options
 
 
@@ -86,16 +81,17 @@ class AsyncConsumer:
         self._options = consumer_options(config)
         self._client: client.Client | None = None
         self._consumer: client.Consumer | None = None
-        self._since_commit = 0
+        self._records_since_commit = 0
         #: The group assignment when the last record was received.
         self._assignment: Assignment | None = None
 
     async def start(self) -> None:
         """Connect and join the group."""
-        config, previous_client = self._config, self._client
+        config = self._config
+        previous_client = self._client
         if previous_client is not None:
             require_same_loop(previous_client)
-        seconds = attempt_seconds(config.max_retries, 100, config.max_backoff_ms)
+        seconds = total_backoff_seconds(config.max_retries, config.max_backoff_ms)
         new_client = await connect(config.brokers, connection_options(config), seconds)
         # A concurrent start() has finished first.
         if self._client is not None and self._client is not previous_client:
@@ -110,7 +106,7 @@ class AsyncConsumer:
             await self._consumer.start()
         except CursusError as error:
             await self._client.close()
-            raise to_official_error(error, refusals=False) from error
+            raise to_official_error(error, refusal_is_connection_error=True) from error
 
     async def close(self) -> None:
         """Commit the offsets, leave the group and close the connections.
@@ -127,9 +123,10 @@ class AsyncConsumer:
         assert self._consumer is not None
         assert self._client is not None
         # The reader may still finish its record, and then needs to connect once more.
-        await (
-            self._client.shared if self._consumer.cursor.has_unprocessed else self._client
-        ).close()
+        if self._consumer.cursor.has_unprocessed:
+            await self._client.shared.close()
+        else:
+            await self._client.close()
 
     def transactional_offset_metadata(self) -> TransactionalOffsetMetadata:
         """Return the group membership under which the last record was received.
@@ -149,15 +146,18 @@ class AsyncConsumer:
         try:
             record = await anext(consumer)
             self._assignment = consumer.assignment
-            self._since_commit += 1
-            if self._config.immediate_commit or self._since_commit > self._config.commit_batch_size:
-                self._since_commit = 1
+            self._records_since_commit += 1
+            if (
+                self._config.immediate_commit
+                or self._records_since_commit > self._config.commit_batch_size
+            ):
+                self._records_since_commit = 1
                 consumer.commit_soon()
         except StopAsyncIteration:
             await self._disconnect()
             raise
         except CursusError as error:
-            raise to_official_error(error, refusals=False) from error
+            raise to_official_error(error, refusal_is_connection_error=True) from error
         # The tracker learns which task processes a record by watching for its first use. The
         # application uses the message instead, so watch that.
         return consumer.cursor.commit_tracker.transfer_watch(record, message(record, consumer))

@@ -3,8 +3,7 @@
 It wraps :class:`cursus.client.EventStore`, and converts between text and bytes. The blocking
 :mod:`cursus.eventstore` also uses the conversion functions in this module.
 
-An *aggregate* is the sequence of events with one key. ``official_errors(refusals=False)`` converts
-errors to the official client's classes, and makes a refused request a ``ConnectionError`` too.
+An *aggregate* is the sequence of events with one key.
 """
 
 from __future__ import annotations
@@ -65,43 +64,43 @@ class AsyncEventStore:
         auth_token: str | None = None,
     ) -> None:
         self._topic = topic
-        options = connection_options(
+        self._brokers = [addr] if isinstance(addr, str) else addr
+        self._options = connection_options(
             ConnectionConfig(compression_type, tls_cert_path, tls_key_path, principal, auth_token)
         )
-        #: The arguments of ``connect()``: addresses, options and the time limit.
-        self._arguments = ([addr] if isinstance(addr, str) else addr, options, CALL_SECONDS)
         self._client: Client | None = None
         #: The lock for connecting and closing, with the event loop that it belongs to.
-        self._connecting: tuple[asyncio.AbstractEventLoop | None, asyncio.Lock] = (
+        self._loop_and_lock: tuple[asyncio.AbstractEventLoop | None, asyncio.Lock] = (
             None,
             asyncio.Lock(),
         )
 
-    async def _connected_client(self) -> Client:
+    async def _connect_once(self) -> Client:
         while self._client is None:
-            async with self._lock():
+            async with self._get_loop_lock():
                 if self._client is None:
-                    client = await connect(*self._arguments)
+                    client = await connect(self._brokers, self._options, CALL_SECONDS)
                     if self._client is None:
                         self._client = client
                     else:  # another event loop was faster
                         await client.close()
         return self._client
 
-    def _lock(self) -> asyncio.Lock:
+    def _get_loop_lock(self) -> asyncio.Lock:
         """Return a lock for the running loop. A lock cannot wake the task of another loop."""
-        lock_loop, lock = self._connecting
+        lock_loop, lock = self._loop_and_lock
         if lock_loop is not (loop := asyncio.get_running_loop()):
-            _, lock = self._connecting = loop, asyncio.Lock()
+            lock = asyncio.Lock()
+            self._loop_and_lock = loop, lock
         return lock
 
-    async def _store(self) -> EventStore:
-        return EventStore(await self._connected_client(), self._topic)
+    async def _connect_store(self) -> EventStore:
+        return EventStore(await self._connect_once(), self._topic)
 
     async def create_topic(self, partitions: int) -> None:
         """Create the topic for the events."""
-        with official_errors(refusals=False):
-            client = await self._connected_client()
+        with official_errors(refusal_is_connection_error=True):
+            client = await self._connect_once()
             await client.create_topic(self._topic, partitions, event_sourcing=True)
 
     async def append(self, key: Key, expected_version: int, event: Event) -> AppendResult:
@@ -110,8 +109,8 @@ class AsyncEventStore:
         If this is not the next version, raises :class:`cursus.errors.ConnectionError` with
         ``version_conflict`` in its text.
         """
-        with official_errors(refusals=False):
-            store = await self._store()
+        with official_errors(refusal_is_connection_error=True):
+            store = await self._connect_store()
             appended = await store.append(
                 text_of(key),
                 text_of(event.payload),
@@ -124,31 +123,31 @@ class AsyncEventStore:
 
     async def read_stream(self, key: Key, from_version: int = 0) -> StreamData:
         """Return the newest usable snapshot of an aggregate, and the events after it."""
-        with official_errors(refusals=False):
-            store = await self._store()
+        with official_errors(refusal_is_connection_error=True):
+            store = await self._connect_store()
             return stream_data(await store.read(text_of(key), max(from_version or 1, 1)))
 
     async def save_snapshot(self, key: Key, version: int, payload: str) -> None:
         """Save a snapshot of an aggregate."""
-        with official_errors(refusals=False):
-            store = await self._store()
+        with official_errors(refusal_is_connection_error=True):
+            store = await self._connect_store()
             await store.save_snapshot(text_of(key), text_of(payload), version=version)
 
     async def read_snapshot(self, key: Key) -> Snapshot | None:
         """Return the newest snapshot of an aggregate."""
-        with official_errors(refusals=False):
-            store = await self._store()
+        with official_errors(refusal_is_connection_error=True):
+            store = await self._connect_store()
             return snapshot_of(await store.snapshot(text_of(key)))
 
     async def stream_version(self, key: Key) -> int:
         """Return the version of the last event of an aggregate."""
-        with official_errors(refusals=False):
-            store = await self._store()
+        with official_errors(refusal_is_connection_error=True):
+            store = await self._connect_store()
             return await store.version(text_of(key))
 
     async def close(self) -> None:
         """Close the event store."""
-        async with self._lock():
+        async with self._get_loop_lock():
             if (client := self._client) is not None and may_close(client):
                 self._client = None
                 await client.close()

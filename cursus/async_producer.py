@@ -3,8 +3,8 @@
 It wraps :class:`cursus.client.Producer`. Like the official client, it chooses partitions itself and
 limits the number of queued records in each partition.
 
-``Bookkeeping`` counts the unacknowledged records of each partition in ``waiting``, and ``most`` is
-their limit. Errors are converted to the exception classes of the official client.
+``Bookkeeping`` chooses the partitions and counts the records. Errors are converted to the exception
+classes of the official client.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Self
 from cursus import client
 from cursus.client import CursusError
 from cursus.config import ProducerConfig, connection_options
-from cursus.connecting import attempt_seconds, connect, may_close, require_same_loop
+from cursus.connecting import connect, may_close, require_same_loop, total_backoff_seconds
 from cursus.errors import ProducerClosedError, add_official_class, to_official_error
 from cursus.producer import Bookkeeping, producer_options, start_error
 from cursus.types import Key, text_of
@@ -28,8 +28,9 @@ class AsyncProducer:
 
     def __init__(self, config: ProducerConfig) -> None:
         self._config = config
-        self._bookkeeping = Bookkeeping(config, None)
-        self._bookkeeping.most = max(config.buffer_size, 1)  # or a call would wait forever
+        self._bookkeeping = Bookkeeping(config, metrics=None)
+        # With a limit of 0, send() would wait forever.
+        self._bookkeeping.max_unacknowledged = max(config.buffer_size, 1)
         self._options = producer_options(config)
         self._client: client.Client | None = None
         self._producer: client.Producer | None = None
@@ -48,7 +49,7 @@ class AsyncProducer:
             require_same_loop(self._producer)
             return
         config = self._config
-        seconds = attempt_seconds(config.max_retries, 100, config.max_backoff_ms)
+        seconds = total_backoff_seconds(config.max_retries, config.max_backoff_ms)
         new_client = await connect(config.brokers, connection_options(config), seconds)
         try:
             if config.auto_create_topics:
@@ -63,7 +64,8 @@ class AsyncProducer:
             require_same_loop(self._producer)
             return
         self._bookkeeping.limit(definition.partitions)
-        self._client, self._closed = new_client, False
+        self._client = new_client
+        self._closed = False
         self._producer = client.Producer(new_client, **self._options)
         self._producer.on_answer = self._on_batch_done
 
@@ -80,8 +82,9 @@ class AsyncProducer:
         partition = bookkeeping.choose(key)
         waiters = self._waiters[partition]
         try:
-            if waiters or bookkeeping.waiting[partition] >= bookkeeping.most:
-                producer._affinity.check_call()  # otherwise put() refuses another event loop
+            if waiters or bookkeeping.unacknowledged[partition] >= bookkeeping.max_unacknowledged:
+                # Reject a call from another event loop now. put() would do so only after the wait.
+                producer._affinity.check_call()
                 await self._wait_for_space(partition)
             # Count the record now, and undo that if put() fails.
             sequence = bookkeeping.enter(partition)
@@ -94,7 +97,7 @@ class AsyncProducer:
             raise add_official_class(error) from error
         finally:
             if waiters:
-                self._wake(partition)
+                self._wake_next_waiter(partition)
         return sequence
 
     async def _wait_for_space(self, partition: int) -> None:
@@ -102,29 +105,31 @@ class AsyncProducer:
 
         This needs no timeout, because every queued record is acknowledged or fails within its own.
         """
-        waiters, waiter = self._waiters[partition], asyncio.get_running_loop().create_future()
+        waiters = self._waiters[partition]
+        waiter = asyncio.get_running_loop().create_future()
         waiters.append(waiter)
         try:
-            self._wake(partition)
+            self._wake_next_waiter(partition)
             await waiter
         finally:
             if waiter in waiters:
                 waiters.remove(waiter)
 
-    def _wake(self, partition: int) -> None:
+    def _wake_next_waiter(self, partition: int) -> None:
         """Wake the oldest waiting call if there is space, or else send the open batch."""
-        waiters, loop = self._waiters[partition], asyncio.get_running_loop()
+        waiters = self._waiters[partition]
+        loop = asyncio.get_running_loop()
         if self._producer is None or self._producer._affinity.loop is not loop:
             return
         while waiters and waiters[0].get_loop() is not loop:  # the producer has left that loop
             waiters.popleft()
         if not waiters or waiters[0].done():
             return
-        if self._bookkeeping.waiting[partition] < self._bookkeeping.most:
+        if self._bookkeeping.unacknowledged[partition] < self._bookkeeping.max_unacknowledged:
             waiters[0].set_result(None)
-        elif (
-            sender := self._producer._partition_senders.get((self._config.topic, partition))
-        ) is not None:
+            return
+        sender = self._producer._partition_senders.get((self._config.topic, partition))
+        if sender is not None:
             sender.close_batch()
 
     def _on_batch_done(
@@ -132,7 +137,7 @@ class AsyncProducer:
     ) -> None:
         self._bookkeeping.answered(topic, partition, count, error)
         if self._waiters[partition]:
-            self._wake(partition)
+            self._wake_next_waiter(partition)
 
     async def flush(self) -> None:
         """Wait until every record has been acknowledged or has failed.

@@ -104,7 +104,8 @@ def connection_options(config: ProducerConfig | ConsumerConfig | ConnectionConfi
     ``None`` and an empty text mean absent. Raises ``ValueError`` for an invalid setting.
     """
     login = config.principal, config.auth_token
-    if None in login and any(login):
+    is_incomplete_login = None in login and any(login)
+    if is_incomplete_login:
         raise ValueError("principal and auth_token are given together or not at all")
     compression = config.compression_type or "none"
     if compression not in {"none", "gzip", "snappy", "lz4"}:

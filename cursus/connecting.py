@@ -27,15 +27,16 @@ from cursus.errors import add_official_class, to_official_error
 
 #: The time limit in seconds for calls of classes that have no setting for it.
 CALL_SECONDS: Final = 10.0
+_FIRST_BACKOFF_MS: Final = 100
 
 
-def attempt_seconds(max_retries: int, backoff_ms: int = 100, max_backoff_ms: int = 10000) -> float:
+def total_backoff_seconds(max_retries: int, max_backoff_ms: int) -> float:
     """Return how long to retry a failed connection, in seconds.
 
     The result is the sum of all delays. Each delay is twice as long as the previous delay.
     """
-    waits = [min(backoff_ms << n, max_backoff_ms) for n in range(min(max_retries, 50))]
-    return max(sum(waits) / 1000, 0.5)
+    delays_ms = [min(_FIRST_BACKOFF_MS << n, max_backoff_ms) for n in range(min(max_retries, 50))]
+    return max(sum(delays_ms) / 1000, 0.5)
 
 
 async def connect(brokers: Sequence[str] | None, options: ClientOptions, seconds: float) -> Client:
@@ -91,12 +92,14 @@ def may_close(component: Client | Producer) -> bool:
 
 
 @contextmanager
-def official_errors(*, refusals: bool = True) -> Iterator[None]:
+def official_errors(*, refusal_is_connection_error: bool = False) -> Iterator[None]:
     """Convert the errors of the block with :func:`cursus.errors.to_official_error`."""
     try:
         yield
     except CursusError as error:
-        converted = to_official_error(error, refusals=refusals)
+        converted = to_official_error(
+            error, refusal_is_connection_error=refusal_is_connection_error
+        )
         if converted is error:
             raise
         raise converted from error
@@ -110,32 +113,32 @@ class Connection:
     """
 
     def __init__(self, brokers: Sequence[str] | None, options: ClientOptions, seconds: float):
-        self._arguments = (brokers, options, seconds)
-        self._locks: dict[int, threading.RLock] = {}
+        self._connect_arguments = (brokers, options, seconds)
+        self._locks_by_pid: dict[int, threading.RLock] = {}
         self._client: sync.Client | None = None
-        self._close: Callable[[], object] = lambda: None
+        self._finalizer: Callable[[], object] = lambda: None
 
     @property
     def lock(self) -> threading.RLock:
         """The lock of this process. A thread that a fork has left behind may hold the parent's."""
-        return self._locks.setdefault(os.getpid(), threading.RLock())
+        return self._locks_by_pid.setdefault(os.getpid(), threading.RLock())
 
-    def client(self) -> sync.Client:
+    def ensure_connected(self) -> sync.Client:
         """Return the connected client. Raises :class:`cursus.errors.ConnectionError`."""
         with self.lock:
             if self._client is None or self._client.portal.inherited:
-                self._client = connect_sync(*self._arguments)
-                self._close = weakref.finalize(self, _close, self._client)
+                self._client = connect_sync(*self._connect_arguments)
+                self._finalizer = weakref.finalize(self, _close_from_any_thread, self._client)
             return self._client
 
     def close(self) -> None:
         """Close the client, if it is connected."""
         with self.lock:
             self._client = None
-            self._close()
+            self._finalizer()
 
 
-def _close(client: sync.Client) -> None:
+def _close_from_any_thread(client: sync.Client) -> None:
     if client.portal.is_current:
         # The garbage collector runs in any thread, and a thread cannot wait for itself.
         threading.Thread(target=client.close, daemon=True).start()

@@ -14,7 +14,7 @@ from typing import Self
 from cursus.async_consumer import consumer_options, message, offset_metadata
 from cursus.client import Assignment, CursusError, sync
 from cursus.config import ConsumerConfig, connection_options
-from cursus.connecting import attempt_seconds, connect_sync
+from cursus.connecting import connect_sync, total_backoff_seconds
 from cursus.errors import to_official_error
 from cursus.metrics import ClientMetrics
 from cursus.types import Message, TransactionalOffsetMetadata
@@ -38,11 +38,11 @@ class Consumer:
         self._consumer: sync.Consumer | None = None
         self._assignment: Assignment | None = None
         self._closed = False
-        self._since_commit = self._active_loops = 0
+        self._records_since_commit = self._active_loops = 0
 
     def _join_group(self) -> sync.Consumer:
         config = self._config
-        seconds = attempt_seconds(config.max_retries, 100, config.max_backoff_ms)
+        seconds = total_backoff_seconds(config.max_retries, config.max_backoff_ms)
         self._client = connect_sync(config.brokers, connection_options(config), seconds)
         self.metrics.watch(self._client.inner.counters)
         self._consumer = sync.Consumer(self._client, config.topic, **self._options)
@@ -61,17 +61,17 @@ class Consumer:
                 consumer.close()
             for record in consumer:
                 self._assignment = consumer.inner.assignment
-                self._since_commit += 1
+                self._records_since_commit += 1
                 config = self._config
-                if config.immediate_commit or self._since_commit > config.commit_batch_size:
-                    self._since_commit = 1
+                if config.immediate_commit or self._records_since_commit > config.commit_batch_size:
+                    self._records_since_commit = 1
                     consumer.commit_soon()
                 self.metrics.increment("cursus.consumer.messages.received")
                 yield message(record, consumer.inner)
                 self.metrics.increment("cursus.consumer.messages.processed")
         except CursusError as error:
             if not self._closed:
-                raise to_official_error(error, refusals=False) from error
+                raise to_official_error(error, refusal_is_connection_error=True) from error
         finally:
             self._active_loops -= 1
             if self._closed and not self._active_loops and self._consumer is not None:
@@ -84,7 +84,7 @@ class Consumer:
     def start(self, handler: Callable[[Message], object]) -> None:
         """Call ``handler`` with each record until the consumer is closed.
 
-        If the handler raises an exception, its record is *abandoned*: it is not committed.
+        If the handler raises an exception, its record is not committed.
         """
         for received in self:
             try:
@@ -118,9 +118,9 @@ class Consumer:
         """Close the client, unless a loop still needs it to commit its current record."""
         assert self._consumer is not None
         assert self._client is not None
-        needed = self._active_loops and self._consumer.inner.cursor.has_unprocessed
+        is_client_needed = self._active_loops and self._consumer.inner.cursor.has_unprocessed
         # The garbage collector may end a forgotten loop in the client's own thread.
-        if not (needed or self._client.portal.is_current):
+        if not (is_client_needed or self._client.portal.is_current):
             self._client.close()
 
     def __enter__(self) -> Self:

@@ -62,8 +62,8 @@ class BrokerError(CursusError):
         A request that is not ``idempotent`` can safely be sent again only if the broker has not
         executed it.
         """
-        untouched = self.error_class == "routing" or self.fields.get("outcome") == "not_accepted"
-        return self.retryable and (idempotent or untouched)
+        not_executed = self.error_class == "routing" or self.fields.get("outcome") == "not_accepted"
+        return self.retryable and (idempotent or not_executed)
 
 
 class AuthenticationRequiredError(BrokerError):
@@ -117,17 +117,22 @@ _BY_CODE = {
 }
 
 
-def to_official_error(error: CursusError, *, refusals: bool = True) -> CursusError:
+def to_official_error(
+    error: CursusError, *, refusal_is_connection_error: bool = False
+) -> CursusError:
     """Convert an error to the exception that the official client would raise.
 
-    If the broker refused a request, the result is a :class:`BrokerError`. With ``refusals=False``,
-    it is a :class:`ConnectionError` too. A version conflict is only a :class:`ConnectionError`,
-    because programs distinguish it from other refusals by this class.
+    If the broker refused a request, the result is a :class:`BrokerError`. With
+    ``refusal_is_connection_error``, it is a :class:`ConnectionError` too, as in the official
+    consumer and event store. A version conflict is only a :class:`ConnectionError`, because
+    programs distinguish it from other refusals by this class.
     """
     if isinstance(error, BrokerError | ConnectionError | ProtocolError):
         return error
     if isinstance(error, client.RecordsLost) and isinstance(error.__cause__, CursusError):
-        return to_official_error(error.__cause__, refusals=refusals)
+        return to_official_error(
+            error.__cause__, refusal_is_connection_error=refusal_is_connection_error
+        )
     is_login_failure = (
         isinstance(error, client.AuthenticationFailed) and error.code != "authentication_required"
     )
@@ -138,11 +143,11 @@ def to_official_error(error: CursusError, *, refusals: bool = True) -> CursusErr
     )
     if _is_network_failure(error) or isinstance(error, client.VersionConflict):
         return connection_error
-    if isinstance(error, client.OutcomeUnknown) or not refusals:
-        return with_class_of(connection_error, to_broker_error(error))
+    if isinstance(error, client.OutcomeUnknown) or refusal_is_connection_error:
+        return merge_errors(connection_error, to_broker_error(error))
     cause = error.__cause__
     if isinstance(cause, CursusError) and _is_network_failure(cause):
-        return with_class_of(to_broker_error(error), connection_error)
+        return merge_errors(to_broker_error(error), connection_error)
     return to_broker_error(error)
 
 
@@ -156,15 +161,23 @@ def to_broker_error(error: CursusError) -> BrokerError:
     kind, retryable = classify(error.code)
     name = kind.name.lower()
     error_type = _BY_CODE.get(error.code) or _BY_CLASS.get(name, BrokerError)
-    retryable &= not isinstance(error, client.TransactionAborted)
-    code = "" if error.code in error.message else f" ({error.code})"  # programs search for it
-    text, response = error.message + code, f"{error}{code}"
-    return error_type(error.code, name, retryable, text, error.fields, response=response)
+    if isinstance(error, client.TransactionAborted):
+        retryable = False
+    # Programs search the text for the code.
+    code_suffix = "" if error.code in error.message else f" ({error.code})"
+    return error_type(
+        error.code,
+        error_class=name,
+        retryable=retryable,
+        message=error.message + code_suffix,
+        fields=error.fields,
+        response=f"{error}{code_suffix}",
+    )
 
 
-def with_class_of(error: CursusError, other: CursusError) -> CursusError:
+def merge_errors(error: CursusError, other: CursusError) -> CursusError:
     """Return a copy of ``error`` that also has the class and the attributes of ``other``."""
-    return _joined(type(error), type(other), error.args, vars(other) | vars(error), None)
+    return _joined(type(error), type(other), error.args, vars(other) | vars(error), cause=None)
 
 
 def _joined(
@@ -174,18 +187,20 @@ def _joined(
     state: Mapping[str, Any],
     cause: BaseException | None,
 ) -> CursusError:
-    kind = _combined_class(first, second)
+    """Create an error that is an instance of both classes. Pickled errors name this function."""
+    kind = _combine_classes(first, second)
     error = kind.__new__(kind, *args)
     error.__dict__.update(state)
     error.__cause__ = cause
     return error
 
 
-def _combined_class(first: type[CursusError], second: type[CursusError]) -> type[CursusError]:
+def _combine_classes(first: type[CursusError], second: type[CursusError]) -> type[CursusError]:
     """Return an exception class that inherits from both classes."""
 
     def reduce(error: CursusError) -> tuple[Any, ...]:  # pickle cannot find the class by its name
-        return _joined, (first, second, *CursusError.__reduce__(error)[1][1:])
+        _error_type, args, state, cause = CursusError.__reduce__(error)[1]
+        return _joined, (first, second, args, state, cause)
 
     if issubclass(second, first):
         return second
@@ -198,5 +213,5 @@ def _combined_class(first: type[CursusError], second: type[CursusError]) -> type
 def add_official_class(error: CursusError) -> CursusError:
     """Give an error the official class, besides the class that it has."""
     if isinstance(error, client.ClientClosed):
-        return with_class_of(error, ProducerClosedError(error.message))
-    return with_class_of(error, to_official_error(error))
+        return merge_errors(error, ProducerClosedError(error.message))
+    return merge_errors(error, to_official_error(error))

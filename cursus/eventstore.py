@@ -41,13 +41,13 @@ class EventStore:
         brokers = [addr] if isinstance(addr, str) else addr
         self._connection = Connection(brokers, options, CALL_SECONDS)
 
-    def _store(self) -> sync.EventStore:
-        return sync.EventStore(self._connection.client(), self._topic)
+    def _connect_store(self) -> sync.EventStore:
+        return sync.EventStore(self._connection.ensure_connected(), self._topic)
 
     def create_topic(self, partitions: int) -> None:
         """Create the topic for the events."""
-        with official_errors(refusals=False):
-            client = self._connection.client()
+        with official_errors(refusal_is_connection_error=True):
+            client = self._connection.ensure_connected()
             client.create_topic(self._topic, partitions, event_sourcing=True)
 
     def append(self, key: Key, expected_version: int, event: Event) -> AppendResult:
@@ -56,8 +56,8 @@ class EventStore:
         If this is not the next version, raises :class:`cursus.errors.ConnectionError` with
         ``version_conflict`` in its text.
         """
-        with official_errors(refusals=False):
-            appended = self._store().append(
+        with official_errors(refusal_is_connection_error=True):
+            appended = self._connect_store().append(
                 text_of(key),
                 text_of(event.payload),
                 version=expected_version,
@@ -69,23 +69,23 @@ class EventStore:
 
     def read_stream(self, key: Key, from_version: int = 0) -> StreamData:
         """Return the newest usable snapshot of an aggregate, and the events after it."""
-        with official_errors(refusals=False):
-            return stream_data(self._store().read(text_of(key), max(from_version or 1, 1)))
+        with official_errors(refusal_is_connection_error=True):
+            return stream_data(self._connect_store().read(text_of(key), max(from_version or 1, 1)))
 
     def save_snapshot(self, key: Key, version: int, payload: str) -> None:
         """Save a snapshot of an aggregate."""
-        with official_errors(refusals=False):
-            self._store().save_snapshot(text_of(key), text_of(payload), version=version)
+        with official_errors(refusal_is_connection_error=True):
+            self._connect_store().save_snapshot(text_of(key), text_of(payload), version=version)
 
     def read_snapshot(self, key: Key) -> Snapshot | None:
         """Return the newest snapshot of an aggregate."""
-        with official_errors(refusals=False):
-            return snapshot_of(self._store().snapshot(text_of(key)))
+        with official_errors(refusal_is_connection_error=True):
+            return snapshot_of(self._connect_store().snapshot(text_of(key)))
 
     def stream_version(self, key: Key) -> int:
         """Return the version of the last event of an aggregate."""
-        with official_errors(refusals=False):
-            return self._store().version(text_of(key))
+        with official_errors(refusal_is_connection_error=True):
+            return self._connect_store().version(text_of(key))
 
     def close(self) -> None:
         """Close the event store."""

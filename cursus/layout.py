@@ -3,6 +3,9 @@
 All other modules use this module to create and parse file names. :func:`classify` checks only the
 name of a path. ``cursus.evidence.directory`` checks whether the path is a file, a link or a pipe.
 
+It also knows the names that older and later releases of upstream Cursus use, the broker that this
+project reimplements. An aggregate is the event stream of one key in an event-sourcing topic.
+
 Source: docs/spec/journal.md, section 8, docs/spec/segments.md, section 2, docs/spec/manifest.md,
 section 1.
 """
@@ -108,7 +111,10 @@ class FileKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Name:
-    """A classified path, with the numbers in its name."""
+    """A classified path, with the numbers in its name.
+
+    ``base`` is the base offset of a segment, and ``number`` the log size of a compaction marker.
+    """
 
     kind: FileKind
     topic: str | None = None
@@ -173,7 +179,7 @@ _IN_PARTITION_DIRECTORY: Final = (
     ("snapshots.dat.tmp", FileKind.AGGREGATE_SNAPSHOTS_TEMP),
 )
 
-_CLASS: Final = {
+_CLASS_BY_KIND: Final = {
     FileKind.LOG_DIR_LOCK: FileClass.LOCK,
     FileKind.PARTITION_LOCK: FileClass.LOCK,
     FileKind.TOPIC_MANIFEST: FileClass.AUTHORITATIVE,
@@ -223,7 +229,7 @@ DECODED_KINDS: Final = (
 
 def file_class(kind: FileKind) -> FileClass:
     """Return the importance of this kind of file, for example ``authoritative`` or ``derived``."""
-    return _CLASS.get(kind, FileClass.FOREIGN)
+    return _CLASS_BY_KIND.get(kind, FileClass.FOREIGN)
 
 
 def may_skip_holes(path: str) -> bool:
@@ -247,13 +253,14 @@ def is_topic_name(name: str) -> bool:
 
 def classify(parts: tuple[str, ...], *, directory: bool) -> Name:
     """Classify a path. ``parts`` are its components, relative to ``log_dir``."""
-    name = _classify(parts, directory=directory)
+    name = _classify_current_release(parts, directory=directory)
     if name.kind is FileKind.UNKNOWN:
-        return _classify_later_release("/".join(parts) + "/" * directory) or name
+        path = "/".join(parts)
+        return _classify_later_release(f"{path}/" if directory else path) or name
     return name
 
 
-def _classify(parts: tuple[str, ...], *, directory: bool) -> Name:
+def _classify_current_release(parts: tuple[str, ...], *, directory: bool) -> Name:
     if len(parts) == 1:
         return _classify_in_log_dir(parts[0], directory=directory)
     topic = parts[0]
@@ -294,7 +301,8 @@ def _classify_in_topic(topic: str, name: str, *, directory: bool) -> Name:
         if match:
             numbers = [int(group) for group in match.groups()]
             if kind is FileKind.NONCANONICAL_LOG and (numbered := numbered_segment(name)):
-                numbers = [numbered[0]]
+                partition, _segment_number = numbered
+                numbers = [partition]
             return Name(kind, topic, *numbers)
     return Name(FileKind.UNKNOWN, topic)
 
@@ -308,7 +316,7 @@ def _classify_in_partition_directory(topic: str, directory: str, name: str) -> N
     return Name(FileKind.UNKNOWN, topic)
 
 
-_MARKER: Final = re.compile(
+_LENIENT_MARKER: Final = re.compile(
     r"partition_(\s*[+-]?[0-9]+\s*)_segment_(\s*[+-]?[0-9]+\s*)\.log(?:\.deleted)?"
     r"\.compacted-(\s*[+-]?[0-9]+\s*)"
 )
@@ -322,7 +330,7 @@ def is_misspelt_marker(name: str) -> bool:
     the broker never removes it (docs/spec/README.md, decision 66).
     """
     name = name.rpartition("/")[2]
-    return _MARKER.fullmatch(name) is not None and _CANONICAL_MARKER.fullmatch(name) is None
+    return _LENIENT_MARKER.fullmatch(name) is not None and _CANONICAL_MARKER.fullmatch(name) is None
 
 
 def corrected_marker(name: str) -> str | None:
@@ -330,7 +338,7 @@ def corrected_marker(name: str) -> str | None:
 
     The result is ``None`` if ``name`` is not the name of a marker for a live log.
     """
-    match = _MARKER.fullmatch(name.rpartition("/")[2])
+    match = _LENIENT_MARKER.fullmatch(name.rpartition("/")[2])
     if match is None or ".log.deleted." in name:
         return None
     partition, base, size = map(int, match.groups())
@@ -404,11 +412,11 @@ def marker_size(name: str, log_name: str) -> int | None:
 #: NFS, SMB and FUSE keep a file that is deleted while it is open under a name with such a start.
 DELETED_WHILE_OPEN: Final = (".nfs", ".smbdelete", ".fuse_hidden")
 #: Shell patterns for the files that desktops, version control and shares leave in any directory.
-LITTER_FILES: Final = (
+IGNORED_FILES: Final = (
     *(".DS_Store", "._*", "Thumbs.db", "desktop.ini", ".gitkeep", ".keep"),
     *(f"{start}*" for start in DELETED_WHILE_OPEN),
 )
-_LITTER_DIRECTORY: Final = re.compile(
+_IGNORED_DIRECTORY: Final = re.compile(
     r"lost\+found|\.snapshots?|\.zfs|\.Trash-[0-9]+|\.Trashes|\.fseventsd|\.Spotlight-V100"
     r"|__MACOSX|System Volume Information|\$RECYCLE\.BIN"
 )
@@ -420,8 +428,8 @@ def is_litter(name: str, *, directory: bool) -> bool:
     Some of these names are also valid topic names.
     """
     if directory:
-        return _LITTER_DIRECTORY.fullmatch(name) is not None
-    return any(fnmatchcase(name, pattern) for pattern in LITTER_FILES)
+        return _IGNORED_DIRECTORY.fullmatch(name) is not None
+    return any(fnmatchcase(name, pattern) for pattern in IGNORED_FILES)
 
 
 def is_litter_path(path: str, *, directory: bool) -> bool:
@@ -474,7 +482,9 @@ def _classify_later_release(path: str) -> Name | None:
         if pattern.fullmatch(path):
             return Name(kind)
     topic, _, inside = path.partition("/")
-    for pattern, kind in _LATER_IN_TOPIC if is_topic_name(topic) else ():
+    if not is_topic_name(topic):
+        return None
+    for pattern, kind in _LATER_IN_TOPIC:
         if match := pattern.fullmatch(inside):
             return Name(kind, topic, int(match[1]))
     return None

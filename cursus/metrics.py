@@ -54,8 +54,9 @@ class ClientMetrics:
         """Return the current values."""
         with self._lock:
             latency = self._latency
+            totals = sum(self._watched, start=Counter(dict(self._counters)))
             return MetricsSnapshot(
-                dict(sum(self._watched, Counter(dict(self._counters)))),
+                dict(totals),
                 latency.latency_count,
                 latency.latency_total_s,
                 latency.latency_max_s,

@@ -17,7 +17,7 @@ from typing import Any, Final, Literal, Self
 from cursus.client import CursusError, sync
 from cursus.client.sync import ProducerOptions
 from cursus.config import ProducerConfig, connection_options
-from cursus.connecting import attempt_seconds, connect_sync
+from cursus.connecting import connect_sync, total_backoff_seconds
 from cursus.errors import ProducerClosedError, add_official_class, to_official_error
 from cursus.formats.enum_names import enum_text
 from cursus.metrics import ClientMetrics
@@ -50,13 +50,12 @@ class Bookkeeping:
         self.metrics = metrics or ClientMetrics()
         self.acknowledged = 0
         self._partitions = config.partitions
-        #: The maximum number of unacknowledged records in one partition.
-        self.most = config.buffer_size
+        self.max_unacknowledged = config.buffer_size
         self._counts_acks = str(enum_text(config.acks)) != "0"
         self._round_robin = 0
         self._sequences: dict[int, Iterator[int]] = defaultdict(partial(itertools.count, 1))
-        #: The number of unacknowledged records of each partition, which ``most`` limits.
-        self.waiting: dict[int, int] = defaultdict(int)
+        #: The number of unacknowledged records of each partition.
+        self.unacknowledged: dict[int, int] = defaultdict(int)
 
     def limit(self, partitions: int) -> None:
         """Use only partitions that the topic has."""
@@ -69,32 +68,34 @@ class Bookkeeping:
         """
         # This runs for every record, so it saves the calls of choose() and enter().
         partition = (fnv1a32(key) if key else self._round_robin) % self._partitions
-        if self.waiting[partition] >= self.most:
-            raise BufferError(f"partition {partition} has {self.most} records in its queue")
-        # Only a record without a key advances the rotation.
-        self._round_robin += not key
-        self.waiting[partition] += 1
+        if self.unacknowledged[partition] >= self.max_unacknowledged:
+            limit = self.max_unacknowledged
+            raise BufferError(f"partition {partition} has {limit} records in its queue")
+        if not key:
+            self._round_robin += 1
+        self.unacknowledged[partition] += 1
         self.metrics.increment("cursus.producer.messages.sent")
         return partition, next(self._sequences[partition])
 
     def choose(self, key: str) -> int:
         """Return the partition for the next record."""
         partition = (fnv1a32(key) if key else self._round_robin) % self._partitions
-        self._round_robin += not key
+        if not key:
+            self._round_robin += 1
         return partition
 
     def enter(self, partition: int) -> int:
         """Count a record that joins the queue of a partition, and return its sequence number."""
-        self.waiting[partition] += 1
+        self.unacknowledged[partition] += 1
         return next(self._sequences[partition])
 
     def withdraw(self, partition: int) -> None:
         """Stop counting a record that was not queued, because its call has failed."""
-        self.waiting[partition] -= 1
+        self.unacknowledged[partition] -= 1
 
     def answered(self, _topic: str, partition: int, count: int, error: CursusError | None) -> None:
         """Count records that were acknowledged or have failed."""
-        self.waiting[partition] -= count
+        self.unacknowledged[partition] -= count
         if error is None and self._counts_acks:
             self.acknowledged += count
         outcome = "acked" if error is None else "failed"
@@ -119,7 +120,7 @@ def producer_options(config: ProducerConfig) -> ProducerOptions:
         linger=config.linger_ms / 1000,
         batch_records=config.batch_size,
         timeout=config.write_timeout_ms / 1000
-        + attempt_seconds(config.max_retries, 100, config.max_backoff_ms),
+        + total_backoff_seconds(config.max_retries, config.max_backoff_ms),
     )
 
 
@@ -151,7 +152,7 @@ class Producer:
         self._config = config
         self._bookkeeping = Bookkeeping(config, metrics)
         options = producer_options(config)
-        seconds = attempt_seconds(config.max_retries, 100, config.max_backoff_ms)
+        seconds = total_backoff_seconds(config.max_retries, config.max_backoff_ms)
         self._client = connect_sync(config.brokers, connection_options(config), seconds)
         try:
             if config.auto_create_topics:

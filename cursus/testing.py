@@ -61,10 +61,10 @@ class Broker:
         self._settings: dict[str, object] = dict(_DEFAULTS)
         self._config = _check_settings(self._settings | settings)
         self._child: PrivateChild | None = None
-        self._last_log = ""
+        self._log_at_close = ""
         with ExitStack() as resources:
             # Without a name, the file is gone however this process ends.
-            self._log = resources.enter_context(tempfile.TemporaryFile("a+b", buffering=0))
+            self._log_file = resources.enter_context(tempfile.TemporaryFile("a+b", buffering=0))
             self._ports = [_reserve_port(resources) for _ in range(3)]
             self.address, health, metrics = (f"{_HOST}:{port}" for port in self._ports)
             self.ready_url, self.metrics_url = f"http://{health}/ready", f"http://{metrics}/metrics"
@@ -87,9 +87,9 @@ class Broker:
     @property
     def log(self) -> str:
         """What the broker has logged, in all its runs."""
-        if self._log.closed:
-            return self._last_log
-        fd = self._log.fileno()
+        if self._log_file.closed:
+            return self._log_at_close
+        fd = self._log_file.fileno()
         return os.pread(fd, os.fstat(fd).st_size, 0).decode(errors="replace")
 
     def restart(self, **settings: object) -> None:
@@ -98,7 +98,7 @@ class Broker:
         ``settings`` are added to the earlier ones. If they are invalid, the broker is left as it
         is. Raises :class:`BrokerFailure`, with the broker's reason if it refuses ``log_dir``.
         """
-        if self._log.closed:
+        if self._log_file.closed:
             raise BrokerFailure("the broker is closed, and no longer has its ports")
         merged = self._settings | settings
         config = _check_settings(merged)
@@ -106,7 +106,7 @@ class Broker:
         request = encode_start_request(settings=merged, log_dir=self.log_dir, ports=self._ports)
         with ExitStack() as undo:
             try:
-                child = PrivateChild("serve_test", log=self._log)
+                child = PrivateChild("serve_test", log=self._log_file)
             except OSError as error:
                 reason = describe_start_error(error)
                 raise BrokerFailure(f"the broker's process cannot start: {reason}") from None
@@ -143,12 +143,12 @@ class Broker:
             self._child = None
             if running:
                 with suppress(OSError):  # the disk may be full
-                    self._log.write(b"(killed)\n")
+                    self._log_file.write(b"(killed)\n")
 
     def close(self) -> None:
         """Kill the broker and give up its ports. ``log_dir`` stays."""
         self.kill()
-        self._last_log = self.log
+        self._log_at_close = self.log
         self._resources.close()
 
 

@@ -21,7 +21,7 @@ __all__ = ["ProducerSession", "TransactionStatus", "TransactionalProducer", "uns
 def unsupported(what: str) -> NoReturn:
     """Raise an error about a missing feature. It exists because programs may import it."""
     text = f"this version of the Cursus broker does not support {what} yet"
-    raise BrokerError("unsupported", "validation", False, text)
+    raise BrokerError("unsupported", error_class="validation", retryable=False, message=text)
 
 
 @contextmanager
@@ -66,19 +66,24 @@ class TransactionalProducer:
         )
         self._connection = Connection(brokers, options, timeout_ms / 1000)
         self._transaction: sync.Transaction | None = None
-        self._fenced: ProducerFencedError | None = None
+        self._fencing_error: ProducerFencedError | None = None
 
     @contextmanager
-    def _call(self) -> Iterator[None]:
+    def _convert_errors_and_track_epoch(self) -> Iterator[None]:
         """Convert the errors of a call, and keep the producer ID and the epoch up to date."""
         with official_errors():
             try:
                 yield
             except Fenced as error:
-                self._fenced = ProducerFencedError(
-                    error.code, "fencing", False, error.message, error.fields, response=str(error)
+                self._fencing_error = ProducerFencedError(
+                    error.code,
+                    error_class="fencing",
+                    retryable=False,
+                    message=error.message,
+                    fields=error.fields,
+                    response=str(error),
                 )
-                raise self._fenced from error
+                raise self._fencing_error from error
             finally:
                 if self._transaction is not None and self._transaction.inner.producer_id:
                     inner = self._transaction.inner
@@ -87,27 +92,31 @@ class TransactionalProducer:
     def _replace_transaction(self) -> sync.Transaction:
         if self._transaction is not None and not self._transaction.portal.inherited:
             self._transaction.close()
-        self._transaction = self._connection.client().transaction(text_of(self.transactional_id))
+        self._transaction = self._connection.ensure_connected().transaction(
+            text_of(self.transactional_id)
+        )
         return self._transaction
 
-    def _current_transaction(self) -> sync.Transaction:
+    def _require_transaction(self) -> sync.Transaction:
         if self._transaction is None:
             text = "there is no transaction; call begin_transaction() first"
-            raise ValidationError("transaction_not_open", "validation", False, text)
+            raise ValidationError(
+                "transaction_not_open", error_class="validation", retryable=False, message=text
+            )
         return self._transaction
 
     def init_producer_id(self) -> ProducerSession:
         """Get a new epoch, so that the broker refuses earlier producers with the same ID."""
-        with self._connection.lock, self._call():
+        with self._connection.lock, self._convert_errors_and_track_epoch():
             self._replace_transaction().initialise()
-        self._fenced = None
+        self._fencing_error = None
         return ProducerSession(self.transactional_id, self.producer_id, self.epoch)
 
     def begin_transaction(self) -> None:
         """Begin a transaction."""
-        if self._fenced is not None:
-            raise self._fenced
-        with self._connection.lock, self._call():
+        if self._fencing_error is not None:
+            raise self._fencing_error
+        with self._connection.lock, self._convert_errors_and_track_epoch():
             transaction = self._transaction
             # An open transaction refuses to begin again, so its records are not lost silently.
             if transaction is None or transaction.inner.state not in {"new", "open"}:
@@ -118,31 +127,31 @@ class TransactionalProducer:
         self, topic: str, message: str, *, partition: int | None = -1, key: Key | None = ""
     ) -> None:
         """Add a record to the transaction. After a refusal, the transaction cannot commit."""
-        with self._call():
-            chosen = None if partition is None or partition < 0 else partition
-            self._current_transaction().send(
-                topic, text_of(message), key=text_of(key), partition=chosen
+        with self._convert_errors_and_track_epoch():
+            explicit_partition = None if partition is None or partition < 0 else partition
+            self._require_transaction().send(
+                topic, text_of(message), key=text_of(key), partition=explicit_partition
             )
 
     def send_offsets_to_transaction(
         self, topic: str, group: str, member: str, generation: int, offsets: dict[int, int]
     ) -> None:
         """Add the offsets of a consumer group to the transaction."""
-        with self._call():
-            self._current_transaction().send_offsets(topic, group, member, generation, offsets)
+        with self._convert_errors_and_track_epoch():
+            self._require_transaction().send_offsets(topic, group, member, generation, offsets)
 
     def commit_transaction(self) -> None:
         """Commit the transaction, which makes its records visible.
 
         After a :class:`cursus.errors.ConnectionError`, call this method again to get the result.
         """
-        with self._call(), _abort_as_broker_error():
-            self._current_transaction().commit()
+        with self._convert_errors_and_track_epoch(), _abort_as_broker_error():
+            self._require_transaction().commit()
 
     def abort_transaction(self) -> None:
         """Abort the transaction and discard its records."""
-        with self._call():
-            self._current_transaction().abort()
+        with self._convert_errors_and_track_epoch():
+            self._require_transaction().abort()
 
     @contextmanager
     def transaction(self) -> Iterator[Self]:
@@ -153,7 +162,7 @@ class TransactionalProducer:
     def status(self) -> TransactionStatus:
         """Return the state of the last transaction."""
         with official_errors():
-            status = self._connection.client().transaction_status(self.transactional_id)
+            status = self._connection.ensure_connected().transaction_status(self.transactional_id)
         return TransactionStatus(
             status.transactional_id, status.state, status.messages, status.offsets
         )
@@ -169,5 +178,5 @@ class TransactionalProducer:
 
     def __exit__(self, *_exception: Any) -> None:
         if self._transaction is not None:
-            with self._call(), _abort_as_broker_error():
+            with self._convert_errors_and_track_epoch(), _abort_as_broker_error():
                 self._transaction.__exit__(*_exception)

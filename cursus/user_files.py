@@ -38,14 +38,17 @@ def read_limited(path: str | os.PathLike[str], limit: int = DOCUMENT_BYTES) -> b
             while data := file.read(_CHUNK_BYTES):
                 if len(chunks) * _CHUNK_BYTES + len(data) > limit:
                     raise too_large
-                if len(chunks) == 1 and "\0" in chunks[0].decode(
-                    detect_encoding(chunks[0]), "ignore"
-                ):
-                    decode_user_text(chunks[0])  # raises the error for binary data
+                if len(chunks) == 1:  # the file is large, so check it before reading on
+                    _reject_binary_data(chunks[0])
                 chunks.append(data)
             return b"".join(chunks)
         except MemoryError:
             raise ValueError(TOO_LITTLE_MEMORY) from None
+
+
+def _reject_binary_data(head: bytes) -> None:
+    if "\0" in head.decode(detect_encoding(head), "ignore"):
+        decode_user_text(head)  # raises the error for binary data
 
 
 def sync_folder(folder: int | str | os.PathLike[str]) -> None:

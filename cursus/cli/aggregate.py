@@ -9,10 +9,17 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cursus.cli.completion import topic_names
+from cursus.cli.completion import complete_topic_names
 from cursus.cli.help_layout import Group
-from cursus.cli.output import json_option, say, shorten, show, table, write_lines
-from cursus.cli.target import REFUSED, Target, run, target_options
+from cursus.cli.output import (
+    json_option,
+    print_message,
+    print_result,
+    print_table,
+    shorten,
+    write_lines,
+)
+from cursus.cli.target import EXIT_REFUSED, Target, run_with_client, target_options
 
 if TYPE_CHECKING:
     from cursus.client import Client, History
@@ -30,7 +37,9 @@ def aggregate() -> None:
 
 
 def _topic_and_key(command: Callable[..., Any]) -> Callable[..., Any]:
-    return click.argument("topic", shell_complete=topic_names)(click.argument("key")(command))
+    return click.argument("topic", shell_complete=complete_topic_names)(
+        click.argument("key")(command)
+    )
 
 
 def _read_value(argument: str) -> bytes:
@@ -103,15 +112,15 @@ def append(
                 metadata=metadata,
             )
         except VersionConflict as error:
-            say(
+            print_message(
                 f"error: version conflict: {key} has version {error.current}, "
                 f"so its next version is {error.current + 1}, not {error.version}"
             )
-            return REFUSED
-        show(appended, as_json)
+            return EXIT_REFUSED
+        print_result(appended, as_json)
         return 0
 
-    run(target, work)
+    run_with_client(target, work)
 
 
 @aggregate.command(short_help="Print the snapshot and the events of an aggregate.")
@@ -137,17 +146,19 @@ def read(
 
         history = await EventStore(client, topic).read(key, first, snapshot=not no_snapshot)
         if as_json:
-            show(_history_document(history), True)
-        elif rows := _history_rows(history):
-            table(["version", "kind", "type", "value"], rows)
+            print_result(_history_to_json(history), as_json=True)
+        elif rows := _history_to_rows(history):
+            print_table(["version", "kind", "type", "value"], rows)
         else:
-            say(f"{key} has no events" + (f" from version {first} on" if first > 1 else ""))
+            print_message(
+                f"{key} has no events" + (f" from version {first} on" if first > 1 else "")
+            )
 
-    run(target, work)
+    run_with_client(target, work)
 
 
-def _history_document(history: History) -> dict[str, object]:
-    """Return a history as JSON. ``data`` makes text of bytes, or Base64 if they are not UTF-8."""
+def _history_to_json(history: History) -> dict[str, object]:
+    """Return a history as JSON. Bytes become text, or Base64 if they are not UTF-8."""
     from cursus.formats.recovery.jsonl import data
 
     latest = history.snapshot
@@ -167,21 +178,23 @@ def _history_document(history: History) -> dict[str, object]:
     return {"snapshot": snapshot, "events": events}
 
 
-def _history_rows(history: History) -> list[list[object]]:
+def _history_to_rows(history: History) -> list[list[object]]:
     """Return one row for each line. Values are escaped, because they can contain line breaks."""
     from cursus.console.display import safe_text
 
-    def text(value: bytes) -> str:
+    def format_value(value: bytes) -> str:
         if sys.stdout.isatty():
             return shorten(value)  # a table on a terminal escapes its cells
         return safe_text(value.decode("utf-8", "surrogateescape"))
 
     rows: list[list[object]] = []
     if history.snapshot is not None:
-        rows.append([history.snapshot.version, "snapshot", "", text(history.snapshot.value)])
+        rows.append(
+            [history.snapshot.version, "snapshot", "", format_value(history.snapshot.value)]
+        )
     for event in history.events:
-        event_type = text(event.event_type.encode("utf-8", "surrogateescape"))
-        rows.append([event.aggregate_version, "event", event_type, text(event.value)])
+        event_type = format_value(event.event_type.encode("utf-8", "surrogateescape"))
+        rows.append([event.aggregate_version, "event", event_type, format_value(event.value)])
     return rows
 
 
@@ -199,9 +212,9 @@ def version(topic: str, key: str, target: Target) -> None:
     async def work(client: Client) -> None:
         from cursus.client import EventStore
 
-        show(await EventStore(client, topic).version(key), False)
+        print_result(await EventStore(client, topic).version(key), as_json=False)
 
-    run(target, work)
+    run_with_client(target, work)
 
 
 @aggregate.command(short_help="Print or save the snapshot of an aggregate.")
@@ -239,13 +252,13 @@ def snapshot(
             return 0
         latest = await store.snapshot(key)
         if latest is None:
-            say(f"error: {key} has no snapshot")
-            return REFUSED
+            print_message(f"error: {key} has no snapshot")
+            return EXIT_REFUSED
         if as_json:
-            show({"version": latest.version, "value": latest.value.decode()}, True)
+            print_result({"version": latest.version, "value": latest.value.decode()}, as_json=True)
         else:
-            say(f"version {latest.version}")
+            print_message(f"version {latest.version}")
             write_lines([latest.value])
         return 0
 
-    run(target, work)
+    run_with_client(target, work)

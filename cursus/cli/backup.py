@@ -13,14 +13,14 @@ import click
 
 from cursus.backup.copy_files import BackupError, Progress
 from cursus.backup.staging import back_up
-from cursus.cli.output import say
+from cursus.cli.output import print_message
 from cursus.cli.signals import exit_code
 from cursus.console.display import safe_text
 from cursus.console.shell import quote
 from cursus.console.terminal import counted
 
-_FAILED: Final = 1
-_LEFT_OUT: Final = 3
+_EXIT_FAILED: Final = 1
+_EXIT_FILES_LEFT_OUT: Final = 3
 
 
 @click.command()
@@ -53,27 +53,29 @@ def backup(log_dir: str, output: str) -> None:
         with _exit_on_signals(), _progress_bar() as progress:
             result = back_up(log_dir, output, progress)
     except BackupError as error:
-        say(f"error: no backup was made: {error}")
-        sys.exit(_FAILED)
+        print_message(f"error: no backup was made: {error}")
+        sys.exit(_EXIT_FAILED)
     except (KeyboardInterrupt, SystemExit):
         with suppress(OSError):  # after SIGHUP, the terminal is gone
             if not existed and os.path.lexists(output):
                 hint = _validation_hint(os.path.abspath(output))
-                say(f"interrupted after the backup was made. {hint}")
+                print_message(f"interrupted after the backup was made. {hint}")
             else:
-                say("interrupted: no backup was made, and no data was changed. Run it again")
+                print_message(
+                    "interrupted: no backup was made, and no data was changed. Run it again"
+                )
         raise
     for path in result.left_out:
-        say(f"warning: {path} was left out, because it is a link or a special file")
+        print_message(f"warning: {path} was left out, because it is a link or a special file")
     for warning in result.warnings:
-        say(f"warning: {warning}")
+        print_message(f"warning: {warning}")
     broker = "a running" if result.running else "a stopped"
     click.echo(
         safe_text(f"Copied {counted(result.files, 'file')} of {broker} broker to {result.path}")
     )
     click.echo(safe_text(_validation_hint(result.path)))
     if result.left_out:
-        sys.exit(_LEFT_OUT)
+        sys.exit(_EXIT_FILES_LEFT_OUT)
 
 
 def _validation_hint(path: str) -> str:

@@ -28,7 +28,7 @@ def completion(shell: str) -> None:
     click.echo(completion_class(main, {}, "cursus", "_CURSUS_COMPLETE").source())
 
 
-def topic_names(_context: Any, _parameter: Any, prefix: str) -> list[str]:
+def complete_topic_names(_context: Any, _parameter: Any, prefix: str) -> list[str]:
     """Return the topics with this prefix.
 
     The list is empty if the broker does not respond quickly.
@@ -36,7 +36,7 @@ def topic_names(_context: Any, _parameter: Any, prefix: str) -> list[str]:
     return _fetch_names("topics", prefix)
 
 
-def group_names(_context: Any, _parameter: Any, prefix: str) -> list[str]:
+def complete_group_names(_context: Any, _parameter: Any, prefix: str) -> list[str]:
     """Return the groups with this prefix.
 
     The list is empty if the broker does not respond quickly.
@@ -44,7 +44,7 @@ def group_names(_context: Any, _parameter: Any, prefix: str) -> list[str]:
     return _fetch_names("groups", prefix)
 
 
-def _fetch_names(method: str, prefix: str) -> list[str]:
+def _fetch_names(client_method: str, prefix: str) -> list[str]:
     """Ask the broker for names, but only if its port is open.
 
     This check is much faster than loading the client.
@@ -58,10 +58,15 @@ def _fetch_names(method: str, prefix: str) -> list[str]:
         from cursus.cli.target import resolve
 
         logging.disable()
+        target = resolve(options={}, profile=None, timeout=_TIMEOUT_SECONDS, environment=os.environ)
 
         async def fetch() -> list[str]:
-            async with resolve({}, None, _TIMEOUT_SECONDS, os.environ).client() as client:
-                return [name for name in await getattr(client, method)() if name.startswith(prefix)]
+            async with target.create_client() as client:
+                return [
+                    name
+                    for name in await getattr(client, client_method)()
+                    if name.startswith(prefix)
+                ]
 
         return asyncio.run(fetch())
     except Exception:

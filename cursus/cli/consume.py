@@ -9,13 +9,19 @@ from typing import TYPE_CHECKING, Final, Literal
 
 import click
 
-from cursus.cli.completion import topic_names
+from cursus.cli.completion import complete_topic_names
 from cursus.cli.help_layout import Command
 from cursus.cli.option_types import unescape
-from cursus.cli.output import for_terminal, json_for_terminal, say, warn_no_effect, write
+from cursus.cli.output import (
+    escape_for_terminal,
+    escape_json_for_terminal,
+    print_message,
+    warn_no_effect,
+    write_stdout,
+)
 from cursus.cli.record_counts import find_start_of_last_records
-from cursus.cli.signals import cancelled_by_signals, killable_blocking_call
-from cursus.cli.target import Target, partitions_option, run, target_options
+from cursus.cli.signals import cancel_on_signals, killable_blocking_call
+from cursus.cli.target import Target, partitions_option, run_with_client, target_options
 from cursus.console.shell import quote
 
 if TYPE_CHECKING:
@@ -35,27 +41,28 @@ _FIELDS: Final = (
 #: An escaped character, or something that looks like a field. Braces of JSON do not.
 _FIELD: Final = re.compile(r"\\[\\{]|\{( *[A-Za-z_][\w.]* *(?:[:!][^{}\"]*)?)\}")
 _START: Final = re.compile(r"earliest|latest|-?\d{1,4000}")
+_COMMIT_INTERVAL_SECONDS: Final = 5.0
 
 
 def make_formatter(jsonl: bool, template: str | None) -> Callable[[Record], bytes]:
     """Return the function that formats one record for stdout."""
     terminal = sys.stdout.isatty()
     if jsonl and terminal:
-        return lambda record: json_for_terminal(_json_line(record)[:-1]) + b"\n"
+        return lambda record: escape_json_for_terminal(_encode_json_line(record)[:-1]) + b"\n"
     if jsonl:
-        return _json_line
+        return _encode_json_line
     if template is None and not terminal:
         return lambda record: record.value + b"\n"
-    fields, rest = _parse_template("{value}\n" if template is None else template)
+    fields, trailing_text = _parse_template("{value}\n" if template is None else template)
 
     def format_record(record: Record) -> bytes:
         parts: list[bytes] = []
-        for before, name in fields:
+        for leading_text, name in fields:
             value = getattr(record, name)
             if not isinstance(value, bytes):
                 value = str(value).encode("utf-8", "surrogateescape")
-            parts += before, for_terminal(value) if terminal else value
-        return b"".join(parts) + rest
+            parts += leading_text, escape_for_terminal(value) if terminal else value
+        return b"".join(parts) + trailing_text
 
     return format_record
 
@@ -64,10 +71,10 @@ def _parse_template(template: str) -> tuple[list[tuple[bytes, str]], bytes]:
     """Return each field of a template with the text before it, and the text after the last."""
     fields, position = [], 0
     for match in _FIELD.finditer(template):
-        if match[1] is None:
+        if match[1] is None:  # an escaped character
             continue
         if match[1] not in _FIELDS:
-            say(
+            print_message(
                 f"warning: --format has no field {match[0]}, so it is printed as text; "
                 f"the fields are {', '.join(_FIELDS)}"
             )
@@ -77,7 +84,7 @@ def _parse_template(template: str) -> tuple[list[tuple[bytes, str]], bytes]:
     return fields, unescape(template[position:])
 
 
-def _json_line(record: Record) -> bytes:
+def _encode_json_line(record: Record) -> bytes:
     from cursus.formats.recovery.jsonl import RecordLine, data, encode
 
     return encode(
@@ -95,7 +102,7 @@ def _json_line(record: Record) -> bytes:
     )
 
 
-async def start_offsets(
+async def resolve_start_offsets(
     client: Client, topic: str, start: str, partitions: Sequence[int], committed_only: bool
 ) -> Mapping[int, int]:
     """Return the offset at which to start reading each partition.
@@ -112,7 +119,7 @@ async def start_offsets(
     return {log.partition: int(start) for log in logs}
 
 
-async def _group_start(
+async def _choose_group_start(
     client: Client, topic: str, group: str, start: str | None
 ) -> Literal["earliest", "latest"]:
     """Return where a new group starts. Warn if ``--from`` has no effect on this group."""
@@ -135,7 +142,7 @@ async def _group_start(
     return "earliest"
 
 
-def _describe_held(consumer: Consumer) -> str:
+def _describe_other_members(consumer: Consumer) -> str:
     """Say which partitions are assigned to other members of the consumer's group."""
     held = consumer.held_by_others
     which = f"partition{'s' if len(held) > 1 else ''} {', '.join(map(str, held))}"
@@ -143,7 +150,7 @@ def _describe_held(consumer: Consumer) -> str:
 
 
 @click.command(cls=Command)
-@click.argument("topic", shell_complete=topic_names)
+@click.argument("topic", shell_complete=complete_topic_names)
 @click.option(
     "--from",
     "start",
@@ -217,35 +224,40 @@ def consume(
     async def work(client: Client) -> int:
         from cursus.client import Consumer
 
+        initial_offsets: Literal["earliest", "latest"] | Mapping[int, int]
+        if group is not None:
+            initial_offsets = await _choose_group_start(client, topic, group, start)
+        else:
+            initial_offsets = await resolve_start_offsets(
+                client, topic, start or "earliest", partitions, committed_only=not uncommitted
+            )
         consumer = Consumer(
             client,
             topic,
             group=group,
             partitions=partitions or None,
-            start=await _group_start(client, topic, group, start)
-            if group is not None
-            else await start_offsets(
-                client, topic, start or "earliest", partitions, not uncommitted
-            ),
+            start=initial_offsets,
             until="end" if until else None,
             committed_only=not uncommitted,
-            # The interval of automatic commits, in seconds.
-            commit=5.0 if commit else None,
+            commit=_COMMIT_INTERVAL_SECONDS if commit else None,
         )
         remaining = sys.maxsize if count is None else count
         async with consumer:
             if until and consumer.held_by_others and not consumer.assignment.partitions:
-                say(f"warning: {_describe_held(consumer)}; waiting until one becomes free")
+                print_message(
+                    f"warning: {_describe_other_members(consumer)}; waiting until one becomes free"
+                )
             while remaining and (records := await consumer.get_many(max_records=remaining)):
                 with killable_blocking_call():
-                    write(b"".join(map(format_record, records)))
+                    write_stdout(b"".join(map(format_record, records)))
                 remaining -= len(records)
             if until and remaining and consumer.held_by_others:
-                say(
-                    f"warning: the output may be incomplete, because {_describe_held(consumer)}. "
+                print_message(
+                    f"warning: the output may be incomplete, "
+                    f"because {_describe_other_members(consumer)}. "
                     "A killed member keeps its partitions until its session times out; "
                     f"`cursus group describe {quote(str(group))}` lists the members"
                 )
         return 0
 
-    run(target, lambda client: cancelled_by_signals(work(client)))
+    run_with_client(target, lambda client: cancel_on_signals(work(client)))

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cursus.cli.completion import group_names
+from cursus.cli.completion import complete_group_names
 from cursus.cli.files import read_file
 from cursus.cli.help_layout import Group
-from cursus.cli.output import json_option, say, show, warn_no_effect
+from cursus.cli.output import json_option, print_message, print_result, warn_no_effect
 from cursus.cli.record_counts import count_records
-from cursus.cli.target import REFUSED, Target, run, target_options
+from cursus.cli.target import EXIT_REFUSED, Target, run_with_client, target_options
 from cursus.formats.topic_pattern import is_pattern, topic_matches
 
 if TYPE_CHECKING:
@@ -39,9 +39,9 @@ def list_(target: Target, as_json: bool) -> None:
     """
 
     async def work(client: Client) -> None:
-        show(await client.groups(), as_json)
+        print_result(await client.groups(), as_json)
 
-    run(target, work)
+    run_with_client(target, work)
 
 
 @group.command()
@@ -85,34 +85,41 @@ def register(
         if name is not None and topic is not None:
             await _register(client, name, topic, partitions)
             return 0
-        from cursus.client import BrokerFailed, InvalidRequest, NotFound, PermissionDenied
-        from cursus.formats.recovery.expectations import decode
+        return await _register_from_file(client, str(file))
 
-        status, existing = 0, await client.groups()
-        for item in read_file(str(file), decode).groups:
-            try:
-                registered = await client.group(item.group) if item.group in existing else None
-                if registered is not None and registered.topic_name == item.topic:
-                    continue
-                await _register(client, item.group, item.topic, item.partitions or None)
-            except (BrokerFailed, InvalidRequest, NotFound, PermissionDenied) as error:
-                say(f"error: {item.group}: {error}")
-                status = REFUSED
-        return status
+    run_with_client(target, work)
 
-    run(target, work)
+
+async def _register_from_file(client: Client, file: str) -> int:
+    """Register the groups of an ``expected.json``, and return the exit code."""
+    from cursus.client import BrokerFailed, InvalidRequest, NotFound, PermissionDenied
+    from cursus.formats.recovery.expectations import decode
+
+    status = 0
+    existing = await client.groups()
+    for item in read_file(file, decode).groups:
+        try:
+            registered = await client.group(item.group) if item.group in existing else None
+            if registered is not None and registered.topic_name == item.topic:
+                continue
+            await _register(client, item.group, item.topic, item.partitions or None)
+        except (BrokerFailed, InvalidRequest, NotFound, PermissionDenied) as error:
+            print_message(f"error: {item.group}: {error}")
+            status = EXIT_REFUSED
+    return status
 
 
 async def _register(client: Client, name: str, topic: str, partitions: int | None) -> None:
     if is_pattern(topic) and partitions is None:
         counts = [
-            (await client.topic(item)).partitions for item in await matching_topics(client, topic)
+            (await client.topic(item)).partitions
+            for item in await list_matching_topics(client, topic)
         ]
         partitions = max(counts, default=None)
     await client.register_group(name, topic, partition_count=partitions)
 
 
-async def matching_topics(client: Client, pattern: str) -> list[str]:
+async def list_matching_topics(client: Client, pattern: str) -> list[str]:
     """Return the topics of a group. For a pattern, only those that the client may read."""
     from cursus.layout import INTERNAL_TOPIC
 
@@ -134,11 +141,13 @@ async def fetch_lags(client: Client, name: str) -> list[dict[str, Any]]:
     is ``None``.
     """
     status = await client.group(name)
-    topics = await matching_topics(client, status.topic_name)
-    return [row for topic in topics for row in await _topic_lags(client, status, topic)]
+    topics = await list_matching_topics(client, status.topic_name)
+    return [row for topic in topics for row in await _fetch_topic_lags(client, status, topic)]
 
 
-async def _topic_lags(client: Client, status: GroupStatus, topic: str) -> list[dict[str, Any]]:
+async def _fetch_topic_lags(
+    client: Client, status: GroupStatus, topic: str
+) -> list[dict[str, Any]]:
     from cursus.client.consumer.warnings import offset_beyond_end_warning, unread_partitions_warning
 
     name = status.group_name
@@ -146,25 +155,26 @@ async def _topic_lags(client: Client, status: GroupStatus, topic: str) -> list[d
     committed = [await client.committed(name, topic, n) for n in range(status.partition_count)]
     logs = await client.offsets(topic)
     if len(logs) > status.partition_count:
-        say(f"warning: {unread_partitions_warning(status, topic, len(logs))}")
+        print_message(f"warning: {unread_partitions_warning(status, topic, len(logs))}")
     rows = []
     for log in logs:
         assignable = log.partition < status.partition_count
         offset = committed[log.partition] if assignable else 0
         is_beyond_end = offset > log.latest
         if is_beyond_end:
-            say(
+            print_message(
                 "warning: "
                 + offset_beyond_end_warning(topic, log.partition, offset, log.latest, name)
             )
         elif 0 < offset < log.earliest:
-            say(
+            print_message(
                 f"warning: retention has deleted offsets {offset} to {log.earliest - 1} of "
                 f"{topic} partition {log.partition} before group {name} committed them"
             )
         lag = None if is_beyond_end else log.latest - max(offset, log.earliest)
-        # A lag of 0 or ``None`` needs no request.
-        record_lag = lag and await count_records(client, topic, log.partition, offset, log.latest)
+        record_lag = lag
+        if lag:
+            record_lag = await count_records(client, topic, log.partition, offset, log.latest)
         rows.append(
             {
                 "topic": topic,
@@ -190,11 +200,11 @@ def show_lags(rows: list[dict[str, Any]]) -> None:
         del row["committed"]
         if not row.pop("assignable"):
             row["offset"] = "never read"
-    show(shown, False)
+    print_result(shown, as_json=False)
 
 
 @group.command()
-@click.argument("name", shell_complete=group_names)
+@click.argument("name", shell_complete=complete_group_names)
 @target_options
 @json_option
 def describe(name: str, target: Target, as_json: bool) -> None:
@@ -215,10 +225,13 @@ def describe(name: str, target: Target, as_json: bool) -> None:
         status = await client.group(name)
         rows = await fetch_lags(client, name)
         if as_json:
-            show({"group": status, "partitions": rows}, True)
+            print_result({"group": status, "partitions": rows}, as_json=True)
             return
         summary = {"group": name, "topic": status.topic_name, "state": status.state}
-        show({**summary, "generation": status.generation, "members": status.member_count}, False)
+        print_result(
+            {**summary, "generation": status.generation, "members": status.member_count},
+            as_json=False,
+        )
         show_lags(rows)
 
-    run(target, work)
+    run_with_client(target, work)

@@ -25,7 +25,7 @@ class Input:
 
     def __init__(self, before_read: Callable[[], None]) -> None:
         #: The number of bytes that were read but belong to an incomplete line or file.
-        self.incomplete = 0
+        self.incomplete_bytes = 0
         self._before_read = before_read
         self._stopped = False
         self._wakeup_reader, self._wakeup_writer = os.pipe()
@@ -42,18 +42,18 @@ class Input:
         os.close(self._wakeup_reader)
         os.close(self._wakeup_writer)
 
-    def lines(self, file: io.BufferedIOBase, max_bytes: int) -> Iterator[bytes]:
+    def read_lines(self, file: io.BufferedIOBase, max_bytes: int) -> Iterator[bytes]:
         """Yield each line with its line feed. Raises ``ValueError`` for one that is too long."""
         partial_line: list[bytes] = []
         while chunk := self._read(file, max_bytes):
             end = chunk.rfind(b"\n") + 1
             if end:
                 yield from io.BytesIO(b"".join((*partial_line, chunk[:end])))
-                partial_line, self.incomplete = [], 0
+                partial_line, self.incomplete_bytes = [], 0
             partial_line.append(chunk[end:])
-            self.incomplete += len(chunk) - end
-        if self.incomplete:
-            self.incomplete = 0
+            self.incomplete_bytes += len(chunk) - end
+        if self.incomplete_bytes:
+            self.incomplete_bytes = 0
             yield b"".join(partial_line)
 
     def read_all(self, file: io.BufferedIOBase, max_bytes: int) -> bytes:
@@ -61,13 +61,13 @@ class Input:
         chunks = []
         while chunk := self._read(file, max_bytes):
             chunks.append(chunk)
-            self.incomplete += len(chunk)
-        self.incomplete = 0
+            self.incomplete_bytes += len(chunk)
+        self.incomplete_bytes = 0
         return b"".join(chunks)
 
     def _read(self, file: io.BufferedIOBase, max_bytes: int) -> bytes:
         self._before_read()
-        if self.incomplete > max_bytes:
+        if self.incomplete_bytes > max_bytes:
             raise ValueError(f"more than {max_bytes:,} bytes are too much for one record")
         with suppress(io.UnsupportedOperation):  # a file in memory never waits
             poller = select.poll()

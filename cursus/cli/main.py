@@ -16,7 +16,7 @@ import click
 from cursus import __version__
 from cursus.cli.help_layout import RECOVERY_COMMANDS
 from cursus.cli.lazy_group import Commands
-from cursus.cli.output import ReaderGoneError, silence
+from cursus.cli.output import ReaderGoneError, discard_stdout
 from cursus.system import require_unix
 
 #: The commands and their help lines, by task. Each command has the same name as its module.
@@ -89,10 +89,10 @@ def run() -> int:
     except (KeyboardInterrupt, click.Abort):
         return _INTERRUPTED
     except (ReaderGoneError, BrokenPipeError):
-        silence()
+        discard_stdout()
         return _PIPE_CLOSED
     except OSError as error:
-        silence()
+        discard_stdout()
         click.echo(f"error: cannot write: {error.strerror or error}", err=True)
         return 1
 

@@ -12,12 +12,18 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import click
 
-from cursus.cli.completion import group_names, topic_names
+from cursus.cli.completion import complete_group_names, complete_topic_names
 from cursus.cli.files import read_file
-from cursus.cli.group import fetch_lags, matching_topics, show_lags
+from cursus.cli.group import fetch_lags, list_matching_topics, show_lags
 from cursus.cli.help_layout import Group
-from cursus.cli.output import json_option, say, show, warn_no_effect
-from cursus.cli.target import REFUSED, Target, partitions_option, run, target_options
+from cursus.cli.output import json_option, print_message, print_result, warn_no_effect
+from cursus.cli.target import (
+    EXIT_REFUSED,
+    Target,
+    partitions_option,
+    run_with_client,
+    target_options,
+)
 from cursus.console.terminal import counted
 from cursus.formats.topic_pattern import is_pattern, topic_matches
 
@@ -35,7 +41,7 @@ def offset() -> None:
 
 
 @offset.command()
-@click.argument("group", shell_complete=group_names)
+@click.argument("group", shell_complete=complete_group_names)
 @target_options
 @json_option
 def get(group: str, target: Target, as_json: bool) -> None:
@@ -49,29 +55,29 @@ def get(group: str, target: Target, as_json: bool) -> None:
     async def work(client: Client) -> None:
         rows = await fetch_lags(client, group)
         if as_json:
-            show(rows, True)
+            print_result(rows, as_json=True)
         else:
             show_lags(rows)
 
-    run(target, work)
+    run_with_client(target, work)
 
 
 class _Move(NamedTuple):
-    """The planned change of one committed offset. ``end`` is the end of the log."""
+    """The planned change of one committed offset."""
 
     topic: str
     partition: int
     old: int
     new: int
-    end: int
+    log_end: int
 
 
 #: The new offset, or ``earliest`` or ``latest``, by topic and partition.
-_WantedOffsets = Mapping[str, Mapping[int, int | str]]
+_NewOffsets = Mapping[str, Mapping[int, int | str]]
 
 
 @offset.command()
-@click.argument("group", required=False, shell_complete=group_names)
+@click.argument("group", required=False, shell_complete=complete_group_names)
 @click.option("--to", help="New offset: earliest, latest, or a number.")
 @click.option(
     "--from",
@@ -82,14 +88,14 @@ _WantedOffsets = Mapping[str, Mapping[int, int | str]]
 )
 @click.option(
     "--from-group",
-    "model",
+    "source_group",
     metavar="OLD",
-    shell_complete=group_names,
+    shell_complete=complete_group_names,
     help="Copy the offsets of this group, to continue where it has stopped.",
 )
 @click.option(
     "--topic",
-    shell_complete=topic_names,
+    shell_complete=complete_topic_names,
     help="Use only this topic. A group on a pattern needs it with --to.",
 )
 @partitions_option
@@ -102,7 +108,7 @@ def reset(
     group: str | None,
     to: str | None,
     file: str | None,
-    model: str | None,
+    source_group: str | None,
     topic: str | None,
     partitions: tuple[int, ...],
     execute: bool,
@@ -127,59 +133,87 @@ def reset(
     The exit code is 1 if a group cannot be moved. The other groups of the file are still moved,
     unless the file is from another recovery.
     """
-    # Exactly one source of offsets is needed. ``model`` is the group of ``--from-group``.
-    if [to, file, model].count(None) != 2 or (file is None and group is None):
+    source_count = sum(option is not None for option in (to, file, source_group))
+    if source_count != 1 or (file is None and group is None):
         raise click.UsageError("pass a group and --to or --from-group, or --from FILE")
     if to not in {None, "earliest", "latest"} and not (to and to.isdecimal()):
         text = f"--to is earliest, latest or an offset, not {to!r}; records have no time"
         raise click.UsageError(text)
-    from_file, last_records = (
-        ({}, None) if file is None else _offsets_from_file(file, group, topic, partitions)
-    )
+    saved_offsets: Mapping[str, _NewOffsets] = {}
+    last_records = None
+    if file is not None:
+        saved_offsets, last_records = _offsets_from_file(file, group, topic, partitions)
 
     async def work(client: Client) -> int:
-        from cursus.client import NotFound, PermissionDenied
-
-        wanted: Mapping[str, _WantedOffsets] = {}
-        forbidden: dict[str, str] = {}
+        new_offsets: Mapping[str, _NewOffsets] = {}
+        forbidden_topics: dict[str, str] = {}
         if file is not None:
-            topics = sorted({name for offsets in from_file.values() for name in offsets})
-            readable, forbidden = await _split_by_access(client, topics)
+            topics = sorted({name for offsets in saved_offsets.values() for name in offsets})
+            readable, forbidden_topics = await _split_by_access(client, topics)
             if not await _file_matches_broker(client, file, readable, last_records):
-                show([], as_json)
-                return REFUSED
-            wanted = _without_topics(from_file, forbidden)
+                print_result([], as_json)
+                return EXIT_REFUSED
+            new_offsets = _without_topics(saved_offsets, forbidden_topics)
         elif group is not None and to is not None:
-            wanted = {group: await _offsets_from_options(client, group, to, topic, partitions)}
-        elif group is not None and model is not None:
-            wanted = {group: await _offsets_from_group(client, model, topic, partitions)}
-        plans, refusals = {}, {}
-        for name, offsets in wanted.items():
-            try:
-                plans[name] = await _plan_moves(client, name, offsets)
-                if refusal := await _find_obstacle(client, name, plans[name], execute):
-                    refusals[name] = refusal
-            except (NotFound, PermissionDenied) as error:
-                refusals[name] = f"error: {error}"
-        # Only a file can move several groups, so only then do the rows name their group.
-        show([_move_row(file and name, move) for name in plans for move in plans[name]], as_json)
-        for name, moves in plans.items():
-            if execute and name not in refusals and (refusal := await _commit(client, name, moves)):
-                refusals[name] = refusal
-        for name, refusal in refusals.items():
-            say(f"group {name}: {refusal}" if file else refusal)
-        unmoved = {*refusals, *_report_forbidden_topics(from_file, forbidden)}
-        if len(refusals) < len(wanted):
+            new_offsets = {group: await _offsets_from_options(client, group, to, topic, partitions)}
+        elif group is not None and source_group is not None:
+            new_offsets = {
+                group: await _offsets_from_group(client, source_group, topic, partitions)
+            }
+        # Only a file can move several groups, so only then does the output name them.
+        refused_groups = await _move_groups(
+            client, new_offsets, execute=execute, as_json=as_json, name_groups=bool(file)
+        )
+        unmoved = refused_groups | _report_forbidden_topics(saved_offsets, forbidden_topics)
+        if len(refused_groups) < len(new_offsets):
             if not execute:
-                say("nothing was changed; run the command again with --execute")
+                print_message("nothing was changed; run the command again with --execute")
             elif unmoved:
-                say(f"moved {len(from_file) - len(unmoved)} of {counted(len(from_file), 'group')}")
-        return REFUSED if unmoved else 0
+                total = len(saved_offsets)
+                print_message(f"moved {total - len(unmoved)} of {counted(total, 'group')}")
+        return EXIT_REFUSED if unmoved else 0
 
-    run(target, work)
+    run_with_client(target, work)
 
 
-def _move_row(group: str | None, move: _Move) -> dict[str, object]:
+async def _move_groups(
+    client: Client,
+    new_offsets: Mapping[str, _NewOffsets],
+    *,
+    execute: bool,
+    as_json: bool,
+    name_groups: bool,
+) -> set[str]:
+    """Print the planned moves, and commit them if ``execute`` is set. Return the refused groups."""
+    from cursus.client import NotFound, PermissionDenied
+
+    plans: dict[str, list[_Move]] = {}
+    refusals: dict[str, str] = {}
+    for group, offsets in new_offsets.items():
+        try:
+            plans[group] = await _plan_moves(client, group, offsets)
+            if refusal := await _find_obstacle(client, group, plans[group], execute):
+                refusals[group] = refusal
+        except (NotFound, PermissionDenied) as error:
+            refusals[group] = f"error: {error}"
+    rows = [
+        _build_row(move, group if name_groups else None)
+        for group, moves in plans.items()
+        for move in moves
+    ]
+    print_result(rows, as_json)
+    if execute:
+        for group, moves in plans.items():
+            if group not in refusals and (
+                refusal := await _commit_and_verify(client, group, moves)
+            ):
+                refusals[group] = refusal
+    for group, refusal in refusals.items():
+        print_message(f"group {group}: {refusal}" if name_groups else refusal)
+    return set(refusals)
+
+
+def _build_row(move: _Move, group: str | None) -> dict[str, object]:
     row = {"group": group} if group else {}
     location = {"topic": move.topic, "partition": move.partition}
     return {**row, **location, "old": move.old, "new": move.new, "difference": move.new - move.old}
@@ -187,7 +221,7 @@ def _move_row(group: str | None, move: _Move) -> dict[str, object]:
 
 def _offsets_from_file(
     file: str, group: str | None, topic: str | None, partitions: Sequence[int]
-) -> tuple[Mapping[str, _WantedOffsets], Sequence[LastRecord] | None]:
+) -> tuple[Mapping[str, _NewOffsets], Sequence[LastRecord] | None]:
     """Read the selected offsets of a ``positions.json`` by group, and its last records."""
     from cursus.formats.recovery.positions import decode
 
@@ -195,7 +229,9 @@ def _offsets_from_file(
     content = read_file(file, decode)
     for name, reason in content.unknown.items():
         if group in {None, name}:
-            say(f"warning: group {name} has no saved offsets, so it rereads all records: {reason}")
+            print_message(
+                f"warning: group {name} has no saved offsets, so it rereads all records: {reason}"
+            )
     for item in content.positions:
         chosen = group in {None, item.group} and topic in {None, item.topic}
         if chosen and (not partitions or item.partition in partitions):
@@ -218,7 +254,7 @@ async def _split_by_access(
     from cursus.client import NotFound, PermissionDenied
     from cursus.formats.metadata import access_risks
 
-    readable, forbidden = [], {}
+    readable, forbidden_topics = [], {}
     for topic in topics:
         try:
             await client.offsets(topic)
@@ -228,17 +264,17 @@ async def _split_by_access(
             if error.code != "NOT_AUTHORIZED_FOR_TOPIC":
                 raise
             policy = (await client.describe(topic)).definition.policy
-            forbidden[topic] = access_risks.describe_logins(
+            forbidden_topics[topic] = access_risks.describe_logins(
                 {topic: access_risks.allowed_readers(policy) or ()}
             )
         else:
             readable.append(topic)
-    return readable, forbidden
+    return readable, forbidden_topics
 
 
 def _without_topics(
-    wanted: Mapping[str, _WantedOffsets], topics: Collection[str]
-) -> Mapping[str, _WantedOffsets]:
+    new_offsets: Mapping[str, _NewOffsets], topics: Collection[str]
+) -> Mapping[str, _NewOffsets]:
     """Remove these topics from the wanted offsets.
 
     A group on a pattern keeps its other topics, because there may be no principal that can read
@@ -246,22 +282,22 @@ def _without_topics(
     """
     rest = {
         group: {topic: offset for topic, offset in offsets.items() if topic not in topics}
-        for group, offsets in wanted.items()
+        for group, offsets in new_offsets.items()
     }
     return {group: offsets for group, offsets in rest.items() if offsets}
 
 
 def _report_forbidden_topics(
-    wanted: Mapping[str, _WantedOffsets], forbidden: Mapping[str, str]
+    new_offsets: Mapping[str, _NewOffsets], forbidden_topics: Mapping[str, str]
 ) -> set[str]:
     """Report the topics that need another principal. Return the groups that read them."""
     unmoved: set[str] = set()
-    for topic, required_access in forbidden.items():
-        groups = [group for group, offsets in wanted.items() if topic in offsets]
-        say(f"error: moving group {', '.join(groups)} needs access to {required_access}")
+    for topic, required_access in forbidden_topics.items():
+        groups = [group for group, offsets in new_offsets.items() if topic in offsets]
+        print_message(f"error: moving group {', '.join(groups)} needs access to {required_access}")
         unmoved.update(groups)
-    if forbidden:
-        say(
+    if forbidden_topics:
+        print_message(
             "before the consumers start, run the command for each of these topics with "
             "--topic, --principal and --token-file"
         )
@@ -276,15 +312,17 @@ async def _file_matches_broker(
 
     advice = "make sure that it is from the recovery that you installed"
     if expected is None:
-        say(f"warning: {file} does not say for which logs it was written; {advice}")
+        print_message(f"warning: {file} does not say for which logs it was written; {advice}")
         return True
     result = await match_last_records(client, topics, expected)
     if result.differences:
-        say(f"error: {file} was written for other logs, so groups could permanently skip records")
-        say(_join_first(result.differences, "; "))
-        say("no group was moved; use the file of the recovery that you installed")
+        print_message(
+            f"error: {file} was written for other logs, so groups could permanently skip records"
+        )
+        print_message(_join_first(result.differences, "; "))
+        print_message("no group was moved; use the file of the recovery that you installed")
     elif result.unchecked:
-        say(
+        print_message(
             f"warning: {file} cannot be checked against {_join_first(result.unchecked, ', ')}, "
             f"because retention or compaction has removed the last restored record; {advice}"
         )
@@ -293,17 +331,18 @@ async def _file_matches_broker(
 
 def _join_first(texts: Sequence[str], separator: str) -> str:
     """Join the first few texts, and say how many more there are."""
-    more = [f"and {len(texts) - _MAX_LISTED:,} more"] * (len(texts) > _MAX_LISTED)
-    return separator.join([*texts[:_MAX_LISTED], *more])
+    if len(texts) > _MAX_LISTED:
+        texts = [*texts[:_MAX_LISTED], f"and {len(texts) - _MAX_LISTED:,} more"]
+    return separator.join(texts)
 
 
 async def _offsets_from_options(
     client: Client, group: str, to: str, topic: str | None, partitions: Sequence[int]
-) -> _WantedOffsets:
+) -> _NewOffsets:
     """Return the offsets that ``--to`` selects."""
     status = await client.group(group)
     if topic is None and is_pattern(status.topic_name):
-        names = ", ".join(await matching_topics(client, status.topic_name))
+        names = ", ".join(await list_matching_topics(client, status.topic_name))
         raise ValueError(f"the group reads {status.topic_name!r}; choose with --topic: {names}")
     topic = topic or status.topic_name
     count = min(status.partition_count, (await client.topic(topic)).partitions)
@@ -316,7 +355,7 @@ async def _offsets_from_options(
 
 async def _offsets_from_group(
     client: Client, source_group: str, topic: str | None, partitions: Sequence[int]
-) -> _WantedOffsets:
+) -> _NewOffsets:
     """Return the committed offsets of the group ``source_group``, for ``--from-group``."""
     from cursus.client import NotFound
 
@@ -324,25 +363,25 @@ async def _offsets_from_group(
     if topic is not None and not topic_matches(status.topic_name, topic):
         raise NotFound(f"group {source_group} reads {status.topic_name}, not {topic}")
     if status.members:
-        say(f"warning: group {source_group} has members, so its offsets can still move")
-    wanted = {}
-    for name in [topic] if topic else await matching_topics(client, status.topic_name):
+        print_message(f"warning: group {source_group} has members, so its offsets can still move")
+    new_offsets = {}
+    for name in [topic] if topic else await list_matching_topics(client, status.topic_name):
         count = min(status.partition_count, (await client.topic(name)).partitions)
         if others := [n for n in partitions if not 0 <= n < count]:
             raise NotFound(f"group {source_group} does not read {name} partition {others[0]}")
-        wanted[name] = {
+        new_offsets[name] = {
             n: await client.committed(source_group, name, n) for n in partitions or range(count)
         }
-    return wanted
+    return new_offsets
 
 
-async def _plan_moves(client: Client, group: str, wanted: _WantedOffsets) -> list[_Move]:
+async def _plan_moves(client: Client, group: str, new_offsets: _NewOffsets) -> list[_Move]:
     """Look up the current offsets of a group, and resolve ``earliest`` and ``latest``."""
     from cursus.client import NotFound
 
     status = await client.group(group)
     moves, expired = [], []
-    for topic, offsets in wanted.items():
+    for topic, offsets in new_offsets.items():
         if not topic_matches(status.topic_name, topic):
             raise NotFound(f"the group reads {status.topic_name}, not {topic}")
         logs = (await client.offsets(topic))[: status.partition_count]
@@ -359,7 +398,7 @@ async def _plan_moves(client: Client, group: str, wanted: _WantedOffsets) -> lis
             if old <= new < (first := logs[partition].earliest):
                 expired.append(f"{topic} partition {partition} begins at {first}, not at {new}")
     if expired:
-        say(
+        print_message(
             f"warning: the next records of group {group} no longer exist, so the `reset` of its "
             f"consumers decides where they continue: {_join_first(expired, '; ')}"
         )
@@ -377,8 +416,8 @@ async def _find_obstacle(
             f"offset_regression: the broker rejects lower offsets ({', '.join(backwards)})"
             "; to read these records again, use a new group"
         )
-    if beyond := [move for move in moves if move.new > move.end]:
-        ends = ", ".join(f"{m.topic} partition {m.partition} ends at {m.end}" for m in beyond)
+    if beyond := [move for move in moves if move.new > move.log_end]:
+        ends = ", ".join(f"{m.topic} partition {m.partition} ends at {m.log_end}" for m in beyond)
         return (
             f"nothing was changed: {ends}; the group would miss new records, "
             "and its offsets could not go back"
@@ -389,7 +428,7 @@ async def _find_obstacle(
     return None
 
 
-async def _commit(client: Client, group: str, moves: Sequence[_Move]) -> str | None:
+async def _commit_and_verify(client: Client, group: str, moves: Sequence[_Move]) -> str | None:
     """Commit the offsets as a member of the group. Return a message if they then differ."""
     from cursus.client import Consumer
 

@@ -45,7 +45,7 @@ class Amount(click.ParamType):  # type: ignore[type-arg]  # generic only in rece
         self._unit = unit
         self._examples = examples
 
-    def with_unit(self, text: str) -> Decimal | None:
+    def parse_with_unit(self, text: str) -> Decimal | None:
         """Return the amount in the unit of the option, or ``None`` if the text has no unit."""
         match = _AMOUNT.fullmatch(text.strip().lower())
         if match is None or match[2] not in self._units:
@@ -59,7 +59,7 @@ class Amount(click.ParamType):  # type: ignore[type-arg]  # generic only in rece
     ) -> float:
         """Parse a value, or fail with a usage error."""
         text = str(value)
-        amount = self.with_unit(text)
+        amount = self.parse_with_unit(text)
         if amount is None:
             try:
                 return int(text)
@@ -80,7 +80,7 @@ class _TimeLimit(Amount):
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
         text = str(value)
-        amount = self.with_unit(text)
+        amount = self.parse_with_unit(text)
         try:
             seconds = float(text if amount is None else amount)
         except ValueError:
@@ -107,8 +107,8 @@ def unescape(text: str) -> bytes:
     ``\\`` and ``\{`` stand for their second character. Every other backslash stands for itself.
     """
 
-    def byte(escape: re.Match[bytes]) -> bytes:
+    def decode_escape(escape: re.Match[bytes]) -> bytes:
         code = escape[1]
         return bytes([int(code[1:], 16)]) if len(code) > 1 else _ESCAPED.get(code, code)
 
-    return _ESCAPE.sub(byte, os.fsencode(text))
+    return _ESCAPE.sub(decode_escape, os.fsencode(text))

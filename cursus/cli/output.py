@@ -30,7 +30,7 @@ def json_option(command: Any) -> Any:
     )
 
 
-def say(text: str) -> None:
+def print_message(text: str) -> None:
     """Print a one-line message for the user on stderr."""
     from cursus.console.display import safe_text
 
@@ -39,17 +39,17 @@ def say(text: str) -> None:
 
 def warn_no_effect(option: str, why: str) -> None:
     """Warn that an option has no effect. An error would break scripts for earlier releases."""
-    say(f"warning: {option} has no effect {why}")
+    print_message(f"warning: {option} has no effect {why}")
 
 
 @contextmanager
-def client_warnings() -> Iterator[None]:
+def print_client_warnings() -> Iterator[None]:
     """Print the warnings of the client library like other messages."""
     import logging
 
     class Handler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            say(f"warning: {record.getMessage()}")
+            print_message(f"warning: {record.getMessage()}")
 
     log, handler = logging.getLogger("cursus.client"), Handler(logging.WARNING)
     log.addHandler(handler)
@@ -67,15 +67,15 @@ def shorten(value: bytes) -> str:
     return text
 
 
-def for_terminal(value: bytes) -> bytes:
+def escape_for_terminal(value: bytes) -> bytes:
     """Shorten a value, and escape everything in it that could control a terminal."""
     from cursus.console.display import safe_text
 
     return safe_text(shorten(value)).encode()
 
 
-def json_for_terminal(line: bytes) -> bytes:
-    """Like :func:`for_terminal`, for one line of JSON and with the escapes of JSON."""
+def escape_json_for_terminal(line: bytes) -> bytes:
+    """Like :func:`escape_for_terminal`, for one line of JSON and with the escapes of JSON."""
     import json
 
     text = shorten(line)
@@ -87,40 +87,40 @@ def json_for_terminal(line: bytes) -> bytes:
     return text.encode()
 
 
-def show(value: Any, as_json: bool) -> None:
+def print_result(value: Any, as_json: bool) -> None:
     """Print one result, or a list of results that have the same fields."""
     import msgspec
 
     if as_json:
         text = msgspec.json.format(msgspec.json.encode(value), indent=2)
         if sys.stdout.isatty():
-            text = b"\n".join(map(json_for_terminal, text.split(b"\n")))
-        write(text + b"\n")
+            text = b"\n".join(map(escape_json_for_terminal, text.split(b"\n")))
+        write_stdout(text + b"\n")
         return
     rows = value if isinstance(value, list | tuple) else [value]
     builtins = [msgspec.to_builtins(row) for row in rows]
     if not builtins:
         return
     if isinstance(builtins[0], dict):
-        table(list(builtins[0]), [list(row.values()) for row in builtins])
+        print_table(list(builtins[0]), [list(row.values()) for row in builtins])
     else:
-        write_lines([_bytes(str(row)) for row in builtins])
+        write_lines([_encode_text(str(row)) for row in builtins])
 
 
 def write_lines(values: Sequence[bytes]) -> None:
     """Print each value and a line feed."""
-    shown = map(for_terminal, values) if sys.stdout.isatty() else values
-    write(b"".join(value + b"\n" for value in shown))
+    shown = map(escape_for_terminal, values) if sys.stdout.isatty() else values
+    write_stdout(b"".join(value + b"\n" for value in shown))
 
 
-def table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
+def print_table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
     """Print a table with a heading.
 
     If the table has only one row and this row is too wide, print one column per line.
     """
-    lines = [list(columns), *([_cell(value) for value in row] for row in rows)]
+    lines = [list(columns), *([_format_cell(value) for value in row] for row in rows)]
     if not sys.stdout.isatty():
-        write(b"".join(_bytes("\t".join(line)) + b"\n" for line in lines))
+        write_stdout(b"".join(_encode_text("\t".join(line)) + b"\n" for line in lines))
         return
     import shutil
 
@@ -138,26 +138,26 @@ def table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
         click.echo(_GAP.join(cells).rstrip())
 
 
-def _cell(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, list | tuple):
-        return ",".join(map(_cell, value))
+        return ",".join(map(_format_cell, value))
     return "" if value is None else str(value)
 
 
-def _bytes(text: str) -> bytes:
+def _encode_text(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")
 
 
-def silence() -> None:
+def discard_stdout() -> None:
     """Prevent an error when the interpreter flushes a broken stdout at exit."""
     sink = os.open(os.devnull, os.O_WRONLY)
     os.dup2(sink, 1)
     os.close(sink)
 
 
-def write(data: bytes) -> None:
+def write_stdout(data: bytes) -> None:
     """Write exact bytes to stdout and flush them."""
     try:
         sys.stdout.flush()

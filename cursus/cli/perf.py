@@ -9,8 +9,8 @@ import click
 
 from cursus.cli import option_types
 from cursus.cli.help_layout import Group
-from cursus.cli.output import json_option, say, show
-from cursus.cli.target import Target, acks_option, run, target_options
+from cursus.cli.output import json_option, print_message, print_result
+from cursus.cli.target import Target, acks_option, run_with_client, target_options
 
 if TYPE_CHECKING:
     from cursus.client import Client
@@ -23,14 +23,14 @@ def perf() -> None:
 
 def _clamp_to_zero(option: str, value: int) -> int:
     if value < 0:
-        say(f"warning: {option} cannot be negative, so 0 is used")
+        print_message(f"warning: {option} cannot be negative, so 0 is used")
     return max(value, 0)
 
 
-def _measurement(what: str, count: int, size: int, started: float) -> dict[str, object]:
+def _compute_rates(operation: str, count: int, size: int, started: float) -> dict[str, object]:
     seconds = time.perf_counter() - started
     return {
-        "what": what,
+        "what": operation,
         "count": count,
         "seconds": round(seconds, 3),
         "per_second": round(count / seconds),
@@ -76,9 +76,9 @@ def perf_produce(
         async with Producer(client, acks=acks) as producer:  # type: ignore[arg-type]
             for _ in range(count):
                 await producer.put(topic, value)
-        show(_measurement("produce", count, size, started), as_json)
+        print_result(_compute_rates("produce", count, size, started), as_json)
 
-    run(target, work)
+    run_with_client(target, work)
 
 
 @perf.command("consume")
@@ -102,9 +102,9 @@ def perf_consume(topic: str, target: Target, as_json: bool) -> None:
             while records := await consumer.get_many():
                 count += len(records)
                 size += sum(len(record.value) for record in records)
-        show(_measurement("consume", count, size // max(count, 1), started), as_json)
+        print_result(_compute_rates("consume", count, size // max(count, 1), started), as_json)
 
-    run(target, work)
+    run_with_client(target, work)
 
 
 @perf.command("commit")
@@ -137,6 +137,6 @@ def perf_commit(topic: str, group: str, count: int, target: Target, as_json: boo
             started = time.perf_counter()
             for n in range(count):
                 await consumer.commit({0: first + n + 1})
-        show(_measurement("commit", count, 0, started), as_json)
+        print_result(_compute_rates("commit", count, 0, started), as_json)
 
-    run(target, work)
+    run_with_client(target, work)

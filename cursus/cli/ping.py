@@ -7,8 +7,8 @@ import time
 import click
 
 from cursus.cli import help_layout
-from cursus.cli.output import json_option, say, show
-from cursus.cli.target import REFUSED, Target, target_options, with_hint
+from cursus.cli.output import json_option, print_message, print_result
+from cursus.cli.target import EXIT_REFUSED, Target, format_error_with_hint, target_options
 
 
 @click.command(cls=help_layout.Command)
@@ -30,7 +30,7 @@ def ping(target: Target, as_json: bool) -> None:
     from cursus.wire.frame import Command
 
     async def measure_round_trip() -> float:
-        client = target.client()
+        client = target.create_client()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + target.timeout
         started = time.perf_counter()
@@ -44,12 +44,14 @@ def ping(target: Target, as_json: bool) -> None:
     try:
         seconds = asyncio.run(measure_round_trip())
     except CursusError as error:
-        say(with_hint(error))
+        print_message(format_error_with_hint(error))
         if as_json:
-            show({"broker": target.broker, "ok": False, "code": error.code}, True)
-        raise click.exceptions.Exit(REFUSED) from None
+            print_result({"broker": target.broker, "ok": False, "code": error.code}, as_json=True)
+        raise click.exceptions.Exit(EXIT_REFUSED) from None
     milliseconds = round(seconds * 1000, 1)
     if as_json:
-        show({"broker": target.broker, "ok": True, "milliseconds": milliseconds}, True)
+        print_result(
+            {"broker": target.broker, "ok": True, "milliseconds": milliseconds}, as_json=True
+        )
     else:
         click.echo(f"{target.broker} responded in {milliseconds} ms")

@@ -17,19 +17,27 @@ from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
 import click
 
-from cursus.cli.completion import topic_names
+from cursus.cli.completion import complete_topic_names
 from cursus.cli.help_layout import Command
 from cursus.cli.input import Input, StoppedError
 from cursus.cli.option_types import unescape
-from cursus.cli.output import say, warn_no_effect
+from cursus.cli.output import print_message, warn_no_effect
 from cursus.cli.signals import exit_code, handle_signals
-from cursus.cli.target import REFUSED, UNKNOWN, Target, acks_option, run, target_options
+from cursus.cli.target import (
+    EXIT_OUTCOME_UNKNOWN,
+    EXIT_REFUSED,
+    Target,
+    acks_option,
+    run_with_client,
+    target_options,
+)
 
 if TYPE_CHECKING:
     from cursus.client import Client, CursusError, Delivery, Extras
 
 
-#: One record to send: value, key, topic, partition and optional fields.
+#: One record to send: value, key, topic, partition and optional fields. Only JSON lines have the
+#: last three. A plain tuple is used for speed.
 InputRecord: TypeAlias = "tuple[bytes, bytes, str | None, int | None, Extras | None]"
 #: Turns the input into records. ``None`` stands for an empty line that is not a record.
 InputParser: TypeAlias = "Callable[[Input], Iterable[InputRecord | None]]"
@@ -43,7 +51,7 @@ _EXCLUSIVE: Final = (
     ("--jsonl", "--key-separator"),
     ("--partition", "--by-key"),
 )
-_KEPT_CR: Final = "warning: the CR of Windows line ends stays in the values; dos2unix removes it"
+_CR_WARNING: Final = "warning: the CR of Windows line ends stays in the values; dos2unix removes it"
 
 
 def _parse_lines(
@@ -53,11 +61,11 @@ def _parse_lines(
 
     warned = False
     for file in files:
-        for line in source.lines(file, MAX_RECORD_BYTES):
+        for line in source.read_lines(file, MAX_RECORD_BYTES):
             value = line.removesuffix(b"\n")
             # A value can be binary, so a trailing CR may belong to it.
             if not warned and line.endswith(b"\r\n"):
-                say(_KEPT_CR)
+                print_message(_CR_WARNING)
                 warned = True
             if separator:
                 line_key, matched, rest = value.partition(separator)
@@ -65,8 +73,10 @@ def _parse_lines(
                     yield rest, line_key, None, None, None
                     continue
                 if key is None:
-                    say("warning: a line has no key separator; such lines are sent without a key")
-                    key = b""
+                    print_message(
+                        "warning: a line has no key separator; such lines are sent without a key"
+                    )
+                    key = b""  # so that the warning is printed only once
             yield value, key or b"", None, None, None
 
 
@@ -85,7 +95,7 @@ def _parse_json_lines(
     from cursus.formats.recovery.jsonl import raw, read
 
     for file in files:
-        for line in read(source.lines(file, _JSON_GROWTH * MAX_RECORD_BYTES)):
+        for line in read(source.read_lines(file, _JSON_GROWTH * MAX_RECORD_BYTES)):
             if line is None:
                 yield None
                 continue
@@ -102,7 +112,7 @@ def _parse_json_lines(
 
 
 @click.command(cls=Command)
-@click.argument("topic", required=False, shell_complete=topic_names)
+@click.argument("topic", required=False, shell_complete=complete_topic_names)
 @click.option(
     "-f",
     "--file",
@@ -159,17 +169,20 @@ def produce(
     """
     if topic is None and not jsonl:
         raise click.UsageError("pass a topic")
-    is_set = {"--whole": whole, "--jsonl": jsonl, "--key-separator": key_separator}
-    is_set |= {"--by-key": by_key, "--partition": partition is not None}
-    for first, second in _EXCLUSIVE:
-        if is_set[first] and is_set[second]:
-            warn_no_effect(second, f"with {first}")
-            is_set[second] = False
-    if is_set["--by-key"] and not is_set["--jsonl"]:
-        warn_no_effect("--by-key", "without --jsonl; other records always follow their key")
+    _warn_of_overridden_options(
+        {
+            "--whole": whole,
+            "--jsonl": jsonl,
+            "--key-separator": bool(key_separator),
+            "--by-key": by_key,
+            "--partition": partition is not None,
+        }
+    )
     separator = unescape(key_separator)
     if b"\n" in separator:
-        say("warning: a line feed ends the record, so --key-separator is used exactly as typed")
+        print_message(
+            "warning: a line feed ends the record, so --key-separator is used exactly as typed"
+        )
         separator = os.fsencode(key_separator)
     if not files and sys.stdin is None:
         raise click.UsageError("standard input is closed; pass a file with -f")
@@ -177,16 +190,30 @@ def produce(
     with ExitStack() as stack:
         inputs: _Files = [stack.enter_context(open(name, "rb")) for name in files]
         inputs = inputs or [cast(io.BufferedIOBase, sys.stdin.buffer)]
-        parse: InputParser = partial(_parse_lines, inputs, fixed_key, separator)
-        if whole or jsonl:
-            parse = partial(_parse_whole_files if whole else _parse_json_lines, inputs, fixed_key)
+        parse: InputParser
+        if whole:
+            parse = partial(_parse_whole_files, inputs, fixed_key)
+        elif jsonl:
+            parse = partial(_parse_json_lines, inputs, fixed_key)
+        else:
+            parse = partial(_parse_lines, inputs, fixed_key, separator)
 
         async def work(client: Client) -> int:
             # The partition in a JSON line belongs to the key that --key replaces.
-            sender = RecordSender(client, topic, partition, by_key or fixed_key is not None, acks)
+            route_by_key = by_key or fixed_key is not None
+            sender = RecordSender(client, topic, partition, by_key=route_by_key, acks=acks)
             return await sender.run(parse)
 
-        run(target, work)
+        run_with_client(target, work)
+
+
+def _warn_of_overridden_options(is_set: dict[str, bool]) -> None:
+    for overriding, overridden in _EXCLUSIVE:
+        if is_set[overriding] and is_set[overridden]:
+            warn_no_effect(overridden, f"with {overriding}")
+            is_set[overridden] = False
+    if is_set["--by-key"] and not is_set["--jsonl"]:
+        warn_no_effect("--by-key", "without --jsonl; other records always follow their key")
 
 
 class RecordSender:
@@ -201,8 +228,8 @@ class RecordSender:
         from cursus.client import Producer
 
         # The producer accepts only "0", "1" and "all".
-        checked = {"0": "0", "1": "1"}.get(acks, "all")
-        self._producer = Producer(client, acks=checked, linger=0.005)  # type: ignore[arg-type]
+        acks_mode = {"0": "0", "1": "1"}.get(acks, "all")
+        self._producer = Producer(client, acks=acks_mode, linger=0.005)  # type: ignore[arg-type]
         self._producer.on_answer = self._on_response
         self._topic = topic
         self._partition = partition
@@ -239,25 +266,28 @@ class RecordSender:
         if problem is None:
             return 0
         if isinstance(problem, StoppedError) and self._signal is not None:
-            self._report(f"stopped by {self._signal.name}", 0)
-            if self._input.incomplete:
-                say(f"this line was incomplete; its {self._input.incomplete:,} bytes were not sent")
+            self._report_early_end(f"stopped by {self._signal.name}", unknown=0)
+            if self._input.incomplete_bytes:
+                print_message(
+                    f"this line was incomplete; "
+                    f"its {self._input.incomplete_bytes:,} bytes were not sent"
+                )
             return exit_code(self._signal)
         unknown = problem.unknown if isinstance(problem, RecordsLost) else 0
-        unknown += isinstance(problem, OutcomeUnknown)
-        self._report(f"error: {problem}", unknown)
-        return UNKNOWN if unknown else REFUSED
+        if isinstance(problem, OutcomeUnknown):
+            unknown += 1
+        self._report_early_end(f"error: {problem}", unknown)
+        return EXIT_OUTCOME_UNKNOWN if unknown else EXIT_REFUSED
 
-    def _report(self, reason: str, unknown: int) -> None:
+    def _report_early_end(self, reason: str, unknown: int) -> None:
         """Print why sending has ended, and the line at which to continue.
 
         ``unknown`` counts the records that the broker may or may not have stored.
         """
-        next_line = self._line_after(
-            self._sent_count - len(self._unconfirmed) + self._count_accepted()
-        )
-        say(reason)
-        say(
+        accepted_prefix = self._sent_count - len(self._unconfirmed) + self._count_accepted()
+        next_line = self._line_number_after(accepted_prefix)
+        print_message(reason)
+        print_message(
             f"{self._producer.acknowledged} accepted, {unknown} unknown, the others not; "
             f"the first that was not accepted is line {next_line}"
         )
@@ -270,12 +300,14 @@ class RecordSender:
             return
         unknown = sum(not delivery.done for delivery in self._unconfirmed)
         try:
-            self._report(f"stopped by {number.name} without waiting for the broker", unknown)
+            self._report_early_end(
+                f"stopped by {number.name} without waiting for the broker", unknown
+            )
         finally:  # an orderly exit would wait for the broker
-            os._exit(UNKNOWN if unknown else exit_code(number))
+            os._exit(EXIT_OUTCOME_UNKNOWN if unknown else exit_code(number))
 
     def _on_response(
-        self, _topic: str, _number: int, _count: int, error: CursusError | None
+        self, _topic: str, _partition: int, _count: int, error: CursusError | None
     ) -> None:
         if error is not None:
             self._failed = True
@@ -310,14 +342,14 @@ class RecordSender:
             value, key, topic, partition, extras = item
             topic = self._topic or topic
             if not topic:
-                line = self._line_after(self._sent_count)
+                line = self._line_number_after(self._sent_count)
                 raise ValueError(f"line {line} has no topic; pass one on the command line")
             if self._partition is not None or self._by_key:
                 partition = self._partition
             unconfirmed.append(await put(topic, value, key=key, partition=partition, extras=extras))
             self._sent_count += 1
 
-    def _line_after(self, records: int) -> int:
+    def _line_number_after(self, records: int) -> int:
         """The line number of the record that follows this many records."""
         return records + bisect_right(self._empty_lines, records) + 1
 

@@ -37,39 +37,50 @@ async def find_start_of_last_records(
     Only a read shows which offsets a consumer receives. The part that is read grows until it has
     enough records.
     """
+    if not count:
+        return {log.partition: log.latest for log in logs}
+    # A log with at most ``count`` offsets is wanted whole, so it needs no search.
+    starts = {log.partition: log.earliest for log in logs}
+    logs_to_search = [log for log in logs if log.latest - log.earliest > count]
+    window = count
+    while logs_to_search:
+        for log in logs_to_search:
+            starts[log.partition] = max(log.earliest, log.latest - window)
+        ends = {log.partition: log.latest for log in logs_to_search}
+        record_offsets = await _read_record_offsets(client, topic, starts, ends, committed_only)
+        needs_larger_window = []
+        for log in logs_to_search:
+            offsets = record_offsets[log.partition]
+            if len(offsets) >= count:
+                starts[log.partition] = offsets[-count]
+            elif starts[log.partition] > log.earliest:
+                needs_larger_window.append(log)
+        logs_to_search = needs_larger_window
+        window *= 4
+    return starts
+
+
+async def _read_record_offsets(
+    client: Client,
+    topic: str,
+    starts: Mapping[int, int],
+    ends: Mapping[int, int],
+    committed_only: bool,
+) -> Mapping[int, Sequence[int]]:
+    """Return the offsets that a consumer receives, for each partition in ``ends``."""
     from cursus.client import Consumer
 
-    starts = {log.partition: log.latest for log in logs}
-    unfinished = {log.partition: log for log in logs if count}
-    span = count
-    while unfinished:
-        starts |= {n: max(log.earliest, log.latest - span) for n, log in unfinished.items()}
-        # By partition number. A log with at most ``count`` offsets is wanted whole, and not read.
-        offsets_read = {
-            n: array("Q") for n, log in unfinished.items() if log.latest - log.earliest > count
-        }
-        if not offsets_read:
-            break
-        async with Consumer(
-            client,
-            topic,
-            partitions=offsets_read,
-            start=starts,
-            until="end",
-            committed_only=committed_only,
-        ) as reader:
-            while records := await reader.get_many():
-                partition = records[0].partition
-                end = unfinished[partition].latest
-                offsets_read[partition].extend(item.offset for item in records if item.offset < end)
-        resolved = {
-            n: offsets[-count] for n, offsets in offsets_read.items() if len(offsets) >= count
-        }
-        starts |= resolved
-        unfinished = {
-            n: unfinished[n]
-            for n in offsets_read
-            if n not in resolved and starts[n] > unfinished[n].earliest
-        }
-        span *= 4
-    return starts
+    offsets = {partition: array("Q") for partition in ends}
+    async with Consumer(
+        client,
+        topic,
+        partitions=list(ends),
+        start=starts,
+        until="end",
+        committed_only=committed_only,
+    ) as consumer:
+        while records := await consumer.get_many():
+            partition = records[0].partition
+            end = ends[partition]
+            offsets[partition].extend(record.offset for record in records if record.offset < end)
+    return offsets

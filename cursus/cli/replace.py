@@ -13,7 +13,7 @@ import click
 from cursus.backup import replace_plan
 from cursus.backup.replace import Replacement, replacement
 from cursus.backup.trees import ReplaceError
-from cursus.cli.output import say, silence
+from cursus.cli.output import discard_stdout, print_message
 from cursus.console.display import safe_line
 from cursus.console.progress_line import show_on_terminal
 from cursus.settings.load import load_to_predict
@@ -86,29 +86,28 @@ def replace(
             config=None if config is None else _load_config(config),
             config_file=config_file,
         ) as job:
-            # An earlier run with the same arguments has already finished the job.
-            repeated = job.stage == "done"
-            plan = [] if repeated else _plan_lines(job, executing=execute)
+            done_by_earlier_run = job.stage == "done"
+            plan = [] if done_by_earlier_run else _describe_plan(job, executing=execute)
             if execute:
-                _announce(plan)
+                _print_plan(plan)
                 started_job = job
                 job.execute()
     except ReplaceError as error:
-        say(f"error: {error}")
-        _say_state(started_job)
+        print_message(f"error: {error}")
+        _print_how_to_continue(started_job)
         sys.exit(_FAILED)
     except KeyboardInterrupt:
-        _say_state(started_job)
+        _print_how_to_continue(started_job)
         raise
-    if execute or repeated:
-        _show(replace_plan.describe_result(job, repeated=repeated))
+    if execute or done_by_earlier_run:
+        _print_lines(replace_plan.describe_result(job, repeated=done_by_earlier_run))
     else:
-        _show([*plan, *replace_plan.describe_directory_fix(job)])
-        _show(["Nothing was changed. To do this, add --execute."])
+        _print_lines([*plan, *replace_plan.describe_directory_fix(job)])
+        _print_lines(["Nothing was changed. To do this, add --execute."])
     # These warnings are about the owners and modes of the archived and the installed files.
     paths = job.paths
     for warning in (*job.archived.warnings(paths.archive), *job.placed.warnings(paths.log_dir)):
-        say(f"warning: {warning}")
+        print_message(f"warning: {warning}")
 
 
 def _load_config(file: str) -> Config:
@@ -117,11 +116,11 @@ def _load_config(file: str) -> Config:
     except ConfigError as error:
         raise ReplaceError(str(error)) from None
     for warning in loaded.warnings:
-        say(f"warning: {warning}")
+        print_message(f"warning: {warning}")
     return loaded.config
 
 
-def _plan_lines(job: Replacement, *, executing: bool) -> list[str]:
+def _describe_plan(job: Replacement, *, executing: bool) -> list[str]:
     return [
         *replace_plan.describe_access_risks(job),
         *replace_plan.describe_steps(job, executing=executing),
@@ -129,32 +128,32 @@ def _plan_lines(job: Replacement, *, executing: bool) -> list[str]:
     ]
 
 
-def _announce(plan: Iterable[str]) -> None:
+def _print_plan(plan: Iterable[str]) -> None:
     """Print the plan before it is executed.
 
     An error of stdout is converted here, because it would otherwise be blamed on the log directory.
     """
     try:
-        _show(plan)
+        _print_lines(plan)
     except OSError as error:
-        silence()
+        discard_stdout()
         raise ReplaceError(f"cannot print the plan: {error.strerror}") from None
 
 
-def _show(lines: Iterable[str]) -> None:
+def _print_lines(lines: Iterable[str]) -> None:
     for line in lines:
         click.echo(safe_line(line))
 
 
-def _say_state(started_job: Replacement | None) -> None:
+def _print_how_to_continue(started_job: Replacement | None) -> None:
     """After an error or Ctrl-C, say what has changed and how to continue."""
     if started_job is None:
-        say("Nothing was changed.")
+        print_message("Nothing was changed.")
     elif started_job.unfinished:
-        say("No data is lost, but no broker starts until this command has finished the job:")
-        click.echo(
-            f"  {started_job.paths.command(started_job.paths.log_dir, started_job.config_file)}",
-            err=True,
+        print_message(
+            "No data is lost, but no broker starts until this command has finished the job:"
         )
+        paths = started_job.paths
+        click.echo(f"  {paths.command(paths.log_dir, started_job.config_file)}", err=True)
     else:
-        say("No data is lost. Run the command again to finish the job.")
+        print_message("No data is lost. Run the command again to finish the job.")

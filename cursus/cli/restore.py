@@ -1,9 +1,8 @@
 """``cursus restore``: send the records that ``inspect-db salvage`` saved to a new broker.
 
-A *salvage* is the directory that this command reads. *Positions* are consumer offsets, translated
-to the new logs. The restore plan has three kinds: ``positions`` are exact, ``dated`` ones are from
-earlier commits and only redeliver records, and ``unproven`` ones may skip records. In the plan,
-``wanted`` is the definition that a topic should get.
+The command reads that output directory (the salvage), makes a plan, and executes it. The plan also
+has consumer offsets for the new logs, which it calls positions. There are three kinds: exact ones,
+dated ones from earlier commits that only redeliver records, and unproven ones that may skip some.
 """
 
 from __future__ import annotations
@@ -19,9 +18,9 @@ import click
 
 from cursus.cli.files import read_file
 from cursus.cli.help_layout import Command
-from cursus.cli.output import json_option, say, show
-from cursus.cli.signals import cancelled_by_signals
-from cursus.cli.target import REFUSED, Target, run, target_options
+from cursus.cli.output import json_option, print_message, print_result
+from cursus.cli.signals import cancel_on_signals
+from cursus.cli.target import EXIT_REFUSED, Target, run_with_client, target_options
 from cursus.console.shell import quote
 from cursus.console.terminal import counted
 from cursus.system import sync_to_disk
@@ -34,7 +33,7 @@ if TYPE_CHECKING:
     from cursus.restore import Plan, Progress
 
 #: The exit code if a part of the salvage cannot be carried over, as in ``inspect-db salvage``.
-_LEFT_OUT: Final = 3
+_EXIT_INCOMPLETE: Final = 3
 
 
 @click.command(cls=Command)
@@ -42,7 +41,9 @@ _LEFT_OUT: Final = 3
 @click.option(
     "--execute", is_flag=True, help="Send the records. By default, only the plan is printed."
 )
-@click.option("--topic", "only", multiple=True, help="Restore only this topic. Can be repeated.")
+@click.option(
+    "--topic", "only_topics", multiple=True, help="Restore only this topic. Can be repeated."
+)
 @click.option(
     "--expect",
     metavar="FILE",
@@ -60,7 +61,7 @@ _LEFT_OUT: Final = 3
 def restore(
     directory: str,
     execute: bool,
-    only: tuple[str, ...],
+    only_topics: tuple[str, ...],
     expect: str | None,
     edited: bool,
     positions: str | None,
@@ -92,11 +93,11 @@ def restore(
     from cursus.formats.recovery.positions import FILE_NAME
 
     expected = read_file(expect, expectations.decode) if expect else None
-    file = Path(positions or Path(directory, FILE_NAME))
+    offsets_file = Path(positions or Path(directory, FILE_NAME))
     try:
         salvage = library.Salvage(directory)
     except library.RestoreError as error:
-        raise click.ClickException(_error_text(error)) from error
+        raise click.ClickException(_format_error(error)) from error
 
     async def work(client: Client) -> int:
         report = salvage.report
@@ -104,39 +105,45 @@ def restore(
         try:
             with _progress_bars({"checking": total}) as progress:
                 plan = await library.plan(
-                    client, salvage, expected=expected, only=only, edited=edited, progress=progress
+                    client,
+                    salvage,
+                    expected=expected,
+                    only=only_topics,
+                    edited=edited,
+                    progress=progress,
                 )
         except library.RestoreError as error:
             for reason in error.args:
-                say(f"error: {reason}")
-            say("nothing was changed")
-            return REFUSED
+                print_message(f"error: {reason}")
+            print_message("nothing was changed")
+            return EXIT_REFUSED
         if plan.positions or plan.dated or plan.unproven:
-            _require_writable(file)
+            _require_writable(offsets_file)
         for text in access_risks.risk_warnings(plan.risks):
-            say(text)
+            print_message(text)
         if not (as_json and execute):
-            show(_plan_document(plan) if as_json else _topic_rows(plan), as_json)
-        printed = list(_messages(plan))
-        for text in printed:
-            say(text)
-        if not execute:
-            say("nothing was changed; run the command again with --execute")
-        elif await _execute(client, plan):
+            print_result(_plan_to_json(plan) if as_json else _build_topic_rows(plan), as_json)
+        printed_notes = list(_list_notes(plan))
+        for text in printed_notes:
+            print_message(text)
+        if execute:
+            if not await _try_execute(client, plan):
+                return EXIT_REFUSED
             if as_json:
-                show(_plan_document(plan), True)
-            for text in _messages(plan):
-                if text not in printed:
-                    say(text)
-            _finish(plan, file)
+                print_result(_plan_to_json(plan), as_json=True)
+            for text in _list_notes(plan):  # the execution can add notes to the plan
+                if text not in printed_notes:
+                    print_message(text)
+            _write_offset_files(plan, offsets_file)
+            _print_summary(plan)
         else:
-            return REFUSED
-        return _LEFT_OUT if plan.left_out else 0
+            print_message("nothing was changed; run the command again with --execute")
+        return _EXIT_INCOMPLETE if plan.left_out else 0
 
-    run(target, lambda client: cancelled_by_signals(work(client)))
+    run_with_client(target, lambda client: cancel_on_signals(work(client)))
 
 
-def _error_text(error: Exception) -> str:
+def _format_error(error: Exception) -> str:
     from cursus.console.display import safe_text
 
     return safe_text("; ".join(error.args))
@@ -168,35 +175,37 @@ def _progress_bars(totals: Mapping[str, int | None]) -> Iterator[Progress]:
         yield advance
 
 
-async def _execute(client: Client, plan: Plan) -> bool:
+async def _try_execute(client: Client, plan: Plan) -> bool:
     """Carry out the plan with progress bars. After an error, print it and return False."""
     from asyncio import CancelledError
 
     from cursus.client import CursusError
     from cursus.restore import RestoreError, execute
 
-    parts = [item for topic in plan.topics for item in topic.partitions]
+    partitions = [item for topic in plan.topics for item in topic.partitions]
     # ``log`` is the saved log, and ``end`` the number of its records that the broker already has.
     totals = {
-        "sending": sum(item.log.records - item.end for item in parts),
-        "comparing": sum(item.log.records for item in parts if item.end < item.log.records),
-        "snapshots": sum(item.snapshots.count for item in parts),
+        "sending": sum(item.log.records - item.end for item in partitions),
+        "comparing": sum(item.log.records for item in partitions if item.end < item.log.records),
+        "snapshots": sum(item.snapshots.count for item in partitions),
     }
     try:
         with _progress_bars(totals) as progress:
             await execute(client, plan, progress)
     except (CursusError, RestoreError) as error:
         for reason in error.args if isinstance(error, RestoreError) else [error]:
-            say(f"error: {reason}")
-        say("the restore has stopped; remove the cause and run the command again to continue")
+            print_message(f"error: {reason}")
+        print_message(
+            "the restore has stopped; remove the cause and run the command again to continue"
+        )
         return False
     except CancelledError:
-        say("the restore is unfinished; run the command again to continue")
+        print_message("the restore is unfinished; run the command again to continue")
         raise
     return True
 
 
-def _topic_rows(plan: Plan) -> list[dict[str, Any]]:
+def _build_topic_rows(plan: Plan) -> list[dict[str, Any]]:
     from cursus.formats.topic_pattern import topic_matches
 
     return [
@@ -212,18 +221,18 @@ def _topic_rows(plan: Plan) -> list[dict[str, Any]]:
     ]
 
 
-def _plan_document(plan: Plan) -> dict[str, Any]:
+def _plan_to_json(plan: Plan) -> dict[str, Any]:
     from cursus.console.display import safe_text
 
     return {
-        "topics": _topic_rows(plan),
+        "topics": _build_topic_rows(plan),
         "access": plan.risks,
         "notes": list(map(safe_text, plan.notes)),
         "left_out": list(map(safe_text, plan.left_out)),
     }
 
 
-def _messages(plan: Plan) -> Iterator[str]:
+def _list_notes(plan: Plan) -> Iterator[str]:
     """Yield the plan's notes, and what the restore cannot carry over."""
     yield from (f"note: {text}" for text in plan.notes)
     for group, reason in plan.unknown.items():
@@ -235,75 +244,92 @@ def _messages(plan: Plan) -> Iterator[str]:
     yield from (f"left out: {text}" for text in plan.left_out)
 
 
-def _require_writable(file: Path) -> None:
+def _require_writable(offsets_file: Path) -> None:
     """Fail now, and not after hours of sending, if the offsets file cannot be written."""
     from cursus.formats.recovery.positions import decode
 
-    if file.exists():
-        read_file(str(file), decode, "; pass another file with --positions")
-    if not os.access(file.parent, os.W_OK | os.X_OK):
-        raise click.UsageError(f"cannot write {file}; pass another file with --positions")
+    if offsets_file.exists():
+        read_file(str(offsets_file), decode, "; pass another file with --positions")
+    if not os.access(offsets_file.parent, os.W_OK | os.X_OK):
+        raise click.UsageError(f"cannot write {offsets_file}; pass another file with --positions")
 
 
 def _write_positions(
-    plan: Plan, file: Path, positions: Sequence[Position], unknown: Mapping[str, str]
+    plan: Plan,
+    offsets_file: Path,
+    positions: Sequence[Position],
+    groups_without_offsets: Mapping[str, str],
 ) -> None:
     """Replace an offsets file atomically. It keeps the offsets of topics that this run skipped."""
     from cursus.formats.recovery.positions import Positions, decode, encode
 
     names = {topic.wanted.name for topic in plan.topics}
-    earlier = read_file(str(file), decode) if file.exists() else Positions(1, ())
+    earlier = (
+        read_file(str(offsets_file), decode)
+        if offsets_file.exists()
+        else Positions(version=1, positions=())
+    )
     other_offsets = [item for item in earlier.positions if item.topic not in names]
     other_last_records = [item for item in earlier.last_records or () if item.topic not in names]
-    temporary = file.with_name(f".{file.name}.{os.getpid()}")
+    temporary = offsets_file.with_name(f".{offsets_file.name}.{os.getpid()}")
     try:
         with temporary.open("wb") as output:
             output.write(
                 encode(
-                    [*other_offsets, *positions], [*other_last_records, *plan.last_records], unknown
+                    [*other_offsets, *positions],
+                    [*other_last_records, *plan.last_records],
+                    groups_without_offsets,
                 )
             )
             output.flush()
             sync_to_disk(output.fileno())
-        temporary.replace(file)
+        temporary.replace(offsets_file)
     except OSError as error:
-        raise click.ClickException(f"cannot write {file}: {error.strerror}") from error
+        raise click.ClickException(f"cannot write {offsets_file}: {error.strerror}") from error
 
 
-def _finish(plan: Plan, file: Path) -> None:
-    """Write the files with the new consumer offsets, and print the summary."""
+def _write_offset_files(plan: Plan, offsets_file: Path) -> None:
+    """Write the files with the new consumer offsets, and say how to use them."""
     from cursus.formats.recovery.positions import UNPROVEN_NAME, UNPROVEN_RISK, warn_of_new_records
 
     if plan.positions:
-        _write_positions(plan, file, plan.positions, plan.unknown)
-        say(
+        _write_positions(plan, offsets_file, plan.positions, plan.unknown)
+        print_message(
             "no offsets were committed, so groups would reread all records; check with the team "
             "that runs the consumers, and restore the consumer offsets before any of them starts: "
-            f"cursus offset reset --from {quote(str(file))}"
+            f"cursus offset reset --from {quote(str(offsets_file))}"
         )
     elif plan.positions is None:
-        say("no positions.json was written, because no reliable consumer offsets were salvaged")
+        print_message(
+            "no positions.json was written, because no reliable consumer offsets were salvaged"
+        )
     if plan.dated:
-        _write_positions(plan, dated := file.with_name(plan.dated_name), plan.dated, {})
-        say(
-            f"{dated} has older offsets for the groups whose exact offsets are unknown; "
+        dated_file = offsets_file.with_name(plan.dated_name)
+        _write_positions(plan, dated_file, plan.dated, groups_without_offsets={})
+        print_message(
+            f"{dated_file} has older offsets for the groups whose exact offsets are unknown; "
             "it does not show whether such a group was deleted later"
         )
-    moved = {item.topic for item in (*(plan.positions or ()), *plan.dated)}
+    topics_with_offsets = {item.topic for item in (*(plan.positions or ()), *plan.dated)}
     # In ``outrun_topics``, a committed offset was beyond the end of the old log.
-    if beyond_end := sorted(moved.intersection(plan.outrun_topics)):
-        say(f"warning: {warn_of_new_records(beyond_end)}")
+    if beyond_end := sorted(topics_with_offsets.intersection(plan.outrun_topics)):
+        print_message(f"warning: {warn_of_new_records(beyond_end)}")
     if plan.unproven:
-        _write_positions(plan, unproven := file.with_name(UNPROVEN_NAME), plan.unproven, {})
-        say(f"{unproven} has the last readable commits, but {UNPROVEN_RISK}")
-    rows = _topic_rows(plan)
+        unproven_file = offsets_file.with_name(UNPROVEN_NAME)
+        _write_positions(plan, unproven_file, plan.unproven, groups_without_offsets={})
+        print_message(f"{unproven_file} has the last readable commits, but {UNPROVEN_RISK}")
+
+
+def _print_summary(plan: Plan) -> None:
+    rows = _build_topic_rows(plan)
     counts = (
         f"{counted(len(rows), 'topic')}, {counted(len(plan.groups), 'group')}, "
         f"{counted(sum(row['records'] for row in rows), 'record')} and "
         f"{counted(sum(row['snapshots'] for row in rows), 'snapshot')}"
     )
-    # ``whole``: the salvage is complete and unedited, and all its topics were restored.
     if plan.whole:
-        say(f"complete: restored and compared {counts}")
+        print_message(f"complete: restored and compared {counts}")
     else:
-        say(f"restored and compared {counts}; this may not be all of the old data, see above")
+        print_message(
+            f"restored and compared {counts}; this may not be all of the old data, see above"
+        )

@@ -36,7 +36,7 @@ _SECTIONS: Final = {
 }
 
 
-def _with_settings(command: Callable[..., Any]) -> Callable[..., Any]:
+def _add_setting_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add an option for each setting that can be set on the command line."""
     by_flag = {setting.flag: setting for setting in SETTINGS.values() if setting.flag}
     headings = {flag: heading for heading, flags in _SECTIONS.items() for flag in flags.split()}
@@ -58,19 +58,18 @@ def _with_settings(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
-def _without_unit(key: str, text: str) -> str:
+def _convert_to_setting_unit(key: str, text: str) -> str:
     """Convert ``5s`` or ``1GB`` to the unit of a setting. The settings check all other values."""
     # The last word of a key is its unit, as in ``transaction_timeout_ms``.
-    amount = {"ms": option_types.MILLISECONDS, "bytes": option_types.BYTES}.get(
-        key.rpartition("_")[2]
-    )
-    converted = None if amount is None else amount.with_unit(text)
+    unit = key.rpartition("_")[2]
+    option_type = {"ms": option_types.MILLISECONDS, "bytes": option_types.BYTES}.get(unit)
+    converted = None if option_type is None else option_type.parse_with_unit(text)
     return text if converted is None else f"{converted.normalize():f}"
 
 
 @click.command(cls=Command)
 @click.option("--config", "file", help="Configuration file, YAML or JSON.", metavar="FILE")
-@_with_settings
+@_add_setting_options
 def serve(file: str | None, **options: str | None) -> None:
     """Run the broker until SIGTERM or Ctrl-C.
 
@@ -84,7 +83,11 @@ def serve(file: str | None, **options: str | None) -> None:
     for times and sizes accept a unit, as in 5s, 7d, 1GB and 1GiB.
     """
     logs.set_up("info")
-    arguments = {key: _without_unit(key, text) for key, text in options.items() if text is not None}
+    arguments = {
+        key: _convert_to_setting_unit(key, text)
+        for key, text in options.items()
+        if text is not None
+    }
     try:
         loaded = load(arguments, os.environ, file)
         certificate = tls.Certificate(loaded.config)

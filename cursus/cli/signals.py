@@ -16,8 +16,8 @@ _GRACE_SECONDS: Final = 2.0
 
 def _can_handle(number: signal.Signals) -> bool:
     """May we install a handler? A signal that ``nohup`` or a shell ignores stays ignored."""
-    main = threading.current_thread() is threading.main_thread()
-    return main and signal.getsignal(number) is not signal.SIG_IGN
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    return is_main_thread and signal.getsignal(number) is not signal.SIG_IGN
 
 
 def exit_code(number: signal.Signals) -> int:
@@ -40,7 +40,7 @@ def handle_signals(
         yield
 
 
-async def cancelled_by_signals(work: Awaitable[int]) -> int:
+async def cancel_on_signals(work: Awaitable[int]) -> int:
     """Let SIGTERM and SIGHUP cancel ``work`` like Ctrl-C, so that it can clean up.
 
     Only the first signal counts, because a closing terminal can send two.
@@ -72,7 +72,7 @@ def killable_blocking_call() -> Iterator[None]:
     """
     with ExitStack() as stack:
 
-        def end_soon(number: int, _frame: object) -> None:
+        def kill_after_grace_period(number: int, _frame: object) -> None:
             signal.signal(number, signal.SIG_DFL)
             timer = threading.Timer(_GRACE_SECONDS, os.kill, (os.getpid(), number))
             stack.callback(timer.cancel)
@@ -80,7 +80,7 @@ def killable_blocking_call() -> Iterator[None]:
 
         for number in filter(_can_handle, (signal.SIGTERM, signal.SIGHUP)):
             # The inner call installs the handler and returns the old one, which is restored.
-            stack.callback(signal.signal, number, signal.signal(number, end_soon))
+            stack.callback(signal.signal, number, signal.signal(number, kill_after_grace_period))
         yield
 
 
@@ -89,6 +89,6 @@ def interruptible_prompt() -> Iterator[None]:
     """Let Ctrl-C interrupt a prompt at once. asyncio would first wait for the user's input."""
     with ExitStack() as stack:
         if _can_handle(signal.SIGINT):
-            before = signal.signal(signal.SIGINT, signal.default_int_handler)
-            stack.callback(signal.signal, signal.SIGINT, before)
+            previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+            stack.callback(signal.signal, signal.SIGINT, previous_handler)
         yield

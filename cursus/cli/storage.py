@@ -98,7 +98,7 @@ class Arguments:
 
 
 def parse_flags(
-    words: Sequence[str], names: Mapping[str, str], switches: Mapping[str, str]
+    words: Sequence[str], required_flags: Mapping[str, str], switches: Mapping[str, str]
 ) -> Arguments:
     """Parse flags as upstream's tool does. Raises :class:`UsageError`, :class:`HelpRequest`."""
     values: dict[str, str] = {}
@@ -117,7 +117,7 @@ def parse_flags(
             raise UsageError(f"bad flag syntax: {word}")
         if name in switches:
             _set_switch(enabled, name, value if equals else "true")
-        elif name in names:
+        elif name in required_flags:
             if not equals:
                 if not rest:
                     raise UsageError(f"flag needs a value: --{name}")
@@ -127,7 +127,7 @@ def parse_flags(
             raise HelpRequest
         else:
             raise UsageError(f"unknown flag: {word}")
-    for name in names:
+    for name in required_flags:
         if not values.get(name):
             raise UsageError(f"--{name} is required")
     if rest:
@@ -147,30 +147,42 @@ def _set_switch(enabled: set[str], name: str, value: str) -> None:
 # -- commands ------------------------------------------------------------------------
 
 
-def _inspect(document: Callable[[Inventory], Mapping[str, Writable]], arguments: Arguments) -> int:
-    """Take the inventory of the log directory, and print ``document`` of it."""
+def _inspect(
+    make_document: Callable[[Inventory], Mapping[str, Writable]], arguments: Arguments
+) -> int:
+    """Take the inventory of the log directory, and print ``make_document`` of it."""
 
-    def concerns(inventory: Inventory) -> list[Concern]:
+    def list_concerns(inventory: Inventory) -> list[Concern]:
         return [Concern(item.path, item.message) for item in inventory.problems]
 
-    _print(document(_create_report(arguments.values["log-dir"], take_inventory, concerns)))
+    _print_json(
+        make_document(_create_report(arguments.values["log-dir"], take_inventory, list_concerns))
+    )
     return DONE
 
 
 def _create_report(
-    log_dir: str, report: Callable[[LogDirectory], T], concerns: Callable[[T], list[Concern]]
+    log_dir: str,
+    make_report: Callable[[LogDirectory], T],
+    list_concerns: Callable[[T], list[Concern]],
 ) -> T:
     """Create a report whose problems are confirmed, even if a broker is writing."""
     require_log_directory(log_dir)
     try:
-        result = confirmed_report(log_dir, report, concerns)
+        result = confirmed_report(log_dir, make_report, list_concerns)
     except (InventoryError, FormatError):
         _warn_of_later_release(log_dir)
         raise
-    # A concern without a path stands for the whole report, and has only its first problem.
-    if any(not item.path or "format: clean bootstrap" in item.code for item in concerns(result)):
+    if any(map(_may_stem_from_later_release, list_concerns(result))):
         _warn_of_later_release(log_dir)
     return result
+
+
+def _may_stem_from_later_release(concern: Concern) -> bool:
+    # A concern without a path stands for the whole report, and has only its first problem.
+    may_hide_other_problems = not concern.path
+    is_unknown_format = "format: clean bootstrap" in concern.code
+    return may_hide_other_problems or is_unknown_format
 
 
 def _warn_of_later_release(log_dir: str) -> None:
@@ -181,7 +193,7 @@ def _warn_of_later_release(log_dir: str) -> None:
     with LogDirectory.at(log_dir) as evidence:
         release = startup.plan(evidence).release
     if release.age == "later":
-        _say(
+        _write_stderr(
             f"warning: a later release of Cursus wrote this directory ({release.formats[0]}). "
             "This is not damage and needs no clean bootstrap. Use the tools of that release.\n"
         )
@@ -200,22 +212,26 @@ def _orphan_inspect(arguments: Arguments) -> int:
 
 
 def _backup_validate(arguments: Arguments) -> int:
-    def concerns(result: BackupReport) -> list[Concern]:
-        return [Concern("", result.problem[1])] if result.problem is not None else []
+    def list_concerns(result: BackupReport) -> list[Concern]:
+        if result.problem is None:
+            return []
+        _, message = result.problem
+        return [Concern(path="", code=message)]
 
-    report = _create_report(arguments.values["log-dir"], validate_backup, concerns)
-    _print(backup_document(report))
+    report = _create_report(arguments.values["log-dir"], validate_backup, list_concerns)
+    _print_json(backup_document(report))
     if report.problem is None:
         return DONE
-    return _fail(f"not ready: {report.problem[1]}")
+    _, message = report.problem
+    return _fail(f"not ready: {message}")
 
 
-def _inventory(log_dir: str, *, held: bool = False) -> Inventory:
+def _take_inventory_at(log_dir: str, *, holding_lock: bool = False) -> Inventory:
     """Take the inventory.
 
     ``orphan archive`` takes the inventory twice. The second time, it holds the broker's lock.
     """
-    with LogDirectory.at(log_dir, held=held) as evidence:
+    with LogDirectory.at(log_dir, held=holding_lock) as evidence:
         if unfinished := guard.interrupted_replace(evidence):
             raise ArchiveError("log_dir_being_replaced", guard.refusal(unfinished))
         return take_inventory(evidence)
@@ -244,39 +260,43 @@ def _orphan_archive(arguments: Arguments) -> int:
     Always prints the result, which shows whether the directory was moved.
     """
     result = ArchiveResult()
-    # With a switch, the command may copy. A rename never leaves the mount of the log directory.
-    directories = arguments.values["archive-dir"], arguments.values["log-dir"]
-    if arguments.switches and (short_lived := archive_warning(*directories)):
-        planned = "dry-run" in arguments.switches
-        _warn(f"{short_lived}. {'Choose' if planned else 'Copy them to'} a persistent disk.")
+    log_dir = arguments.values["log-dir"]
+    archive_dir = arguments.values["archive-dir"]
+    dry_run = "dry-run" in arguments.switches
+    by_copy = "copy" in arguments.switches
+    # A plain rename needs no warning, because it never leaves the mount of the log directory.
+    if (dry_run or by_copy) and (volatile_disk_warning := archive_warning(archive_dir, log_dir)):
+        advice = "Choose" if dry_run else "Copy them to"
+        _warn(f"{volatile_disk_warning}. {advice} a persistent disk.")
     try:
         archive_orphan(
-            arguments.values["log-dir"],
-            arguments.values["archive-dir"],
+            log_dir,
+            archive_dir,
             arguments.values["topic"],
-            dry_run="dry-run" in arguments.switches,
-            take_inventory=_inventory,
-            take_held=lambda log_dir: _inventory(log_dir, held=True),
+            dry_run=dry_run,
+            take_inventory=_take_inventory_at,
+            take_held=lambda log_dir: _take_inventory_at(log_dir, holding_lock=True),
             result=result,
-            copy=_move_by_copy if "copy" in arguments.switches else None,
+            copy=_move_by_copy if by_copy else None,
         )
     finally:
-        document: dict[str, Writable] = {
-            "changed": result.changed,
-            "committed": result.committed,
-            "source": result.source,
-            "destination": result.destination,
-        }
-        if result.problems:
-            # A renamed directory has a problem for each record. Programs get all of them.
-            shown = (
-                _merge_similar(result.problems)
-                if sys.stdout and sys.stdout.isatty()
-                else result.problems
-            )
-            document["problems"] = problems_document(shown)
-        _print(document)
+        _print_archive_result(result)
     return DONE
+
+
+def _print_archive_result(result: ArchiveResult) -> None:
+    document: dict[str, Writable] = {
+        "changed": result.changed,
+        "committed": result.committed,
+        "source": result.source,
+        "destination": result.destination,
+    }
+    if result.problems:
+        # A renamed directory has a problem for each record. Programs get all of them.
+        is_terminal = sys.stdout and sys.stdout.isatty()
+        problems = _merge_similar(result.problems) if is_terminal else result.problems
+        document["problems"] = problems_document(problems)
+    _print_json(document)
 
 
 def _merge_similar(problems: Iterable[ProblemView]) -> list[ProblemView]:
@@ -294,13 +314,10 @@ def _merge_similar(problems: Iterable[ProblemView]) -> list[ProblemView]:
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """A command: its function, its required flags (``names``) and its boolean ``switches``.
-
-    Both map the name of a flag to its help text.
-    """
+    """A command's function, and the help texts of its flags and boolean switches by name."""
 
     run: Callable[[Arguments], int]
-    names: Mapping[str, str]
+    required_flags: Mapping[str, str]
     switches: Mapping[str, str]
 
 
@@ -318,11 +335,11 @@ COMMANDS: Final[Mapping[tuple[str, str], Command]] = {
 # -- output --------------------------------------------------------------------------
 
 
-def _print(document: Mapping[str, Writable]) -> None:
-    _write(pretty(document))
+def _print_json(document: Mapping[str, Writable]) -> None:
+    _write_stdout(pretty(document))
 
 
-def _write(data: bytes) -> None:
+def _write_stdout(data: bytes) -> None:
     if sys.stdout is None:
         raise BrokenPipeError("stdout is closed")
     sys.stdout.flush()
@@ -332,7 +349,7 @@ def _write(data: bytes) -> None:
     sys.stdout.buffer.flush()
 
 
-def _say(text: str) -> None:
+def _write_stderr(text: str) -> None:
     """Write text to stderr, and ignore a closed stderr."""
     try:
         if sys.stderr is not None:
@@ -343,17 +360,17 @@ def _say(text: str) -> None:
 
 
 def _warn(message: str) -> None:
-    _say(f"warning: {safe_text(message)}\n")
+    _write_stderr(f"warning: {safe_text(message)}\n")
 
 
 def _fail(message: str, status: int = FAILED) -> int:
-    _say(f"error: {safe_text(message)}\n")
+    _write_stderr(f"error: {safe_text(message)}\n")
     return status
 
 
-def _help(words: tuple[str, str], command: Command) -> str:
+def _format_help(words: tuple[str, str], command: Command) -> str:
     lines = [f"usage of cursus-storage {words[0]} {words[1]}:"]
-    for name, text in command.names.items():
+    for name, text in command.required_flags.items():
         lines.append(f"  --{name} {'NAME' if name == 'topic' else 'DIR'}  {text} (required)")
     lines.extend(f"  --{name}  {text}" for name, text in command.switches.items())
     return "\n".join(lines) + "\n"
@@ -374,33 +391,33 @@ def main(argv: Sequence[str] | None = None) -> int:
     except OSError as error:
         # Errors in the log directory raise their own exception types, so this error was caused by
         # writing to stdout.
-        _silence()
+        _discard_stdout()
         return _fail(f"cannot write the result: {error.strerror or error}")
 
 
 def _run(words: list[str]) -> int:
     if len(words) == 1 and words[0] in {"-h", "--help", "help"}:
-        _write(USAGE.encode())
+        _write_stdout(USAGE.encode())
         return DONE
     if words == ["--version"]:
-        _write(f"cursus-storage, version {__version__}\n".encode())
+        _write_stdout(f"cursus-storage, version {__version__}\n".encode())
         return DONE
     name = (words[0], words[1]) if len(words) >= 2 else None
     command = COMMANDS.get(name) if name is not None else None
     if name is None or command is None:
-        _say(USAGE)
+        _write_stderr(USAGE)
         return WRONG_USAGE
     try:
-        arguments = parse_flags(words[2:], command.names, command.switches)
+        arguments = parse_flags(words[2:], command.required_flags, command.switches)
     except HelpRequest:
-        _say(_help(name, command))
+        _write_stderr(_format_help(name, command))
         return DONE
     except UsageError as error:
         return _fail(str(error), WRONG_USAGE)
     return command.run(arguments)
 
 
-def _silence() -> None:
+def _discard_stdout() -> None:
     """Prevent an error when the interpreter flushes a broken stdout at exit."""
     try:
         sink = os.open(os.devnull, os.O_WRONLY)

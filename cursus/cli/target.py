@@ -1,4 +1,4 @@
-"""The connection options of the ``cursus`` commands, and :func:`run`, which connects and exits.
+"""Find the broker and the credentials for a ``cursus`` command, and run it with a client.
 
 An option overrides the environment, the environment overrides the profile, and the profile
 overrides the default. Do not put the token on the command line, because other users could read it
@@ -24,7 +24,7 @@ import click
 
 from cursus.cli import option_types
 from cursus.cli.help_layout import options_under
-from cursus.cli.output import client_warnings, say, warn_no_effect
+from cursus.cli.output import print_client_warnings, print_message, warn_no_effect
 from cursus.console.shell import quote
 from cursus.formats.user_text import decode_user_text
 from cursus.user_files import SETTINGS_BYTES, read_limited
@@ -32,9 +32,8 @@ from cursus.user_files import SETTINGS_BYTES, read_limited
 if TYPE_CHECKING:
     from cursus.client import Client, CursusError
 
-#: The exit codes for a rejected request and for an unknown outcome.
-REFUSED: Final = 1
-UNKNOWN: Final = 3
+EXIT_REFUSED: Final = 1
+EXIT_OUTCOME_UNKNOWN: Final = 3
 CONNECTION_HEADING: Final = "Connection options"
 _SETTING_NAMES: Final = ("broker", "principal", "token", "token_file", "tls", "ca")
 #: The option to suggest for an error code. The client library's own messages mention no options.
@@ -56,7 +55,7 @@ class Target(NamedTuple):
     ca: str
     timeout: float
 
-    def client(self) -> Client:
+    def create_client(self) -> Client:
         """Create a client that is not connected yet."""
         import ssl
 
@@ -163,7 +162,7 @@ def resolve(
     Options come first, then the environment, the profile and the defaults.
     """
     if options.get("token"):
-        say("--token is visible to other users; use --token-file or CURSUS_TOKEN")
+        print_message("--token is visible to other users; use --token-file or CURSUS_TOKEN")
     profile_name = profile or environment.get("CURSUS_PROFILE")
     section = _read_profile(profile_name, environment) if profile_name else {}
 
@@ -176,7 +175,7 @@ def resolve(
     if options.get("token") and options.get("token_file"):
         warn_no_effect("--token-file", "with --token")
     # ``--token-file`` overrides a token from the environment or the profile, but not ``--token``.
-    token = (options.get("token") if options.get("token_file") else lookup("token")) or ""
+    token = options.get("token") if options.get("token_file") else lookup("token")
     if not token and lookup("token_file"):
         token = _read_token_file(Path(os.path.expanduser(lookup("token_file"))))
     ca = os.path.expanduser(lookup("ca") or "")
@@ -184,7 +183,7 @@ def resolve(
         warn_no_effect("--no-tls", f"with the certificate authority {ca}")
     tls = bool(ca) or _parse_tls(lookup("tls"), has_token=bool(token))
     broker = str(lookup("broker") or "localhost:9000")
-    return Target(broker, str(lookup("principal") or ""), str(token), tls, ca, timeout)
+    return Target(broker, str(lookup("principal") or ""), str(token or ""), tls, ca, timeout)
 
 
 def _parse_tls(setting: str | bool | None, *, has_token: bool) -> bool:
@@ -198,7 +197,7 @@ def _parse_tls(setting: str | bool | None, *, has_token: bool) -> bool:
     except ValueError as error:
         if has_token:
             raise click.ClickException(f"CURSUS_TLS: {error}") from None
-        say(f"warning: CURSUS_TLS: {error}; the connection is not encrypted")
+        print_message(f"warning: CURSUS_TLS: {error}; the connection is not encrypted")
         return False
 
 
@@ -244,27 +243,27 @@ def _read_token_file(path: Path) -> str:
         raise click.ClickException(f"cannot read the token: {error}") from error
 
 
-def with_hint(error: CursusError) -> str:
+def format_error_with_hint(error: CursusError) -> str:
     """Return the text of an error, with the option that would avoid it."""
     return f"{error}; {_HINTS[error.code]}" if error.code in _HINTS else str(error)
 
 
-def run(target: Target, work: Callable[[Client], Awaitable[int | None]]) -> None:
+def run_with_client(target: Target, work: Callable[[Client], Awaitable[int | None]]) -> None:
     """Connect and run ``work``. Exit with its exit code, or with the exit code for its error."""
     import asyncio
 
     from cursus.client import CursusError, OutcomeUnknown
 
     async def main() -> int | None:
-        async with target.client() as client:
+        async with target.create_client() as client:
             return await work(client)
 
     try:
-        with client_warnings():
+        with print_client_warnings():
             status = asyncio.run(main())
     except CursusError as error:
-        say(f"error: {with_hint(error)}")
-        status = UNKNOWN if isinstance(error, OutcomeUnknown) else REFUSED
+        print_message(f"error: {format_error_with_hint(error)}")
+        status = EXIT_OUTCOME_UNKNOWN if isinstance(error, OutcomeUnknown) else EXIT_REFUSED
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     if status:

@@ -9,20 +9,20 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from cursus.cli import option_types
-from cursus.cli.completion import topic_names
+from cursus.cli.completion import complete_topic_names
 from cursus.cli.files import read_file
 from cursus.cli.help_layout import Group
-from cursus.cli.output import json_option, say, show, warn_no_effect
+from cursus.cli.output import json_option, print_message, print_result, warn_no_effect
 from cursus.cli.record_counts import count_records
 from cursus.cli.signals import interruptible_prompt
-from cursus.cli.target import Target, run, target_options
-from cursus.cli.unread_partitions import warn_of_groups
+from cursus.cli.target import Target, run_with_client, target_options
+from cursus.cli.unread_partitions import warn_of_unread_partitions
 
 if TYPE_CHECKING:
     from cursus.client import Client, TopicDefinition
     from cursus.formats.recovery.expectations import Expectations
 
-_name_argument = click.argument("name", shell_complete=topic_names)
+_name_argument = click.argument("name", shell_complete=complete_topic_names)
 
 
 @click.group(cls=Group)
@@ -84,7 +84,7 @@ async def _define_topic(client: Client, name: str, settings: dict[str, Any]) -> 
     """Create or alter a topic, and warn if its access lists have no effect."""
     definition = await client.create_topic(name, **settings)
     if (settings.get("read_acl") or settings.get("write_acl")) and definition.auth_policy != "acl":
-        say(
+        print_message(
             f"warning: the policy of {name} is {definition.auth_policy}, so the broker ignores its "
             "lists of principals; to apply them, use --auth-policy acl"
         )
@@ -95,23 +95,25 @@ async def _warn_of_growth(client: Client, name: str, old: int, new: int | None) 
     """Say what more partitions will mean. Return True if a group may not read them."""
     if new is None or new <= old:
         return False
-    say(f"{name} grows from {old} to {new} partitions, so keys can move to other partitions")
-    return await warn_of_groups(client, name, new)
+    print_message(
+        f"{name} grows from {old} to {new} partitions, so keys can move to other partitions"
+    )
+    return await warn_of_unread_partitions(client, name, new)
 
 
-async def _warn_of_access(client: Client, wanted: Expectations) -> None:
+async def _warn_of_access(client: Client, expected: Expectations) -> None:
     """Warn if the file would give an existing topic more access, as an outdated file can."""
     from cursus.client import NotFound, PermissionDenied
     from cursus.formats.metadata import access_risks
 
     current_policies = {}
-    for name in wanted.policies:
+    for name in expected.policies:
         with suppress(NotFound, PermissionDenied):
             current_policies[name] = (await client.describe(name)).definition.policy
     for text in access_risks.risk_warnings(
-        access_risks.find_risks(wanted.policies, {"the broker": current_policies})
+        access_risks.find_risks(expected.policies, {"the broker": current_policies})
     ):
-        say(text)
+        print_message(text)
 
 
 async def _find_topic(client: Client, name: str) -> TopicDefinition | None:
@@ -158,21 +160,27 @@ def create(
         if name is not None:
             if await _find_topic(client, name):
                 raise click.ClickException(f"{name} exists; change it with: cursus topic alter")
-            show(await _define_topic(client, name, settings), as_json)
-            return
-        from cursus.client import PermissionDenied
-        from cursus.formats.recovery.expectations import decode
+            print_result(await _define_topic(client, name, settings), as_json)
+        else:
+            print_result(await _create_from_file(client, str(file)), as_json)
 
-        wanted, created = read_file(str(file), decode), []
-        await _warn_of_access(client, wanted)
-        for item in wanted.topics:
-            with suppress(PermissionDenied):  # creating a topic needs no permission to read
-                if old := await _find_topic(client, item.topic):
-                    await _warn_of_growth(client, item.topic, old.partitions, item.partitions)
-            created.append(await _define_topic(client, item.topic, item.definition()))
-        show(created, as_json)
+    run_with_client(target, work)
 
-    run(target, work)
+
+async def _create_from_file(client: Client, file: str) -> list[TopicDefinition]:
+    """Create or alter the topics of an ``expected.json``."""
+    from cursus.client import PermissionDenied
+    from cursus.formats.recovery.expectations import decode
+
+    expected = read_file(file, decode)
+    await _warn_of_access(client, expected)
+    created = []
+    for item in expected.topics:
+        with suppress(PermissionDenied):  # creating a topic needs no permission to read
+            if old := await _find_topic(client, item.topic):
+                await _warn_of_growth(client, item.topic, old.partitions, item.partitions)
+        created.append(await _define_topic(client, item.topic, item.definition()))
+    return created
 
 
 @topic.command()
@@ -196,16 +204,18 @@ def alter(name: str, yes: bool, target: Target, as_json: bool, **definition: Any
 
     async def work(client: Client) -> None:
         old = await client.topic(name)
-        unread = await _warn_of_growth(client, name, old.partitions, definition["partitions"])
-        must_confirm = unread and not yes and _can_prompt() and sys.stderr.isatty()
+        groups_miss_partitions = await _warn_of_growth(
+            client, name, old.partitions, definition["partitions"]
+        )
+        must_confirm = groups_miss_partitions and not yes and _can_prompt() and sys.stderr.isatty()
         with interruptible_prompt():
             if must_confirm and not click.confirm(
                 "Add the partitions? This cannot be undone", err=True
             ):
                 raise click.ClickException("nothing was done")
-        show(await _define_topic(client, name, _explicit_settings(definition)), as_json)
+        print_result(await _define_topic(client, name, _explicit_settings(definition)), as_json)
 
-    run(target, work)
+    run_with_client(target, work)
 
 
 @topic.command("list")
@@ -220,9 +230,9 @@ def list_(target: Target, as_json: bool) -> None:
     """
 
     async def work(client: Client) -> None:
-        show(await client.topics(), as_json)
+        print_result(await client.topics(), as_json)
 
-    run(target, work)
+    run_with_client(target, work)
 
 
 @topic.command()
@@ -244,28 +254,28 @@ def describe(name: str, target: Target, as_json: bool) -> None:
         try:
             offsets = await client.offsets(name)
         except PermissionDenied:
-            say(f"the offsets are not shown, because this client may not read {name}")
+            print_message(f"the offsets are not shown, because this client may not read {name}")
             offsets = []
         if definition.partitions > 1:
-            await warn_of_groups(client, name, definition.partitions)
+            await warn_of_unread_partitions(client, name, definition.partitions)
         if as_json:
-            show({"definition": definition, "partitions": offsets}, True)
+            print_result({"definition": definition, "partitions": offsets}, as_json=True)
             return
-        show(definition, False)
-        show(offsets, False)
+        print_result(definition, as_json=False)
+        print_result(offsets, as_json=False)
 
-    run(target, work)
+    run_with_client(target, work)
 
 
 def _can_prompt() -> bool:
     return sys.stdin is not None and sys.stdin.isatty()
 
 
-def _require_confirmation(name: str, what: str, yes: bool) -> None:
+def _require_confirmation(name: str, consequence: str, yes: bool) -> None:
     """Ask the user to type the name of the topic. Scripts must use --yes."""
     if yes:
         return
-    say(what)
+    print_message(consequence)
     if not _can_prompt():
         raise click.UsageError("this cannot be undone; add --yes to confirm")
     with interruptible_prompt():
@@ -288,11 +298,11 @@ async def _describe_loss(client: Client, name: str) -> str:
     groups = [
         group for group in await client.groups() if (await client.group(group)).topic_name == name
     ]
-    also = f", and the groups {', '.join(groups)} with their offsets" if groups else ""
-    return f"{name}: up to {records} records will be gone{also}"
+    groups_text = f", and the groups {', '.join(groups)} with their offsets" if groups else ""
+    return f"{name}: up to {records} records will be gone{groups_text}"
 
 
-async def _confirm_cleanup(client: Client, name: str) -> bool:
+async def _confirm_leftover_groups(client: Client, name: str) -> bool:
     """Return whether groups of a missing topic remain, and ask if other topics are affected.
 
     The offsets in a missing topic are of no use, so their deletion needs no confirmation. But the
@@ -302,12 +312,12 @@ async def _confirm_cleanup(client: Client, name: str) -> bool:
 
     topics = {group: (await client.group(group)).topic_name for group in await client.groups()}
     groups = [group for group, subscription in topics.items() if topic_matches(subscription, name)]
-    if patterns := [group for group in groups if topics[group] != name]:
-        what = (
-            f"{name} does not exist. If the groups {', '.join(patterns)} have offsets in it, they "
-            "will be gone with their offsets in all topics"
+    if pattern_groups := [group for group in groups if topics[group] != name]:
+        consequence = (
+            f"{name} does not exist. If the groups {', '.join(pattern_groups)} have offsets "
+            "in it, they will be gone with their offsets in all topics"
         )
-        _require_confirmation(name, what, yes=False)
+        _require_confirmation(name, consequence, yes=False)
     return bool(groups)
 
 
@@ -334,13 +344,13 @@ def delete(name: str, yes: bool, target: Target, as_json: bool) -> None:
         try:
             loss = await _describe_loss(client, name)
         except NotFound:
-            if not (yes or await _confirm_cleanup(client, name)):
+            if not (yes or await _confirm_leftover_groups(client, name)):
                 raise
         else:
             _require_confirmation(name, loss, yes)
-        show(await client.delete_topic(name), as_json)
+        print_result(await client.delete_topic(name), as_json)
 
-    run(target, work)
+    run_with_client(target, work)
 
 
 @topic.command()
@@ -361,6 +371,6 @@ def truncate(name: str, yes: bool, target: Target, as_json: bool) -> None:
     async def work(client: Client) -> None:
         revision = (await client.topic(name)).revision
         _require_confirmation(name, await _describe_loss(client, name), yes)
-        show(await client.truncate_topic(name, revision), as_json)
+        print_result(await client.truncate_topic(name, revision), as_json)
 
-    run(target, work)
+    run_with_client(target, work)

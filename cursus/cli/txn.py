@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 import click
 
 from cursus.cli.help_layout import Group
-from cursus.cli.output import json_option, say, show
-from cursus.cli.target import REFUSED, Target, run, target_options
+from cursus.cli.output import json_option, print_message, print_result
+from cursus.cli.target import EXIT_REFUSED, Target, run_with_client, target_options
 
 if TYPE_CHECKING:
     from cursus.client import Client
@@ -38,12 +38,14 @@ def status(transactional_id: str, target: Target, as_json: bool) -> None:
         from cursus.wire.reasons import timeout_reason
 
         transaction = await client.transaction_status(transactional_id)
-        show(transaction, as_json)
+        print_result(transaction, as_json)
         if transaction.exceeded_timeout_ms is not None:
             reason = timeout_reason(transaction.exceeded_timeout_ms)
-            say(f"the broker has aborted transaction {transactional_id}, because {reason}")
+            print_message(
+                f"the broker has aborted transaction {transactional_id}, because {reason}"
+            )
 
-    run(target, work)
+    run_with_client(target, work)
 
 
 @txn.command()
@@ -64,12 +66,14 @@ def abort(transactional_id: str, target: Target) -> None:
         state = (await client.transaction_status(transactional_id)).state
         if state == "open":
             await client.fence(transactional_id)
-            say(f"the producer of {transactional_id} is fenced, and can no longer commit")
+            print_message(f"the producer of {transactional_id} is fenced, and can no longer commit")
         elif state == "aborted":
-            say(f"{transactional_id} has no open transaction; nothing was changed")
+            print_message(f"{transactional_id} has no open transaction; nothing was changed")
         else:
-            say(f"error: transaction {transactional_id} is {state}, so it cannot be aborted")
-            return REFUSED
+            print_message(
+                f"error: transaction {transactional_id} is {state}, so it cannot be aborted"
+            )
+            return EXIT_REFUSED
         return 0
 
-    run(target, work)
+    run_with_client(target, work)

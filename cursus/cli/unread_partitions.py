@@ -10,14 +10,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cursus.cli.output import say
+from cursus.cli.output import print_message
 from cursus.formats.topic_pattern import topic_matches
 
 if TYPE_CHECKING:
     from cursus.client import Client
 
 
-async def warn_of_groups(client: Client, topic: str, partitions: int) -> bool:
+async def warn_of_unread_partitions(client: Client, topic: str, partitions: int) -> bool:
     """Warn about each group that reads fewer than this many partitions of a topic.
 
     Return False if there are none.
@@ -30,7 +30,7 @@ async def warn_of_groups(client: Client, topic: str, partitions: int) -> bool:
     try:
         names = await client.groups()
     except PermissionDenied:
-        say(
+        print_message(
             "warning: this client may not list the groups; "
             f"a group does not read partitions that were added to {topic} after its creation"
         )
@@ -46,6 +46,6 @@ async def warn_of_groups(client: Client, topic: str, partitions: int) -> bool:
                 raise
             continue
         if topic_matches(group.topic_name, topic) and group.partition_count < partitions:
-            say(f"warning: {unread_partitions_warning(group, topic, partitions)}")
+            print_message(f"warning: {unread_partitions_warning(group, topic, partitions)}")
             warned = True
     return warned

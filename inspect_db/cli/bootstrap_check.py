@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import click
 
 from cursus.cli.help_layout import Command
-from cursus.cli.target import Target, target_options, with_hint
+from cursus.cli.target import Target, format_error_with_hint, target_options
 from inspect_db.cli.options import PATH
 from inspect_db.cli.output import print_message, write_json, write_rows
 from inspect_db.failure import Failure
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from cursus.formats.recovery.expectations import Expectations
 
 
-async def wait_for_restart(client: Client, seconds: float) -> str | None:
+async def wait_for_restart(client: Client, restart_seconds: float) -> str | None:
     """Ask the operator to restart the broker, and wait for it.
 
     Return ``None`` if the broker restarted in time, and otherwise an error message.
@@ -41,29 +41,31 @@ async def wait_for_restart(client: Client, seconds: float) -> str | None:
     import asyncio
 
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + seconds
+    deadline = loop.time() + restart_seconds
     connection = await client.connect(deadline)
-    print_message(f"restart the broker within {seconds:g} s, for example: systemctl restart cursus")
-    done, _ = await asyncio.wait([connection.closed], timeout=seconds)
+    print_message(
+        f"restart the broker within {restart_seconds:g} s, for example: systemctl restart cursus"
+    )
+    done, _ = await asyncio.wait([connection.closed], timeout=restart_seconds)
     if not done:
         connection.abort()
-        return f"the broker was not restarted within {seconds:g} s"
+        return f"the broker was not restarted within {restart_seconds:g} s"
     await client.topics(timeout=max(deadline - loop.time(), 1.0))
     return None
 
 
 async def _run_checks(
-    target: Target, health: str, metrics: str, expected: Expectations, seconds: float
+    target: Target, health: str, metrics: str, expected: Expectations, restart_seconds: float
 ) -> Checks:
     from cursus.host.threads import call_in_thread
 
     checks = Checks()
     await call_in_thread(check_ready, checks, health)
     await call_in_thread(check_recovery, checks, metrics)
-    async with target.client() as client:
+    async with target.create_client() as client:
         await check_definitions(checks, client, expected)
         if not checks.failed:
-            restart = partial(wait_for_restart, client, seconds)
+            restart = partial(wait_for_restart, client, restart_seconds)
             await commit_and_restart(checks, client, restart, [t.topic for t in expected.topics])
             await call_in_thread(check_ready, checks, health)
     return checks
@@ -131,7 +133,7 @@ def command(
             )
         )
     except CursusError as error:
-        raise Failure(with_hint(error)) from error
+        raise Failure(format_error_with_hint(error)) from error
     # ``found`` has one row for each check that was run.
     results = [
         {"check": name, "result": result, "detail": detail} for name, result, detail in checks.found

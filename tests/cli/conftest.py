@@ -38,9 +38,9 @@ Cursus = Callable[..., Result]
 
 @pytest.fixture
 def broker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RunningBroker]:
-    with RunningBroker(tmp_path / "logs") as found:
-        monkeypatch.setenv("CURSUS_BROKER", f"127.0.0.1:{found.port}")
-        yield found
+    with RunningBroker(tmp_path / "logs") as running:
+        monkeypatch.setenv("CURSUS_BROKER", f"127.0.0.1:{running.port}")
+        yield running
 
 
 @pytest.fixture

@@ -26,8 +26,12 @@ def broker(served: BrokerProcess, monkeypatch: pytest.MonkeyPatch) -> BrokerProc
 
 
 def test_topics(broker: BrokerProcess, cursus: Cursus) -> None:
-    made = cursus("topic", "create", "a.b", "--partitions", "2", "--read-acl", "x,y", "--json")
-    assert (made.status, made.json["partitions"], made.json["read_acl"]) == (0, 2, ["x", "y"])
+    created = cursus("topic", "create", "a.b", "--partitions", "2", "--read-acl", "x,y", "--json")
+    assert (created.status, created.json["partitions"], created.json["read_acl"]) == (
+        0,
+        2,
+        ["x", "y"],
+    )
     assert cursus("topic", "create", "a.b").status == 1
     assert cursus("topic", "create", "axb", "--partitions", "1").status == 0
     assert cursus("topic", "alter", "a.b", "--partitions", "3").rows[0]["partitions"] == "3"
@@ -55,9 +59,9 @@ def test_groups_of_a_file(broker: BrokerProcess, cursus: Cursus, tmp_path: Path)
     named = [{"group": group, "topic": topic} for group, topic in groups]
     file.write_text(json.dumps({"topics": topics, "groups": named}))
     assert cursus("topic", "create", "--from", str(file)).status == 0
-    found = cursus("group", "register", "--from", str(file))
-    assert found.status == 1
-    assert [line.split(": ")[1] for line in found.err.splitlines()] == ["default-group", "lost"]
+    result = cursus("group", "register", "--from", str(file))
+    assert result.status == 1
+    assert [line.split(": ")[1] for line in result.err.splitlines()] == ["default-group", "lost"]
     assert cursus("group", "list").out.split() == [b"default-group", b"mail"]
 
 
@@ -106,15 +110,15 @@ def test_lines_keys_files_and_formats(
 def test_a_refused_line_is_named(broker: BrokerProcess, cursus: Cursus) -> None:
     cursus("topic", "create", "t", "--partitions", "1")
     lines = b"x\n" * 56 + b"k" * 70_000 + b":x\n" + b"x\n" * 43
-    found = cursus("produce", "t", "--key-separator", ":", stdin=lines)
-    assert found.status == 1
-    assert "56 accepted" in found.err
-    assert "is line 57" in found.err
+    result = cursus("produce", "t", "--key-separator", ":", stdin=lines)
+    assert result.status == 1
+    assert "56 accepted" in result.err
+    assert "is line 57" in result.err
     assert cursus("consume", "t", "--until", "end").out == b"x\n" * 56
-    dead = ("--broker", f"127.0.0.1:{free_port()}", "--timeout", "0.1")
-    found = cursus("produce", "t", *dead, stdin=b"x\n")
-    assert (found.status, found.out) == (1, b"")
-    assert "connection refused" in found.err
+    unreachable = ("--broker", f"127.0.0.1:{free_port()}", "--timeout", "0.1")
+    result = cursus("produce", "t", *unreachable, stdin=b"x\n")
+    assert (result.status, result.out) == (1, b"")
+    assert "connection refused" in result.err
 
 
 @pytest.mark.slow
@@ -151,9 +155,9 @@ def test_a_reset_waits_for_members_to_stop(broker: BrokerProcess, cursus: Cursus
         sync.Client(broker.address, tls=broker.tls) as client,
         sync.Consumer(client, "t", group="g"),
     ):
-        found = cursus("offset", "reset", "g", "--to", "latest", "--execute")
-        assert found.status == 1
-        assert "stop them first" in found.err
+        result = cursus("offset", "reset", "g", "--to", "latest", "--execute")
+        assert result.status == 1
+        assert "stop them first" in result.err
 
 
 def test_ping_says_why(broker: BrokerProcess, cursus: Cursus) -> None:
@@ -177,20 +181,26 @@ def test_where_settings_come_from(tmp_path: Path, capsys: pytest.CaptureFixture[
     profiles = tmp_path / "profiles.yaml"
     profiles.write_text("test:\n  broker: profile:1\n  principal: someone\n")
     environment = {"CURSUS_CONFIG": str(profiles), "CURSUS_PROFILE": "test"}
-    assert resolve({}, None, 1, {}).broker == "localhost:9000"
-    assert resolve({}, None, 1, environment).broker == "profile:1"
+    assert resolve({}, profile=None, timeout=1, environment={}).broker == "localhost:9000"
+    assert resolve({}, profile=None, timeout=1, environment=environment).broker == "profile:1"
     environment["CURSUS_BROKER"] = "environment:1"
-    found = resolve({}, None, 1, environment)
-    assert (found.broker, found.principal) == ("environment:1", "someone")
-    assert resolve({"broker": "option:1"}, None, 1, environment).broker == "option:1"
+    target = resolve({}, profile=None, timeout=1, environment=environment)
+    assert (target.broker, target.principal) == ("environment:1", "someone")
+    assert (
+        resolve({"broker": "option:1"}, profile=None, timeout=1, environment=environment).broker
+        == "option:1"
+    )
     secret = tmp_path / "token"
     secret.write_text("s3cret\n")
     secret.chmod(0o600)
-    assert resolve({"token_file": str(secret)}, None, 1, {}).token == "s3cret"
+    assert (
+        resolve({"token_file": str(secret)}, profile=None, timeout=1, environment={}).token
+        == "s3cret"
+    )
 
 
 #: A shell starts background jobs with SIGINT ignored, and the tests may run in one.
-_HEARING = """
+_MAIN_WITH_SIGNALS = """
 import signal, sys
 signal.signal(signal.SIGINT, signal.default_int_handler)
 from cursus.cli.installed import main
@@ -198,8 +208,8 @@ sys.exit(main())
 """
 
 
-def _program(*words: str, **options: Any) -> subprocess.Popen[bytes]:
-    command = [sys.executable, "-c", _HEARING, *words]
+def _start_cursus(*words: str, **options: Any) -> subprocess.Popen[bytes]:
+    command = [sys.executable, "-c", _MAIN_WITH_SIGNALS, *words]
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **options)
 
 
@@ -207,7 +217,7 @@ def _program(*words: str, **options: Any) -> subprocess.Popen[bytes]:
 def test_a_pipe_that_closes_during_output(broker: BrokerProcess, cursus: Cursus) -> None:
     cursus("topic", "create", "t", "--partitions", "1")
     cursus("produce", "t", stdin=b"a line\n" * 100_000)
-    process = _program("consume", "t", "--until", "end")
+    process = _start_cursus("consume", "t", "--until", "end")
     assert process.stdout is not None
     assert process.stdout.readline() == b"a line\n"
     process.stdout.close()
@@ -215,20 +225,20 @@ def test_a_pipe_that_closes_during_output(broker: BrokerProcess, cursus: Cursus)
     assert (process.wait(20), process.stderr.read()) == (141, b"")
 
 
-def _wait_for_members(cursus: Cursus, wanted: int) -> None:
-    until = time.monotonic() + 20
+def _wait_for_members(cursus: Cursus, expected: int) -> None:
+    deadline = time.monotonic() + 20
     while True:
-        found = cursus("group", "describe", "g", "--json")
-        if found.status == 0 and found.json["group"]["member_count"] == wanted:
+        result = cursus("group", "describe", "g", "--json")
+        if result.status == 0 and result.json["group"]["member_count"] == expected:
             return
-        assert time.monotonic() < until, found
+        assert time.monotonic() < deadline, result
         time.sleep(0.05)
 
 
 @pytest.mark.slow
 def test_ctrl_c_leaves_the_group(broker: BrokerProcess, cursus: Cursus) -> None:
     cursus("topic", "create", "t", "--partitions", "1")
-    process = _program("consume", "t", "--group", "g")
+    process = _start_cursus("consume", "t", "--group", "g")
     _wait_for_members(cursus, 1)
     process.send_signal(signal.SIGINT)
     assert process.communicate(timeout=20)[1].strip() == b""
@@ -237,11 +247,11 @@ def test_ctrl_c_leaves_the_group(broker: BrokerProcess, cursus: Cursus) -> None:
 
 
 def test_completion_is_quiet_without_a_broker(cursus: Cursus) -> None:
-    from cursus.cli.completion import topic_names
+    from cursus.cli.completion import complete_topic_names
 
     assert b"_CURSUS_COMPLETE" in cursus("completion", "bash").out
     os.environ["CURSUS_BROKER"] = f"127.0.0.1:{free_port()}"
     try:
-        assert topic_names(None, None, "") == []
+        assert complete_topic_names(None, None, "") == []
     finally:
         del os.environ["CURSUS_BROKER"]

@@ -17,14 +17,14 @@ LOGS = {"late": ([3, 4], 5), "empty": ([], 3), "marker": ([3, 4], 6)}
 RESETS = ("earliest", "latest", "error")
 
 
-def on_loop(broker, work):
+def run_on_broker_loop(broker, work):
     return asyncio.run_coroutine_threadsafe(work, broker.loop).result(60)
 
 
 def expire(broker):
     """Delete all records of the topic, whose limit is 1 byte."""
-    on_loop(broker, broker.partition("t", 0).log.roll())
-    assert on_loop(broker, broker.storage.retain("t", 0)).removed
+    run_on_broker_loop(broker, broker.partition("t", 0).log.roll())
+    assert run_on_broker_loop(broker, broker.storage.retain("t", 0)).removed
 
 
 def send(client, count, *, in_transaction=False):
@@ -44,9 +44,9 @@ def address(broker):
 
 @pytest.fixture
 def client(address):
-    with sync.Client(address) as found:
-        found.create_topic("t", 1, retention_bytes=1)
-        yield found
+    with sync.Client(address) as client:
+        client.create_topic("t", 1, retention_bytes=1)
+        yield client
 
 
 @pytest.fixture(params=LOGS)
@@ -80,9 +80,9 @@ def read_asyncio(_client, address, **options):
 def test_a_consumer_begins_where_start_says(log, client, address, read, caplog):
     offsets, end = log
     for reset in RESETS:
-        for start, wanted in [("earliest", offsets), ("latest", [])]:
+        for start, expected in [("earliest", offsets), ("latest", [])]:
             for group in (None, f"{start}-{reset}"):
-                assert read(client, address, group=group, start=start, reset=reset) == wanted
+                assert read(client, address, group=group, start=start, reset=reset) == expected
             assert client.committed(group, "t", 0) == end
     for _ in range(2):  # the second time, the group exists, and has committed only its start
         assert read(client, address, group="again", reset="error", commit=None) == offsets
@@ -103,32 +103,32 @@ def test_a_new_group_commits_its_start_although_a_second_member_joins(broker, cl
     expire(broker)
 
     async def join_twice():
-        async with aio.Client(address) as mine:
-            offsets = mine.offsets
+        async with aio.Client(address) as first_member:
+            offsets = first_member.offsets
 
             async def interrupt(topic):
-                mine.offsets = offsets
+                first_member.offsets = offsets
                 with broker.client() as other:
                     member = other.values("JOIN_GROUP", topic="t", group="g", member="m")["member"]
                     other.ask("LEAVE_GROUP", topic="t", group="g", member=member)
                 return await offsets(topic)
 
-            mine.offsets = interrupt
-            async with aio.Consumer(mine, "t", group="g", commit=None), asyncio.timeout(60):
-                while await mine.committed("g", "t", 0) != 3:
+            first_member.offsets = interrupt
+            async with aio.Consumer(first_member, "t", group="g", commit=None), asyncio.timeout(60):
+                while await first_member.committed("g", "t", 0) != 3:
                     await asyncio.sleep(0.01)
 
     asyncio.run(join_twice())
 
 
-def first_sync(config, joined):
+def read_first_sync(config, joined):
     with official.Consumer(config) as reader:
         options = reader._options
         options["on_rebalance"] = lambda *_: joined()
         return next(iter(reader)).offset
 
 
-def first_asyncio(config, joined):
+def read_first_asyncio(config, joined):
     async def read():
         async with official.AsyncConsumer(config) as reader:
             joined()
@@ -137,7 +137,7 @@ def first_asyncio(config, joined):
     return asyncio.run(read())
 
 
-@pytest.mark.parametrize("first", [first_sync, first_asyncio])
+@pytest.mark.parametrize("first", [read_first_sync, read_first_asyncio])
 def test_auto_offset_reset_says_where_a_new_group_begins(log, broker, address, first, caplog):
     offsets, end = log
 
@@ -157,7 +157,7 @@ def test_auto_offset_reset_says_where_a_new_group_begins(log, broker, address, f
 
 def test_cursus_consume(log, client, cursus, caplog):
     offsets, end = log
-    for words, wanted in [
+    for words, expected in [
         ("", offsets),
         ("--uncommitted", offsets),
         ("--from latest", []),
@@ -167,25 +167,27 @@ def test_cursus_consume(log, client, cursus, caplog):
         ("--group new --from earliest --commit", offsets),
         ("--group new", []),
     ]:
-        found = cursus("consume", "t", "--until=end", r"--format={offset}\n", *words.split())
-        assert (found.status, [*map(int, found.out.split())], found.err) == (0, wanted, ""), words
+        result = cursus("consume", "t", "--until=end", r"--format={offset}\n", *words.split())
+        assert (result.status, [*map(int, result.out.split())], result.err) == (0, expected, ""), (
+            words
+        )
     assert client.committed("new", "t", 0) == end
     assert warnings_of(caplog) == []
 
 
 def test_cursus_offset_reset(log, client, cursus, caplog):
     _, end = log
-    found = cursus("offset", "reset", "old", "--to", "1", "--execute")
-    assert (found.status, "begins at 3, not at 1" in found.err) == (0, True)
-    for to, status, wanted in [
+    result = cursus("offset", "reset", "old", "--to", "1", "--execute")
+    assert (result.status, "begins at 3, not at 1" in result.err) == (0, True)
+    for to, status, expected in [
         ("earliest", 0, 3),
         ("latest", 0, end),
         ("9", 1, end),
         ("1", 1, end),
     ]:
-        found = cursus("offset", "reset", "old", "--to", to, "--execute")
-        assert (found.status, client.committed("old", "t", 0)) == (status, wanted)
-        assert status or found.err == ""
+        result = cursus("offset", "reset", "old", "--to", to, "--execute")
+        assert (result.status, client.committed("old", "t", 0)) == (status, expected)
+        assert status or result.err == ""
     assert warnings_of(caplog) == []
 
 
@@ -197,20 +199,22 @@ def test_cursus_restore(log, broker, cursus, tmp_path):
         cursus("consume", "t", "--group=g", "--commit", f"--count={len(offsets) // 2}").status == 0
     )
     saved = str(tmp_path / "saved")
-    on_loop(broker, broker.storage.checkpoint())
+    run_on_broker_loop(broker, broker.storage.checkpoint())
     assert inspect(["salvage", str(copy(tmp_path / "logs", tmp_path / "copy")), "-o", saved]) == 0
     with RunningBroker(tmp_path / "new") as new, sync.Client(f"127.0.0.1:{new.port}") as client:
-        there = [f"--broker=127.0.0.1:{new.port}", "--execute"]
-        assert cursus("restore", saved, *there).status == 0
-        assert cursus("offset", "reset", f"--from={saved}/positions.json", *there).status == 0
+        on_new_broker = [f"--broker=127.0.0.1:{new.port}", "--execute"]
+        assert cursus("restore", saved, *on_new_broker).status == 0
+        assert (
+            cursus("offset", "reset", f"--from={saved}/positions.json", *on_new_broker).status == 0
+        )
         assert read_sync(client, None) == list(range(len(offsets)))
         assert read_sync(client, None, group="g") == list(range(1, len(offsets)))
         if offsets:
             expire(new)
-            found = cursus("restore", saved, *there)
-            assert (found.status, "retention has deleted all" in found.err) == (1, True)
+            result = cursus("restore", saved, *on_new_broker)
+            assert (result.status, "retention has deleted all" in result.err) == (1, True)
             client.delete_topic("t")
-            assert cursus("restore", saved, *there).status == 0
+            assert cursus("restore", saved, *on_new_broker).status == 0
             assert read_sync(client, None) == [0, 1]
 
 

@@ -15,18 +15,18 @@ from cursus.cli.main import main as cursus
 from inspect_db.cli.program import cli as inspect_db
 
 
-def paths(command: click.Command) -> list[list[str]]:
-    below = command.commands.items() if isinstance(command, click.Group) else ()
-    return [[], *([name, *path] for name, one in below for path in paths(one))]
+def list_command_paths(command: click.Command) -> list[list[str]]:
+    subcommands = command.commands.items() if isinstance(command, click.Group) else ()
+    return [[], *([name, *path] for name, one in subcommands for path in list_command_paths(one))]
 
 
 @pytest.mark.parametrize("program", [cursus, inspect_db], ids=["cursus", "inspect-db"])
 def test_every_command_takes_the_short_option_for_help(program: click.Group) -> None:
-    for path in paths(program):
+    for path in list_command_paths(program):
         # Click caches this option. It has no -h if a test has used the command without its program.
         find_command(path, program)._help_option = None
-        done = CliRunner().invoke(program, [*path, "-h"])
-        assert (done.exit_code, done.stdout[:7]) == (0, "Usage: "), path
+        result = CliRunner().invoke(program, [*path, "-h"])
+        assert (result.exit_code, result.stdout[:7]) == (0, "Usage: "), path
 
 
 def test_the_storage_tool_takes_it_too(capfd: pytest.CaptureFixture[str]) -> None:
@@ -78,7 +78,7 @@ def help_text(path: list[str]) -> str:
 
 
 def test_each_command_has_valid_examples_before_its_exit_codes() -> None:
-    for path in paths(cursus):
+    for path in list_command_paths(cursus):
         command, text = find_command(path), help_text(path)
         if isinstance(command, click.Group):
             assert not re.search(r"\w\.\.\.$", text, re.M), path
@@ -95,7 +95,7 @@ def test_each_command_has_valid_examples_before_its_exit_codes() -> None:
 
 
 def test_the_connection_options_have_their_own_heading() -> None:
-    for path in paths(cursus):
+    for path in list_command_paths(cursus):
         if "--token-file" in help_text(path):
             section = help_text(path).partition("\nConnection options:\n")[2]
             assert re.findall(r"^  --([a-z-]+)", section, re.M) == [
@@ -113,8 +113,8 @@ def test_the_commands_in_the_recovery_table_exist() -> None:
     table = help_text([]).partition("Which command do I need")[2]
     rows = re.findall(r"  (inspect-db|cursus|cursus-storage) ([a-z ]+?)(?: --from)?$", table, re.M)
     existing = {
-        "cursus": paths(cursus),
-        "inspect-db": paths(inspect_db),
+        "cursus": list_command_paths(cursus),
+        "inspect-db": list_command_paths(inspect_db),
         "cursus-storage": [list(words) for words in storage.COMMANDS],
     }
     assert len(rows) == 7

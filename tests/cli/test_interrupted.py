@@ -32,16 +32,16 @@ def test_an_import_that_is_interrupted_is_no_traceback(
     entry: str, words: list[str], module: str
 ) -> None:
     program = PROGRAM.format(entry=entry, words=words)
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program, module], capture_output=True, text=True, check=False
     )
-    assert (done.returncode, done.stdout, done.stderr) == (130, "", "error: interrupted\n")
+    assert (result.returncode, result.stdout, result.stderr) == (130, "", "error: interrupted\n")
 
 
 @pytest.mark.parametrize("module", ["importlib.metadata", "click", "cursus.cli.topic", "asyncio"])
 def test_the_client_is_quiet_when_an_import_is_interrupted(module: str) -> None:
     program = PROGRAM.format(entry="cursus.cli.installed", words=["topic", "list"])
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program, module], capture_output=True, text=True, check=False
     )
-    assert (done.returncode, done.stdout, done.stderr.strip()) == (130, "", "")
+    assert (result.returncode, result.stdout, result.stderr.strip()) == (130, "", "")

@@ -8,25 +8,25 @@ from cursus.client import sync
 @pytest.fixture
 def client(broker):
     """Partition 0 has a0 to a9, each followed by a marker. Partition 1 has b0, b1 and a marker."""
-    with sync.Client(f"127.0.0.1:{broker.port}") as found:
-        found.create_topic("t", 3)
+    with sync.Client(f"127.0.0.1:{broker.port}") as client:
+        client.create_topic("t", 3)
         for number in range(10):
-            with found.transaction("one") as transaction:
+            with client.transaction("one") as transaction:
                 transaction.put("t", f"a{number}", partition=0)
-        with found.transaction("two") as transaction:
+        with client.transaction("two") as transaction:
             transaction.put("t", "b0", partition=1)
             transaction.put("t", "b1", partition=1)
-        yield found
+        yield client
 
 
 @pytest.mark.slow
 def test_the_last_records_of_each_partition(client, cursus):
     for count in (0, 1, 2, 3, 9, 10, 11, 25, 10**30):
-        wanted = [f"a{n}" for n in range(10) if n >= 10 - count]
-        wanted += [f"b{n}" for n in range(2) if n >= 2 - count]
+        expected = [f"a{n}" for n in range(10) if n >= 10 - count]
+        expected += [f"b{n}" for n in range(2) if n >= 2 - count]
         for more in ([], ["--uncommitted"]):
-            found = cursus("consume", "t", "--from", f"-{count}", "--until", "end", *more)
-            assert sorted(found.out.decode().split()) == wanted
+            result = cursus("consume", "t", "--from", f"-{count}", "--until", "end", *more)
+            assert sorted(result.out.decode().split()) == expected
     assert cursus("consume", "t", "--from", "-1", "--partition", "1", "--count", "1").out == b"b1\n"
 
 

@@ -11,7 +11,7 @@ from cursus.formats.recovery import expectations
 
 
 @pytest.mark.parametrize(
-    ("line", "named"),
+    ("line", "message"),
     [
         ("consume t --from yesterday", "records have no time"),
         ("topic create t --retention-hours 90min", "not a whole number of hours"),
@@ -26,15 +26,15 @@ from cursus.formats.recovery import expectations
         ("perf produce t --size 1TB", "--size"),
     ],
 )
-def test_an_unusable_value_is_refused(broker, cursus, line, named):
-    found = cursus(*shlex.split(line))
-    assert (found.status, found.out) == (2, b"")
-    assert named in found.err
+def test_an_unusable_value_is_refused(broker, cursus, line, message):
+    result = cursus(*shlex.split(line))
+    assert (result.status, result.out) == (2, b"")
+    assert message in result.err
 
 
-def test_lines_that_produced_in_the_first_release_store_the_same_records(broker, cursus):
+def test_command_lines_that_produced_in_the_first_release_store_the_same_records(broker, cursus):
     line = rb'{"value":"a\nb","key":"k","partition":1}'
-    for number, (options, named, stored) in enumerate(
+    for number, (options, message, stored) in enumerate(
         [
             ("--jsonl --whole", "--jsonl has no effect", b"|" + line),
             ("--whole --key-separator :", "--key-separator has no effect", b"|" + line),
@@ -47,17 +47,17 @@ def test_lines_that_produced_in_the_first_release_store_the_same_records(broker,
         topic = f"t{number}"
         cursus("topic", "create", topic, "--partitions", "2")
         sent = cursus("produce", topic, *shlex.split(options), stdin=line)
-        assert (sent.status, sent.err.count("warning"), named in sent.err) == (0, 1, True)
+        assert (sent.status, sent.err.count("warning"), message in sent.err) == (0, 1, True)
         assert cursus("consume", topic, "--until", "end", "--format", "{key}|{value}").out == stored
 
 
-def test_other_lines_of_the_first_release_work_with_a_warning(broker, cursus, tmp_path):
+def test_other_command_lines_of_the_first_release_work_with_a_warning(broker, cursus, tmp_path):
     cursus("topic", "create", "t", "--partitions", "1")
     cursus("produce", "t", stdin=b"a\n")
     file = tmp_path / "expected.json"
     file.write_bytes(expectations.encode(expectations.Expectations(topics=(), groups=())))
     read = "consume t --until end"
-    for line, named, out in [
+    for line, message, out in [
         (read + " --format '${HOME}/{value}'", "no field {HOME}", b"${HOME}/a"),
         (read + " --format '{offset:5}{ value }{offset}'", "{ value }", b"{offset:5}{ value }0"),
         (read + " --jsonl --format x", "--format has no effect", b'{"value":"a"'),
@@ -69,18 +69,27 @@ def test_other_lines_of_the_first_release_work_with_a_warning(broker, cursus, tm
         ("perf produce t --count -1 --size -1", "--size cannot be negative", b""),
         ("perf commit t --group g --count -1", "--count cannot be negative", b""),
     ]:
-        found = cursus(*shlex.split(line))
-        assert (found.status, found.out[: len(out)], named in found.err) == (0, out, True), line
+        result = cursus(*shlex.split(line))
+        assert (result.status, result.out[: len(out)], message in result.err) == (0, out, True), (
+            line
+        )
     assert cursus("offset", "get", "g", "--json").json[0]["offset"] == 1
 
 
 def test_conflicting_connection_options_keep_the_safer_one(capsys):
-    found = resolve({"token": "t", "token_file": "none", "tls": False, "ca": "ca"}, None, 1, {})
-    assert (found.token, found.tls, capsys.readouterr().err.count("no effect")) == ("t", True, 2)
-    assert not resolve({}, None, 1, {"CURSUS_TLS": "disabled"}).tls
+    target = resolve(
+        {"token": "t", "token_file": "none", "tls": False, "ca": "ca"},
+        profile=None,
+        timeout=1,
+        environment={},
+    )
+    assert (target.token, target.tls, capsys.readouterr().err.count("no effect")) == ("t", True, 2)
+    assert not resolve({}, profile=None, timeout=1, environment={"CURSUS_TLS": "disabled"}).tls
     assert "not encrypted" in capsys.readouterr().err
     with pytest.raises(click.ClickException, match="CURSUS_TLS"):
-        resolve({}, None, 1, {"CURSUS_TLS": "ture", "CURSUS_TOKEN": "t"})
+        resolve(
+            {}, profile=None, timeout=1, environment={"CURSUS_TLS": "ture", "CURSUS_TOKEN": "t"}
+        )
 
 
 @pytest.mark.parametrize(
@@ -117,10 +126,16 @@ def test_units_in_the_options_of_the_broker(cursus, monkeypatch, tmp_path):
 def test_a_topic_as_people_type_it(broker, cursus):
     words = "--retention-hours 7d --retention-bytes 1GB --timeout 50s --read-acl 'a, b,'"
     words += " --cleanup-policy 'delete, compact' --json"
-    made = cursus("topic", "create", "t", *shlex.split(words))
-    assert (made.json["retention_hours"], made.json["retention_bytes"]) == (168, 1_000_000_000)
-    assert (made.json["read_acl"], made.json["cleanup_policy"]) == (["a", "b"], "delete,compact")
-    assert "use --auth-policy acl" in made.err
+    created = cursus("topic", "create", "t", *shlex.split(words))
+    assert (created.json["retention_hours"], created.json["retention_bytes"]) == (
+        168,
+        1_000_000_000,
+    )
+    assert (created.json["read_acl"], created.json["cleanup_policy"]) == (
+        ["a", "b"],
+        "delete,compact",
+    )
+    assert "use --auth-policy acl" in created.err
 
 
 def test_keys_and_formats(broker, cursus):
@@ -156,5 +171,7 @@ def test_the_option_for_a_token_overrides_the_environment(tmp_path):
     secret = tmp_path / "token"
     secret.write_text("from-file\n")
     secret.chmod(0o600)
-    found = resolve({"token_file": str(secret)}, None, 1, {"CURSUS_TOKEN": "other"})
-    assert found.token == "from-file"
+    target = resolve(
+        {"token_file": str(secret)}, profile=None, timeout=1, environment={"CURSUS_TOKEN": "other"}
+    )
+    assert target.token == "from-file"

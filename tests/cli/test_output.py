@@ -11,7 +11,7 @@ import pytest
 from cli.conftest import Cursus
 from server.running import RunningBroker, free_port
 
-from cursus.cli.output import table
+from cursus.cli.output import print_table
 from cursus.client import sync
 
 LISTINGS = [
@@ -25,7 +25,7 @@ LISTINGS = [
 
 
 @pytest.fixture
-def filled(broker: RunningBroker) -> RunningBroker:
+def filled_broker(broker: RunningBroker) -> RunningBroker:
     """A topic with two records, and a group."""
     with sync.Client(f"127.0.0.1:{broker.port}") as client:
         client.create_topic("t", 2)
@@ -39,15 +39,15 @@ def filled(broker: RunningBroker) -> RunningBroker:
 @pytest.fixture
 def stdout(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Standard output as a file of its own, which a test may replace."""
-    kept = os.dup(1)
+    saved_stdout = os.dup(1)
     yield
-    os.dup2(kept, 1)
-    os.close(kept)
+    os.dup2(saved_stdout, 1)
+    os.close(saved_stdout)
 
 
 @pytest.mark.parametrize("where", ["a closed pipe", "a full disk"])
 def test_listings_where_nobody_reads(
-    filled: RunningBroker,
+    filled_broker: RunningBroker,
     cursus: Cursus,
     stdout: None,
     monkeypatch: pytest.MonkeyPatch,
@@ -63,29 +63,29 @@ def test_listings_where_nobody_reads(
         os.close(target)
         with monkeypatch.context() as patch, open(1, "w", closefd=False) as file:
             patch.setattr(sys, "stdout", file)
-            found = cursus(*words)
+            result = cursus(*words)
         if where == "a full disk":
-            assert (found.status, found.err.count("\n")) == (1, 1), (words, found)
+            assert (result.status, result.err.count("\n")) == (1, 1), (words, result)
         else:
-            assert (found.status, found.err) == (141, ""), (words, found)
+            assert (result.status, result.err) == (141, ""), (words, result)
 
 
-def test_json_is_one_value_and_nothing_else(filled: RunningBroker, cursus: Cursus) -> None:
+def test_json_is_one_value_and_nothing_else(filled_broker: RunningBroker, cursus: Cursus) -> None:
     for words in LISTINGS:
         assert cursus(*words, "--json").json, words
     for words in (("topic", "describe", "missing"), ("group", "describe", "missing")):
-        found = cursus(*words, "--json")
-        assert (found.status, found.out) == (1, b"")
-        assert found.err.startswith("error: ")
-    dead = ("--broker", f"127.0.0.1:{free_port()}", "--timeout", "0.1")
-    nobody = cursus("topic", "list", "--json", *dead)
+        result = cursus(*words, "--json")
+        assert (result.status, result.out) == (1, b"")
+        assert result.err.startswith("error: ")
+    unreachable = ("--broker", f"127.0.0.1:{free_port()}", "--timeout", "0.1")
+    nobody = cursus("topic", "list", "--json", *unreachable)
     assert (nobody.status, nobody.out) == (1, b"")
 
 
 def test_long_values_are_never_cut(capfd: pytest.CaptureFixture[str]) -> None:
     """In a pipe and on a terminal, whatever its width."""
     row = ["n" * 249, 2**64 - 1]
-    table(["topic", "offset"], [row])
+    print_table(["topic", "offset"], [row])
     assert capfd.readouterr().out == f"topic\toffset\n{row[0]}\t18446744073709551615\n"
 
 
@@ -107,33 +107,33 @@ def test_one_wide_row_becomes_a_list(
     screen = Terminal()
     monkeypatch.setattr("sys.stdout", screen)
     monkeypatch.setenv("COLUMNS", columns)
-    table(["topic", "policy"], [["bills", "delete"]])
+    print_table(["topic", "policy"], [["bills", "delete"]])
     assert screen.getvalue() == expected
 
 
-def test_a_commit_beyond_the_end_is_named(filled: RunningBroker, cursus: Cursus) -> None:
+def test_a_commit_beyond_the_end_is_named(filled_broker: RunningBroker, cursus: Cursus) -> None:
     with (
-        sync.Client(f"127.0.0.1:{filled.port}") as client,
+        sync.Client(f"127.0.0.1:{filled_broker.port}") as client,
         sync.Consumer(client, "t", group="g", commit=None) as consumer,
     ):
         consumer.commit({0: 626})
     for option in ((), ("--json",)):
-        found = cursus("group", "describe", "g", *option)
-        assert "commit 626 is beyond the end 1" in found.err
-        assert b"-625" not in found.out, "no lag is negative"
+        result = cursus("group", "describe", "g", *option)
+        assert "commit 626 is beyond the end 1" in result.err
+        assert b"-625" not in result.out, "no lag is negative"
 
 
-def test_records_are_not_found_by_time(filled: RunningBroker, cursus: Cursus) -> None:
+def test_records_are_not_found_by_time(filled_broker: RunningBroker, cursus: Cursus) -> None:
     """The log keeps no time, so none is taken for an offset in some zone."""
     for words in (("offset", "reset", "g", "--to"), ("consume", "t", "--from")):
-        found = cursus(*words, "2026-03-29T02:30")
-        assert (found.status, found.out) == (2, b"")
-        assert "records have no time" in found.err
+        result = cursus(*words, "2026-03-29T02:30")
+        assert (result.status, result.out) == (2, b"")
+        assert "records have no time" in result.err
 
 
 def test_wide_and_combining_characters_keep_columns_aligned(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
-    table(["group", "lag"], [["注文処理", 1], ["cafe\u0301", 2]])
+    print_table(["group", "lag"], [["注文処理", 1], ["cafe\u0301", 2]])
     assert capsys.readouterr().out == "group     lag\n注文処理  1\ncafe\u0301      2\n"

@@ -15,7 +15,7 @@ from inspect_db.salvage import salvage
 
 
 @pytest.fixture(scope="module")
-def original(tmp_path_factory):
+def salvage_dir(tmp_path_factory):
     folder = tmp_path_factory.mktemp("old")
     with BlockingRuntime.start(str(folder / "logs")) as runtime:
         storage = runtime.storage
@@ -32,12 +32,12 @@ def original(tmp_path_factory):
 
 
 @pytest.fixture
-def restored(original, cursus, tmp_path, monkeypatch):
+def restore_to_new_broker(salvage_dir, cursus, tmp_path, monkeypatch):
     """Restore into a new broker, without the first ``lost`` orders."""
     monkeypatch.chdir(tmp_path)
 
     @contextmanager
-    def start(name, lost=0, source=original):
+    def start(name, lost=0, source=salvage_dir):
         orders = shutil.copytree(source, tmp_path / name) / "orders-0.jsonl"
         orders.write_bytes(b"".join(orders.read_bytes().splitlines(keepends=True)[lost:]))
         with RunningBroker(tmp_path / f"{name}-logs", log_segment_bytes=1024) as broker:
@@ -53,7 +53,7 @@ def reset(cursus, name, *words):
     return cursus("offset", "reset", "--from", f"{name}/positions.json", "--execute", *words)
 
 
-def offsets(client):
+def fetch_committed(client):
     return client.committed("auditor", "audit", 0), client.committed("billing", "orders", 0)
 
 
@@ -65,52 +65,52 @@ def publish(client, count, key=None):
 
 
 @pytest.mark.slow
-def test_the_file_of_another_recovery_moves_no_group(cursus, restored):
-    with restored("first"):
+def test_the_file_of_another_recovery_moves_no_group(cursus, restore_to_new_broker):
+    with restore_to_new_broker("first"):
         pass
-    with restored("second", lost=2) as (client, _):
-        found = reset(cursus, "first", "--json")
-        assert (found.status, found.json, offsets(client)) == (1, [], (0, 0))
+    with restore_to_new_broker("second", lost=2) as (client, _):
+        result = reset(cursus, "first", "--json")
+        assert (result.status, result.json, fetch_committed(client)) == (1, [], (0, 0))
         assert (
-            "orders partition 0 ends at offset 8, but the file expects a record at 9" in found.err
+            "orders partition 0 ends at offset 8, but the file expects a record at 9" in result.err
         )
         publish(client, 3)
-        found = reset(cursus, "first")
-        assert (found.status, offsets(client)) == (1, (0, 0))
-        assert "orders partition 0 has another record at offset 9" in found.err
-        found = reset(cursus, "second")
-        assert (found.status, found.err, offsets(client)) == (0, "", (5, 3))
+        result = reset(cursus, "first")
+        assert (result.status, fetch_committed(client)) == (1, (0, 0))
+        assert "orders partition 0 has another record at offset 9" in result.err
+        result = reset(cursus, "second")
+        assert (result.status, result.err, fetch_committed(client)) == (0, "", (5, 3))
 
 
 def test_the_offsets_of_a_backup_are_tied_to_their_recovery_too(
-    cursus, original, restored, tmp_path
+    cursus, salvage_dir, restore_to_new_broker, tmp_path
 ):
-    backup = original.with_name("logs")
+    backup = salvage_dir.with_name("logs")
     shutil.copytree(backup, "logs", ignore=shutil.ignore_patterns("__consumer_offsets", "*.index"))
     salvage("logs", "filled", fill_from=[str(backup)])
-    with restored("first", source="filled") as (client, _):
+    with restore_to_new_broker("first", source="filled") as (client, _):
         (dated,) = tmp_path.glob("first/positions-*.json")
-        found = cursus("offset", "reset", "--from", str(dated), "--execute")
-        assert (found.status, found.err, offsets(client)) == (0, "", (5, 5))
-    with restored("second", lost=2) as (client, _):
-        found = cursus("offset", "reset", "--from", str(dated), "--execute")
-        assert (found.status, offsets(client)) == (1, (0, 0))
-        assert "was written for other logs" in found.err
+        result = cursus("offset", "reset", "--from", str(dated), "--execute")
+        assert (result.status, result.err, fetch_committed(client)) == (0, "", (5, 5))
+    with restore_to_new_broker("second", lost=2) as (client, _):
+        result = cursus("offset", "reset", "--from", str(dated), "--execute")
+        assert (result.status, fetch_committed(client)) == (1, (0, 0))
+        assert "was written for other logs" in result.err
 
 
-def test_a_marker_is_another_record(cursus, restored):
-    with restored("first"):
+def test_a_marker_is_another_record(cursus, restore_to_new_broker):
+    with restore_to_new_broker("first"):
         pass
-    with restored("second", lost=2) as (client, _):
+    with restore_to_new_broker("second", lost=2) as (client, _):
         with client.transaction("shop") as transaction:
             transaction.put("orders", "new")
-        assert (reset(cursus, "first").status, offsets(client)) == (1, (0, 0))
+        assert (reset(cursus, "first").status, fetch_committed(client)) == (1, (0, 0))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("work", ["retain", "compact"])
-def test_a_removed_last_record_causes_a_warning(cursus, restored, work):
-    with restored("saved") as (client, broker):
+def test_a_removed_last_record_causes_a_warning(cursus, restore_to_new_broker, work):
+    with restore_to_new_broker("saved") as (client, broker):
         policy = {"retention_bytes": 1} if work == "retain" else {"cleanup_policy": "compact"}
         client.create_topic("orders", **policy)
         publish(client, 12, key="9")
@@ -118,28 +118,37 @@ def test_a_removed_last_record_causes_a_warning(cursus, restored, work):
         # Compaction keeps the last record of each producer that it knows.
         for job in (storage.forget_producers("orders", 0, -1), getattr(storage, work)("orders", 0)):
             asyncio.run_coroutine_threadsafe(job, broker.loop).result()
-        found = reset(cursus, "saved")
-        assert (found.status, offsets(client)) == (0, (5, 5)), found.err
-        assert "warning: saved/positions.json cannot be checked against orders part" in found.err
+        result = reset(cursus, "saved")
+        assert (result.status, fetch_committed(client)) == (0, (5, 5)), result.err
+        assert "warning: saved/positions.json cannot be checked against orders part" in result.err
 
 
 @pytest.mark.parametrize("older", [False, True])
-def test_edited_offsets_and_older_files_work(cursus, restored, tmp_path, older):
-    with restored("saved") as (client, _):
+def test_edited_offsets_and_older_files_work(cursus, restore_to_new_broker, tmp_path, older):
+    with restore_to_new_broker("saved") as (client, _):
         file = tmp_path / "saved/positions.json"
         content = json.loads(file.read_text().replace('"offset": 5', '"offset": 7'))
         if older:
             del content["last_records"]
         file.write_text(json.dumps(content))
-        found = reset(cursus, "saved")
-        assert (found.status, offsets(client), "warning" in found.err) == (0, (7, 7), older)
+        result = reset(cursus, "saved")
+        assert (result.status, fetch_committed(client), "warning" in result.err) == (
+            0,
+            (7, 7),
+            older,
+        )
 
 
-def test_topics_restored_one_by_one_keep_their_last_records(cursus, restored, tmp_path):
-    with restored("saved"):
+def test_topics_restored_one_by_one_keep_their_last_records(
+    cursus, restore_to_new_broker, tmp_path
+):
+    with restore_to_new_broker("saved"):
         assert cursus("restore", "saved", "--topic", "audit", "--execute").status == 0
-    found = json.loads((tmp_path / "saved/positions.json").read_text())["last_records"]
-    assert sorted((it["topic"], it["offset"]) for it in found) == [("audit", 9), ("orders", 9)]
+    last_records = json.loads((tmp_path / "saved/positions.json").read_text())["last_records"]
+    assert sorted((it["topic"], it["offset"]) for it in last_records) == [
+        ("audit", 9),
+        ("orders", 9),
+    ]
 
 
 @pytest.mark.slow
@@ -151,24 +160,24 @@ def test_topics_restored_one_by_one_keep_their_last_records(cursus, restored, tm
         ({"auth_policy": "deny_read"}, "nobody may read it"),
     ],
 )
-def test_a_closed_topic_is_named_with_its_login(cursus, restored, policy, need):
-    with restored("saved") as (client, _):
+def test_a_closed_topic_is_named_with_its_login(cursus, restore_to_new_broker, policy, need):
+    with restore_to_new_broker("saved") as (client, _):
         client.create_topic("audit", **policy)
-        found = reset(cursus, "saved")
-        assert found.status == 1
-        assert f'moving group auditor, watch needs access to "audit" ({need})\n' in found.err
-        assert "moved 1 of 3 groups" in found.err
+        result = reset(cursus, "saved")
+        assert result.status == 1
+        assert f'moving group auditor, watch needs access to "audit" ({need})\n' in result.err
+        assert "moved 1 of 3 groups" in result.err
         assert [client.committed(group, "orders", 0) for group in ("billing", "watch")] == [5, 5]
 
 
-def test_each_login_moves_its_own_topic(cursus, original, tmp_path, monkeypatch):
+def test_each_login_moves_its_own_topic(cursus, salvage_dir, tmp_path, monkeypatch):
     file = str(tmp_path / "positions.json")
     users = "ann:secret:*,eve:secret:*"
     with RunningBroker(tmp_path / "logs", enable_sasl="true", sasl_users=users) as broker:
         monkeypatch.setenv("CURSUS_BROKER", address := f"127.0.0.1:{broker.port}")
         monkeypatch.setenv("CURSUS_PRINCIPAL", "ann")
         monkeypatch.setenv("CURSUS_TOKEN", "secret")
-        assert cursus("restore", str(original), "--positions", file, "--execute").status == 0
+        assert cursus("restore", str(salvage_dir), "--positions", file, "--execute").status == 0
         with sync.Client(address, principal="eve", token="secret") as client:
             client.create_topic("audit", auth_policy="acl", read_acl=["eve"])
             client.create_topic("orders", auth_policy="acl", read_acl=["ann"])
@@ -181,12 +190,14 @@ def test_each_login_moves_its_own_topic(cursus, original, tmp_path, monkeypatch)
 
 
 @pytest.mark.parametrize("line_end", ["\n", "\r\n"])
-def test_the_last_lines_can_be_deleted_as_the_steps_advise(restored, cursus, tmp_path, line_end):
-    with restored("new") as (client, _):
+def test_the_last_lines_can_be_deleted_as_the_steps_advise(
+    restore_to_new_broker, cursus, tmp_path, line_end
+):
+    with restore_to_new_broker("new") as (client, _):
         lines = (file := tmp_path / "new/positions.json").read_text().splitlines()
         file.write_text(line_end.join(line for line in lines if '"group"' not in line))
         assert "so there is no group to move" in reset(cursus, "new").err
         file.write_text(line_end.join(line for line in lines if '"orders"' not in line))
         assert f",{line_end}]".encode() in file.read_bytes()
         assert reset(cursus, "new").status == 0
-        assert offsets(client) == (5, 0)
+        assert fetch_committed(client) == (5, 0)

@@ -57,7 +57,7 @@ def is_one_error_line(text: str) -> bool:
     return text.startswith("error: ") and text.endswith("\n") and text.count("\n") == 1
 
 
-def build(tree: list[dict[str, str]], root: Path) -> Path:
+def build_tree(tree: list[dict[str, str]], root: Path) -> Path:
     root.mkdir(parents=True, exist_ok=True)
     for item in tree:
         path = root / item["path"]
@@ -84,11 +84,11 @@ def unpack(folder: Path, target: Path) -> Path:
     return target / "log_dir"
 
 
-def vectors(section: str) -> Any:
+def for_each_vector(section: str) -> Any:
     return pytest.mark.parametrize("vector", VECTORS[section], ids=lambda v: str(v["name"]))
 
 
-def code_of(call: Callable[[], object]) -> str:
+def catch_error_code(call: Callable[[], object]) -> str:
     with pytest.raises(
         (inv.InventoryError, LogDirectoryError, oa.ArchiveError, FormatError)
     ) as error:
@@ -96,13 +96,13 @@ def code_of(call: Callable[[], object]) -> str:
     return str(error.value.code)
 
 
-def document(command: str, log_dir: Path) -> object:
+def make_report(command: str, log_dir: Path) -> object:
     with LogDirectory.at(str(log_dir)) as evidence:
-        found = inv.take_inventory(evidence)
-    return orphan_document(found) if command == "orphan inspect" else found
+        inventory = inv.take_inventory(evidence)
+    return orphan_document(inventory) if command == "orphan inspect" else inventory
 
 
-def portable(text: str, vector: dict[str, Any]) -> str:
+def strip_library_messages(text: str, vector: dict[str, Any]) -> str:
     """Without the tails that come from the reference's JSON library."""
     if "message_tail_not_portable" not in vector:
         return text
@@ -110,21 +110,23 @@ def portable(text: str, vector: dict[str, Any]) -> str:
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-@vectors("log_directories")
+@for_each_vector("log_directories")
 def test_inspection(vector: dict[str, Any], command: str, run: Run, tmp_path: Path) -> None:
     expected = vector["commands"][command]
-    log_dir = build(vector["tree"], tmp_path / "logs")
+    log_dir = build_tree(vector["tree"], tmp_path / "logs")
     status, out, err = run(*command.split(), "--log-dir", str(log_dir))
     assert status == expected["exit"]
-    assert portable(out, vector) == portable(expected["stdout"] or "", vector)
+    assert strip_library_messages(out, vector) == strip_library_messages(
+        expected["stdout"] or "", vector
+    )
     if status:
         assert is_one_error_line(err)
-        assert code_of(lambda: document(command, log_dir)) == expected["code"]
+        assert catch_error_code(lambda: make_report(command, log_dir)) == expected["code"]
     else:
         assert err == ""
 
 
-@vectors("log_directory_path_cases")
+@for_each_vector("log_directory_path_cases")
 def test_log_directory_that_is_none(vector: dict[str, Any], run: Run, tmp_path: Path) -> None:
     (tmp_path / "healthy").mkdir()
     (tmp_path / "file").write_bytes(b"")
@@ -135,10 +137,10 @@ def test_log_directory_that_is_none(vector: dict[str, Any], run: Run, tmp_path: 
         status, out, err = run(*command.split(), "--log-dir", path)
         assert (status, out) == (vector["exit"], "")
         assert is_one_error_line(err)
-        assert code_of(lambda path=path: LogDirectory.at(path)) == vector["code"]  # type: ignore[misc]
+        assert catch_error_code(lambda path=path: LogDirectory.at(path)) == vector["code"]  # type: ignore[misc]
 
 
-@vectors("cli")
+@for_each_vector("cli")
 def test_command_line(vector: dict[str, Any], run: Run) -> None:
     status, out, err = run(*vector["args"])
     assert status == vector["exit"]
@@ -158,11 +160,11 @@ def test_captures(name: str, run: Run, tmp_path: Path) -> None:
     """What the reference printed for real storage (modes and times are not preserved)."""
     folder = ROOT / "fixtures" / name
     log_dir = unpack(folder, tmp_path)
-    for command, judge in (("manifest", "inventory.json"), ("orphan", "orphans.json")):
+    for command, reference_file in (("manifest", "inventory.json"), ("orphan", "orphans.json")):
         status, out, err = run(command, "inspect", "--log-dir", str(log_dir))
         out = re.sub('"modified_unix_nano": [0-9]+', '"modified_unix_nano": 0', out)
         assert (status, err) == (0, "")
-        assert out == (folder / judge).read_text("utf-8")
+        assert out == (folder / reference_file).read_text("utf-8")
 
 
 def test_there_are_captures() -> None:
@@ -173,9 +175,9 @@ def test_older_storage_gives_no_inventory(run: Run, tmp_path: Path) -> None:
     folder = ROOT / "fixtures" / "legacy-august"
     expected = json.loads((folder / "expected.json").read_text("utf-8"))["reference_inspector"]
     log_dir = unpack(folder, tmp_path)
-    for command, judge in expected.items():
+    for command, reference in expected.items():
         status, out, err = run(*command.split(), "--log-dir", str(log_dir))
-        assert (status, out, err) == (judge["exit"], "", judge["stderr"] + "\n")
+        assert (status, out, err) == (reference["exit"], "", reference["stderr"] + "\n")
 
 
 # -- flags ----------------------------------------------------------------------------
@@ -215,8 +217,8 @@ def test_bad_flags(words: list[str]) -> None:
     ],
 )
 def test_switches(word: str, on: bool) -> None:
-    found = cli.parse_flags([word, "--log-dir", "x"], {"log-dir": ""}, {"dry-run": ""})
-    assert ("dry-run" in found.switches) == on
+    arguments = cli.parse_flags([word, "--log-dir", "x"], {"log-dir": ""}, {"dry-run": ""})
+    assert ("dry-run" in arguments.switches) == on
 
 
 # -- texts ----------------------------------------------------------------------------
@@ -229,12 +231,12 @@ def test_every_text_belongs_to_a_code_of_the_catalogue() -> None:
 # -- more than the vectors show -------------------------------------------------------
 
 
-def healthy(tmp_path: Path) -> Path:
+def build_healthy_log_dir(tmp_path: Path) -> Path:
     (vector,) = [item for item in VECTORS["log_directories"] if item["name"] == "healthy"]
-    return build(vector["tree"], tmp_path / "logs")
+    return build_tree(vector["tree"], tmp_path / "logs")
 
 
-def problems(run: Run, log_dir: Path) -> list[tuple[str, str]]:
+def list_problems(run: Run, log_dir: Path) -> list[tuple[str, str]]:
     status, out, _ = run("manifest", "inspect", "--log-dir", str(log_dir))
     assert status == 0
     return [(item["path"], item["message"]) for item in json.loads(out).get("problems", [])]
@@ -247,7 +249,7 @@ def test_a_complete_record_above_the_older_limit_is_a_record(run: Run, tmp_path:
     (log_dir / "t").mkdir(parents=True)
     frame = encode_frame(Record(topic=b"t", payload=bytes(17 << 20)))
     (log_dir / "t" / layout.segment_log(0, 0)).write_bytes(frame)
-    assert problems(run, log_dir) == []
+    assert list_problems(run, log_dir) == []
 
 
 def test_every_wrong_record_is_a_problem_of_its_own(run: Run, tmp_path: Path) -> None:
@@ -255,17 +257,17 @@ def test_every_wrong_record_is_a_problem_of_its_own(run: Run, tmp_path: Path) ->
     (log_dir / "t").mkdir(parents=True)
     frames = b"".join(encode_frame(Record(topic=b"u", offset=n)) for n in range(5000))
     (log_dir / "t" / layout.segment_log(0, 0)).write_bytes(frames)
-    found = problems(run, log_dir)
-    assert len(found) == 5000
-    assert {text for _, text in found} == {"record topic or partition does not match its path"}
+    reported = list_problems(run, log_dir)
+    assert len(reported) == 5000
+    assert {text for _, text in reported} == {"record topic or partition does not match its path"}
 
 
 def test_glob_characters_and_hostile_names(run: Run, tmp_path: Path) -> None:
-    log_dir = healthy(tmp_path).rename(tmp_path / "logs [a]*?")
+    log_dir = build_healthy_log_dir(tmp_path).rename(tmp_path / "logs [a]*?")
     raw = b"partition_\xff\x1b[31m\n.log"
     with open(os.fsencode(log_dir / "orders") + b"/" + raw, "wb"):
         pass
-    ((path, text),) = problems(run, log_dir)
+    ((path, text),) = list_problems(run, log_dir)
     assert path == "orders/partition_\N{REPLACEMENT CHARACTER}\x1b[31m\n.log"
     assert text == "non-canonical partition log name"
     _, out, _ = run("manifest", "inspect", "--log-dir", str(log_dir))
@@ -287,19 +289,19 @@ def test_marker_of_a_deleted_segment_and_of_another_spelling(run: Run, tmp_path:
     frames = b"".join(encode_frame(Record(topic=b"t", offset=n)) for n in (2, 5))
     deleted = log_dir / "t" / layout.deleted(layout.segment_log(0, 0))
     deleted.write_bytes(frames)
-    assert len(problems(run, log_dir)) == 2
+    assert len(list_problems(run, log_dir)) == 2
     (log_dir / "t" / f"{deleted.name}.compacted-{len(frames)}").write_bytes(b"wrong")
     assert ("current compaction marker has invalid content") in {
-        text for _, text in problems(run, log_dir)
+        text for _, text in list_problems(run, log_dir)
     }
     (log_dir / "t" / f"{deleted.name}.compacted-{len(frames)}").write_bytes(
         b"cursus-compaction-v1\n"
     )
-    assert problems(run, log_dir) == []
+    assert list_problems(run, log_dir) == []
     misspelt = f"{deleted.name}.compacted-0{len(frames)}"
     (log_dir / "t" / misspelt).write_bytes(b"cursus-compaction-v1\n")
-    told = ("t/" + misspelt, "current compaction marker has invalid content")
-    assert told in problems(run, log_dir)
+    expected_problem = ("t/" + misspelt, "current compaction marker has invalid content")
+    assert expected_problem in list_problems(run, log_dir)
 
 
 @pytest.mark.parametrize(
@@ -325,14 +327,14 @@ def test_hwm(text: bytes, hwm: int | None, messages: list[str], run: Run, tmp_pa
     (log_dir / "t" / layout.segment_log(0, 0)).write_bytes(frames)
     (log_dir / "t" / layout.hwm(0)).write_bytes(text)
     _, out, _ = run("manifest", "inspect", "--log-dir", str(log_dir))
-    found = json.loads(out)
-    assert found["topics"][0]["partitions"][0]["hwm"] == hwm
-    assert [item["message"] for item in found.get("problems", [])] == messages
+    report = json.loads(out)
+    assert report["topics"][0]["partitions"][0]["hwm"] == hwm
+    assert [item["message"] for item in report.get("problems", [])] == messages
 
 
 @pytest.mark.parametrize("what", ["directory", "link", "pipe"])
 def test_a_checkpoint_that_is_no_file_ends_the_command(what: str, run: Run, tmp_path: Path) -> None:
-    log_dir = healthy(tmp_path)
+    log_dir = build_healthy_log_dir(tmp_path)
     path = log_dir / "orders" / layout.hwm(0)
     path.unlink()
     if what == "directory":
@@ -344,13 +346,13 @@ def test_a_checkpoint_that_is_no_file_ends_the_command(what: str, run: Run, tmp_
     status, out, err = run("manifest", "inspect", "--log-dir", str(log_dir))
     assert (status, out) == (1, "")
     assert is_one_error_line(err)
-    assert code_of(lambda: document("manifest inspect", log_dir)) == "hwm_unreadable"
+    assert catch_error_code(lambda: make_report("manifest inspect", log_dir)) == "hwm_unreadable"
 
 
 def test_no_permission_is_one_line(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    log_dir = healthy(tmp_path)
+    log_dir = build_healthy_log_dir(tmp_path)
     real = os.open
 
     def refusing(path: str, *args: int, **more: int) -> int:
@@ -369,7 +371,7 @@ def test_no_permission_is_one_line(
 def test_a_topic_directory_that_cannot_be_listed_ends_the_command(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    log_dir = healthy(tmp_path)
+    log_dir = build_healthy_log_dir(tmp_path)
     inode = os.stat(log_dir / "orders").st_ino
     real = os.listdir
 
@@ -417,19 +419,19 @@ def test_initial_offsets_are_shown(run: Run, tmp_path: Path) -> None:
 
 
 def test_inspection_touches_nothing(run: Run, tmp_path: Path) -> None:
-    log_dir = healthy(tmp_path)
+    log_dir = build_healthy_log_dir(tmp_path)
 
-    def look() -> list[tuple[str, int, int, int, int]]:
+    def stat_all_files() -> list[tuple[str, int, int, int, int]]:
         return [
             (str(path), (s := path.lstat()).st_mtime_ns, s.st_atime_ns, s.st_ctime_ns, s.st_size)
             for path in sorted([log_dir, *log_dir.rglob("*")])
         ]
 
-    before = look()
+    before = stat_all_files()
     for command in COMMANDS:
         run(*command.split(), "--log-dir", str(log_dir))
     run("backup", "validate", "--log-dir", str(log_dir))
-    assert look() == before
+    assert stat_all_files() == before
 
 
 # -- backup validate --------------------------------------------------------------------
@@ -441,52 +443,52 @@ def test_a_complete_backup_is_ready(run: Run, tmp_path: Path) -> None:
     expected = json.loads((folder / "expected.json").read_text("utf-8"))
     status, out, err = run("backup", "validate", "--log-dir", str(log_dir))
     assert (status, err) == (0, "")
-    found = json.loads(out)
-    assert list(found) == ["ready", "inventory", "transaction_journal"]
-    assert found["ready"] is True
-    assert found["transaction_journal"]["present"] is True
-    assert found["transaction_journal"]["latest_transactions"] == len(expected["transactions"])
+    report = json.loads(out)
+    assert list(report) == ["ready", "inventory", "transaction_journal"]
+    assert report["ready"] is True
+    assert report["transaction_journal"]["present"] is True
+    assert report["transaction_journal"]["latest_transactions"] == len(expected["transactions"])
 
 
-def spoil_manifest(log_dir: Path) -> None:
+def remove_manifest(log_dir: Path) -> None:
     (log_dir / layout.MANIFEST).unlink()
 
 
-def spoil_journal(log_dir: Path) -> None:
+def tear_journal(log_dir: Path) -> None:
     with open(log_dir / layout.JOURNAL, "ab") as file:
         file.write(b"\0\0")
 
 
-def spoil_directory(log_dir: Path) -> None:
+def remove_topic_directory(log_dir: Path) -> None:
     (log_dir / "orders").rename(log_dir.parent / "away")
 
 
-def spoil_undeclared(log_dir: Path) -> None:
+def add_undeclared_topic(log_dir: Path) -> None:
     (log_dir / "extra").mkdir()
     (log_dir / "extra" / layout.segment_log(0, 0)).write_bytes(b"")
 
 
-def spoil_renamed(log_dir: Path) -> None:
-    spoil_directory(log_dir)
-    spoil_undeclared(log_dir)
+def swap_topic_for_undeclared(log_dir: Path) -> None:
+    remove_topic_directory(log_dir)
+    add_undeclared_topic(log_dir)
 
 
-def spoil_partition(log_dir: Path) -> None:
+def remove_partition(log_dir: Path) -> None:
     for path in (log_dir / "orders").glob("partition_0_*"):
         path.unlink()
 
 
-def spoil_partition_ids(log_dir: Path) -> None:
-    spoil_partition(log_dir)
+def renumber_partition(log_dir: Path) -> None:
+    remove_partition(log_dir)
     (log_dir / "orders" / layout.segment_log(77, 0)).write_bytes(b"")
 
 
-def spoil_active(log_dir: Path) -> None:
-    spoil_partition(log_dir)
+def leave_only_deleted_segment(log_dir: Path) -> None:
+    remove_partition(log_dir)
     (log_dir / "orders" / layout.deleted(layout.segment_log(0, 0))).write_bytes(b"")
 
 
-def spoil_tail(log_dir: Path) -> None:
+def tear_last_segment(log_dir: Path) -> None:
     path = max((log_dir / "orders").glob("partition_0_segment_*.log"))
     with open(path, "ab") as file:
         file.write(b"\0")
@@ -496,15 +498,15 @@ def spoil_tail(log_dir: Path) -> None:
 @pytest.mark.parametrize(
     ("spoil", "code"),
     [
-        (spoil_manifest, "manifest_absent"),
-        (spoil_tail, "storage_has_problems"),
-        (spoil_directory, "topic_count_mismatch"),
-        (spoil_undeclared, "topic_count_mismatch"),
-        (spoil_renamed, "declared_topic_storage_missing"),
-        (spoil_partition, "partition_count_mismatch"),
-        (spoil_partition_ids, "partition_ids_not_contiguous"),
-        (spoil_active, "declared_topic_partition_missing"),
-        (spoil_journal, "journal_frame_truncated"),
+        (remove_manifest, "manifest_absent"),
+        (tear_last_segment, "storage_has_problems"),
+        (remove_topic_directory, "topic_count_mismatch"),
+        (add_undeclared_topic, "topic_count_mismatch"),
+        (swap_topic_for_undeclared, "declared_topic_storage_missing"),
+        (remove_partition, "partition_count_mismatch"),
+        (renumber_partition, "partition_ids_not_contiguous"),
+        (leave_only_deleted_segment, "declared_topic_partition_missing"),
+        (tear_journal, "journal_frame_truncated"),
     ],
 )
 def test_an_incomplete_backup_is_not(
@@ -552,30 +554,30 @@ def test_every_setup_of_the_vectors_is_made() -> None:
     assert set(SETUP) == {item["name"] for item in VECTORS["archive"] if item.get("setup")}
 
 
-def archive_code(base: Path, vector: dict[str, Any]) -> str:
-    return code_of(
+def catch_archive_error(base: Path, vector: dict[str, Any]) -> str:
+    return catch_error_code(
         lambda: oa.archive_orphan(
             str(base / "logs"),
             vector["archive_dir"].replace("{base}", str(base)),
             vector["topic"],
             dry_run=vector["dry_run"],
-            take_inventory=cli._inventory,
+            take_inventory=cli._take_inventory_at,
             result=oa.ArchiveResult(),
         )
     )
 
 
-@vectors("archive")
+@for_each_vector("archive")
 def test_archive(vector: dict[str, Any], run: Run, tmp_path: Path) -> None:
     base = tmp_path / "base"
     base.mkdir(mode=0o755)
     base.chmod(0o755)
-    build(vector["tree"], base / "logs").chmod(0o755)
+    build_tree(vector["tree"], base / "logs").chmod(0o755)
     SETUP.get(vector["name"], lambda _: None)(base)
     archive_dir = vector["archive_dir"].replace("{base}", str(base))
     topic, source = vector["topic"], base / "logs" / vector["topic"]
     if vector["exit"]:
-        assert archive_code(base, vector) == vector["code"]
+        assert catch_archive_error(base, vector) == vector["code"]
     status, out, err = run(
         *("orphan", "archive", "--log-dir", str(base / "logs")),
         *("--archive-dir", archive_dir, "--topic", topic),
@@ -598,11 +600,11 @@ def test_archive(vector: dict[str, Any], run: Run, tmp_path: Path) -> None:
 @pytest.fixture
 def base(tmp_path: Path) -> Path:
     (vector,) = [item for item in VECTORS["archive"] if item["name"] == "success"]
-    build(vector["tree"], tmp_path / "logs")
+    build_tree(vector["tree"], tmp_path / "logs")
     return tmp_path
 
 
-def archive(run: Run, base: Path, *more: str) -> tuple[int, dict[str, Any], str]:
+def run_archive(run: Run, base: Path, *more: str) -> tuple[int, dict[str, Any], str]:
     status, out, err = run(
         *("orphan", "archive", "--log-dir", str(base / "logs")),
         *("--archive-dir", str(base / "archive"), "--topic", "orphan", *more),
@@ -619,8 +621,8 @@ def test_a_broker_that_holds_the_lock_is_refused(
     monkeypatch.setattr(walk, "is_in_use", lambda log_dir: True)
     with open(lock) as held:
         fcntl.flock(held, fcntl.LOCK_EX)
-        status, found, err = archive(run, base, *more)
-    assert (status, found["changed"], found["source"]) == (1, False, "")
+        status, report, err = run_archive(run, base, *more)
+    assert (status, report["changed"], report["source"]) == (1, False, "")
     assert is_one_error_line(err)
     assert (base / "logs" / "orphan").is_dir()
     assert not (base / "archive").exists()
@@ -628,31 +630,31 @@ def test_a_broker_that_holds_the_lock_is_refused(
 
 def test_a_lock_that_nobody_holds_is_no_obstacle(run: Run, base: Path) -> None:
     (base / "logs" / ".cursus.lock").write_bytes(b"")
-    assert archive(run, base)[0] == 0
+    assert run_archive(run, base)[0] == 0
 
 
 def test_the_lock_file_is_never_created(run: Run, base: Path) -> None:
-    assert archive(run, base)[0] == 0
+    assert run_archive(run, base)[0] == 0
     assert not (base / "logs" / ".cursus.lock").exists()
 
 
 def test_a_writer_between_the_two_looks_is_noticed(
     run: Run, base: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looks = []
-    real = cli._inventory
+    calls = []
+    real = cli._take_inventory_at
 
-    def look(log_dir: str, **options: bool) -> inv.Inventory:
-        if looks:
+    def take_and_touch(log_dir: str, **options: bool) -> inv.Inventory:
+        if calls:
             path = base / "logs" / "orders" / layout.segment_log(0, 0)
             os.utime(path, ns=(MTIME, MTIME + 1))
-        looks.append(log_dir)
+        calls.append(log_dir)
         return real(log_dir, **options)
 
-    monkeypatch.setattr(cli, "_inventory", look)
-    status, found, err = archive(run, base)
-    assert (status, found["changed"]) == (1, False)
-    assert found["destination"] == str(base / "archive" / "orphan")
+    monkeypatch.setattr(cli, "_take_inventory_at", take_and_touch)
+    status, report, err = run_archive(run, base)
+    assert (status, report["changed"]) == (1, False)
+    assert report["destination"] == str(base / "archive" / "orphan")
     assert "changed while it was being examined" in err
     assert (base / "logs" / "orphan").is_dir()
 
@@ -679,7 +681,7 @@ def test_a_rename_that_fails_moves_nothing(
 ) -> None:
     monkeypatch.setattr(oa, "rename_exclusively", failing_rename(number))
     vector = {"archive_dir": "{base}/archive", "topic": "orphan", "dry_run": False}
-    assert archive_code(base, vector) == code
+    assert catch_archive_error(base, vector) == code
     assert (base / "logs" / "orphan").is_dir()
     assert list((base / "archive").iterdir()) == []
 
@@ -724,9 +726,9 @@ def test_a_failed_sync_says_that_the_directory_was_moved(
         raise OSError(errno.EIO, "Input/output error")
 
     monkeypatch.setattr(os, "fsync", fail)
-    status, found, err = archive(run, base)
+    status, report, err = run_archive(run, base)
     assert status == 1
-    assert (found["changed"], found["committed"]) == (True, True)
+    assert (report["changed"], report["committed"]) == (True, True)
     assert is_one_error_line(err)
     assert (base / "archive" / "orphan").is_dir()
 
@@ -736,7 +738,7 @@ def test_the_log_directory_is_synced_before_the_archive(
 ) -> None:
     synced = []
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
-    assert archive(run, base)[0] == 0
+    assert run_archive(run, base)[0] == 0
     assert synced == [(base / name).stat().st_ino for name in ("logs", "archive")]
 
 
@@ -755,7 +757,7 @@ def test_an_archive_below_a_file_or_a_dangling_link_is_refused(run: Run, base: P
 
 def test_a_blank_archive_directory(run: Run, base: Path) -> None:
     vector = {"archive_dir": "  ", "topic": "orphan", "dry_run": False}
-    assert archive_code(base, vector) == "archive_dir_blank"
+    assert catch_archive_error(base, vector) == "archive_dir_blank"
 
 
 # -- as a process -----------------------------------------------------------------------
@@ -770,7 +772,7 @@ def test_a_closed_pipe_is_one_line(base: Path) -> None:
     reading, writing = os.pipe()
     os.close(reading)
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command_line("manifest", "inspect", "--log-dir", str(base / "logs")),
             stdout=writing,
             stderr=subprocess.PIPE,
@@ -780,8 +782,8 @@ def test_a_closed_pipe_is_one_line(base: Path) -> None:
         )
     finally:
         os.close(writing)
-    assert done.returncode == 1
-    assert is_one_error_line(done.stderr)
+    assert result.returncode == 1
+    assert is_one_error_line(result.stderr)
 
 
 @pytest.mark.slow
@@ -797,7 +799,7 @@ def test_an_interrupt_is_one_line(base: Path) -> None:
         "storage.take_inventory = look\n"
         "sys.exit(storage.main())\n"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [
             *(sys.executable, "-c", script, "orphan", "archive"),
             *("--log-dir", str(base / "logs"), "--archive-dir", str(base / "archive")),
@@ -809,7 +811,7 @@ def test_an_interrupt_is_one_line(base: Path) -> None:
         check=False,
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.default_int_handler),
     )
-    assert done.returncode == 130
-    assert done.stderr == "error: interrupted\n"
-    assert json.loads(done.stdout)["changed"] is False
+    assert result.returncode == 130
+    assert result.stderr == "error: interrupted\n"
+    assert json.loads(result.stdout)["changed"] is False
     assert (base / "logs" / "orphan").is_dir()

@@ -33,10 +33,10 @@ def test_half_a_login(
     Path("empty").touch(0o600)
     Path("profiles.yaml").write_text(f"p: {profile}")
     for command in (["ping"], ["topic", "list"]):
-        found = cursus(*command, "--profile", "p")
-        assert found.status == 1
-        assert missing in found.err
-        assert "s3cret" not in found.err
+        result = cursus(*command, "--profile", "p")
+        assert result.status == 1
+        assert missing in result.err
+        assert "s3cret" not in result.err
 
 
 @pytest.mark.slow
@@ -53,9 +53,9 @@ def test_each_refusal_of_a_protected_broker_names_the_next_option(cursus, tmp_pa
             ("add --ca FILE", ["--ca", str(pem)]),
             ("add --principal and --token-file", ["--principal", "ann", f"--token-file={token}"]),
         ):
-            found = cursus("topic", "list", *words)
-            assert (found.status, found.err.count("\n")) == (1, 1)
-            assert hint in found.err
+            result = cursus("topic", "list", *words)
+            assert (result.status, result.err.count("\n")) == (1, 1)
+            assert hint in result.err
             if "--ca" not in words:  # a broker answers a ping without a login
                 assert hint in cursus("ping", *words).err
             words += more

@@ -9,6 +9,6 @@ def test_a_file_that_opens_an_existing_topic_gets_a_warning(broker, cursus, tmp_
     file = tmp_path / "outdated.json"
     topics = [{"topic": name, "partitions": 4} for name in ("new", "news", "pay")]
     file.write_text(json.dumps({"topics": topics}))
-    found = cursus("topic", "create", "--from", str(file))
-    assert found.status == 0
-    assert found.err == 'ACCESS WIDENS: "pay" will admit clients that the broker denies\n'
+    result = cursus("topic", "create", "--from", str(file))
+    assert result.status == 0
+    assert result.err == 'ACCESS WIDENS: "pay" will admit clients that the broker denies\n'

@@ -38,9 +38,9 @@ def test_aggregate(broker: RunningBroker, cursus: Cursus) -> None:
         "1\tsnapshot\t\tstate",
         "2\tevent\t\ta\\n\\xff",
     ]
-    found = aggregate("read", "--no-snapshot", "--json").json
-    assert found["snapshot"] is None
-    assert [(event["metadata"], event["value"]) for event in found["events"]] == [
+    result = aggregate("read", "--no-snapshot", "--json").json
+    assert result["snapshot"] is None
+    assert [(event["metadata"], event["value"]) for event in result["events"]] == [
         ("by me", "500"),
         ("", {"base64": "YQr/"}),
     ]
@@ -69,10 +69,13 @@ def test_a_timeout_is_named_until_the_broker_restarts(cursus, tmp_path, caplog, 
     def status():
         return cursus("txn", "status", "slow", "--json", "--broker", f"127.0.0.1:{broker.port}")
 
-    named = "longer than its time-out of 60000 ms"
+    timeout_message = "longer than its time-out of 60000 ms"
     with RunningBroker(tmp_path) as broker, sync.Client(f"127.0.0.1:{broker.port}") as client:
         client.create_topic("out", 1)
-        with pytest.raises(TransactionAborted, match=named), client.transaction("slow") as slow:
+        with (
+            pytest.raises(TransactionAborted, match=timeout_message),
+            client.transaction("slow") as slow,
+        ):
             slow.send("out", "x")
             assert status().json["exceeded_timeout_ms"] is None
             coordinator = broker.storage.coordinator
@@ -83,13 +86,13 @@ def test_a_timeout_is_named_until_the_broker_restarts(cursus, tmp_path, caplog, 
             ).result()
             if next_call == "send":
                 slow.send("out", "y")
-        found = status()
-        assert (found.json["state"], found.json["exceeded_timeout_ms"]) == ("aborted", 60_000)
-        assert named in found.err
-        assert named in caplog.text
+        result = status()
+        assert (result.json["state"], result.json["exceeded_timeout_ms"]) == ("aborted", 60_000)
+        assert timeout_message in result.err
+        assert timeout_message in caplog.text
     with RunningBroker(tmp_path) as broker:
-        found = status()
-        assert (found.json["state"], found.json["exceeded_timeout_ms"]) == ("aborted", None)
+        result = status()
+        assert (result.json["state"], result.json["exceeded_timeout_ms"]) == ("aborted", None)
 
 
 def test_none_as_a_value_is_a_clear_type_error(broker):

@@ -70,13 +70,13 @@ def test_until_end_names_the_partitions_of_other_members(broker, cursus):
     with Client(broker.port) as silent:
         me = {"topic": "jobs", "group": "night"}
         member = silent.values("JOIN_GROUP", **me, member="killed")["member"]
-        found = cursus(*read)
-        missing = sorted({*"0123"} - {*found.out.decode().split()})
-        assert (found.status, len(missing)) == (0, 2)
-        assert f"hold partitions {', '.join(missing)} of jobs" in found.err
+        result = cursus(*read)
+        missing = sorted({*"0123"} - {*result.out.decode().split()})
+        assert (result.status, len(missing)) == (0, 2)
+        assert f"hold partitions {', '.join(missing)} of jobs" in result.err
         generation = broker.serving.services.members.of(
             broker.storage.groups.get("night")
         ).generation
         silent.ask("LEAVE_GROUP", **me, member=member, generation=generation)
-    found = cursus(*read)
-    assert (sorted(found.out.split()), found.err) == ([b"0", b"1", b"2", b"3"], "")
+    result = cursus(*read)
+    assert (sorted(result.out.split()), result.err) == ([b"0", b"1", b"2", b"3"], "")

@@ -29,14 +29,14 @@ EXPECTED = {
 
 
 @pytest.fixture
-def file(cursus, broker, tmp_path):
+def expected_file(cursus, broker, tmp_path):
     path = tmp_path / "expected.json"
     path.write_text(json.dumps(EXPECTED))
     assert cursus("topic", "create", "--from", str(path)).status == 0
     return path
 
 
-def test_produce_needs_no_read_access(cursus, file):
+def test_produce_needs_no_read_access(cursus, expected_file):
     assert cursus("produce", "box", "--key", "k", stdin=b"a\nb\n").status == 0
     assert "exists" in cursus("topic", "create", "box").err
     assert "up to 2 records" in cursus("topic", "delete", "box").err
@@ -58,22 +58,22 @@ def test_with_logins_a_producer_needs_the_permission_but_not_the_list(
         assert cursus("consume", "box", "--until=end", "--principal=root").out == b"a\n"
 
 
-def test_the_other_groups_of_a_file_are_registered(cursus, file):
-    found = cursus("group", "register", "--from", str(file))
-    assert (found.status, "error: opener:" in found.err) == (1, True)
+def test_the_other_groups_of_a_file_are_registered(cursus, expected_file):
+    result = cursus("group", "register", "--from", str(expected_file))
+    assert (result.status, "error: opener:" in result.err) == (1, True)
     assert cursus("group", "list").out.split() == [b"default-group", b"mail", b"watch"]
     assert cursus("group", "describe", "watch", "--json").json["group"]["partition_count"] == 3
 
 
-def test_the_bootstrap_check_names_the_offsets_that_it_cannot_read(cursus, broker, file):
+def test_the_bootstrap_check_names_the_offsets_that_it_cannot_read(cursus, broker, expected_file):
     cursus("topic", "alter", "box", "--auth-policy", "open")
-    cursus("group", "register", "--from", str(file))
+    cursus("group", "register", "--from", str(expected_file))
     cursus("topic", "alter", "box", "--auth-policy", "deny_read")
 
     async def check():
         checks = Checks()
         async with Client(f"127.0.0.1:{broker.port}") as client:
-            await check_definitions(checks, client, expectations.decode(file.read_bytes()))
+            await check_definitions(checks, client, expectations.decode(expected_file.read_bytes()))
         return [(name, result) for name, result, _ in checks.found]
 
     assert asyncio.run(check()) == [

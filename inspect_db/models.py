@@ -12,11 +12,12 @@ The tables are generated from the scripts that create a database. Example::
             ...
 
 Columns that refer to other tables are foreign keys, so ``findings.join(files)`` needs no condition.
-On :func:`engine`, a value in a condition means the same as in ``Database.sql()``, and a note on how
-it was read becomes a warning. A ``datetime`` gets the form of what it is compared with. It needs a
-zone only beside a column, because SQLite's functions take a time without one as UTC.
-Results contain the stored values.
-:mod:`inspect_db.values` converts them to numbers and names.
+
+:func:`engine` converts the parameters of a query to the form in which the database stores them, as
+``Database.sql()`` does. If it has to interpret a parameter, it issues a warning. A ``datetime``
+that is compared with a column needs a time zone; SQLite's functions assume UTC without one.
+
+Results are not converted. :mod:`inspect_db.values` turns them into numbers and names.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class AnyValue(TypeDecorator[Any]):
         return self
 
     def process_bind_param(self, value: Any, dialect: sa.Dialect) -> Any:
-        """Give a time or a value of NumPy its stored form, also on an engine of the program."""
+        """Give a time or a value of NumPy its stored form, also on the caller's own engine."""
         return for_statement("of a condition", value)
 
     def process_literal_param(self, value: Any, dialect: sa.Dialect) -> str:
@@ -100,37 +101,44 @@ def _reflect_tables(connection: apsw.Connection) -> tuple[sa.MetaData, dict[str,
     metadata = sa.MetaData()
     by_name = {}
     deprecated = (SchemaObject("view", name, "Deprecated.", {}) for name in hidden_tables())
-    for item in (*schema_objects().values(), *(entry for entry in deprecated if not entry.hidden)):
-        rows = connection.execute(
-            "select name, type, pk from pragma_table_xinfo(?)", (item.name,)
-        ).fetchall()
-        foreign_keys = {
-            str(column): f"{table}.{other}"
-            for column, table, other in connection.execute(
-                'select "from", "table", "to" from pragma_foreign_key_list(?)', (item.name,)
-            )
-        }
-        if item.name in PACKED_TABLES:
-            foreign_keys["file_id"] = "files.file_id"
-            types = column_types(connection, item.name)
-            rows = [
-                (entry, types.get(str(entry)), entry in PACKED_TABLES[item.name])
-                for entry, _, _ in rows
-            ]
-        has_declared_types = item.type == "table" or item.name in PACKED_TABLES
-        columns: list[sa.Column[Any]] = [
-            sa.Column(
-                str(name),
-                # SQLite guesses the types of a view's columns.
-                (_TYPES.get(str(declared), AnyValue) if has_declared_types else AnyValue)(),
-                *([sa.ForeignKey(foreign_keys[str(name)])] if name in foreign_keys else []),
-                primary_key=bool(pk),
-                comment=(item.columns | item.deprecated).get(str(name), item.comment),
-            )
-            for name, declared, pk in rows
-        ]
+    visible_deprecated = (item for item in deprecated if not item.hidden)
+    for item in (*schema_objects().values(), *visible_deprecated):
+        columns = _reflect_columns(connection, item)
         by_name[item.name] = sa.Table(item.name, metadata, *columns, comment=item.comment)
     return metadata, by_name
+
+
+def _reflect_columns(connection: apsw.Connection, item: SchemaObject) -> list[sa.Column[Any]]:
+    rows = connection.execute(
+        "select name, type, pk from pragma_table_xinfo(?)", (item.name,)
+    ).fetchall()
+    foreign_keys = {
+        str(column): f"{parent_table}.{parent_column}"
+        for column, parent_table, parent_column in connection.execute(
+            'select "from", "table", "to" from pragma_foreign_key_list(?)', (item.name,)
+        )
+    }
+    # A packed table is a view of compactly stored rows, so SQLite does not know its keys and types.
+    is_packed = item.name in PACKED_TABLES
+    if is_packed:
+        foreign_keys["file_id"] = "files.file_id"
+        types = column_types(connection, item.name)
+        key_columns = PACKED_TABLES[item.name]
+        rows = [(name, types.get(str(name)), name in key_columns) for name, _, _ in rows]
+    # SQLite only guesses the types of the columns of other views.
+    known_types = _TYPES if item.type == "table" or is_packed else {}
+    comments = item.columns | item.deprecated
+    columns: list[sa.Column[Any]] = []
+    for name, declared_type, is_key in rows:
+        column_type = known_types.get(str(declared_type), AnyValue)
+        references = [sa.ForeignKey(foreign_keys[str(name)])] if name in foreign_keys else []
+        comment = comments.get(str(name), item.comment)
+        columns.append(
+            sa.Column(
+                str(name), column_type(), *references, primary_key=bool(is_key), comment=comment
+            )
+        )
+    return columns
 
 
 with empty_database() as _empty:
@@ -167,22 +175,22 @@ def _without_bind_conversion(base: type[TypeEngine[Any]]) -> type[TypeEngine[Any
 
 
 def _prepare_statement(
-    _connection: object, cursor: Any, sql: str, bound: Any, _context: object, many: bool
+    _connection: object, cursor: Any, sql: str, bound: Any, _context: object, is_executemany: bool
 ) -> tuple[str, Any]:
     """Convert the values of a statement as ``Database.sql()`` does, just before it runs."""
-    if many or not bound:
+    if is_executemany or not bound:
         return sql, bound
     if isinstance(bound, Mapping):
-        named_sql, values = sql, dict(bound)
+        named_sql = sql
+        values = dict(bound)
     else:
-        named_sql, values = (
-            _name_placeholders(sql),
-            {str(number): item for number, item in enumerate(bound, 1)},
-        )
+        named_sql = _name_placeholders(sql)
+        values = {str(number): item for number, item in enumerate(bound, 1)}
     if times := {key: item for key, item in values.items() if _is_time(item)}:
-        compared = parameters.compared_with(named_sql, values)
+        kinds_by_parameter = parameters.compared_with(named_sql, values)
         values |= {
-            key: _time_for_comparison(item, compared.get(key, set())) for key, item in times.items()
+            key: _time_for_comparison(item, kinds_by_parameter.get(key, set()))
+            for key, item in times.items()
         }
     values = {key: for_statement(key, value) for key, value in values.items()}
     statement, values = parameters.prepared(cursor.connection, named_sql, values, typed=False)
@@ -197,29 +205,32 @@ def _is_time(value: object) -> bool:
     return isinstance(value, datetime) and to_builtin("", value) is not None  # pandas has NaT
 
 
-def _time_for_comparison(value: datetime, others: set[parameters.OperandKind]) -> datetime | str:
-    """Return a time in the form that compares correctly with operands of the kinds ``others``.
+def _time_for_comparison(
+    value: datetime, operand_kinds: set[parameters.OperandKind]
+) -> datetime | str:
+    """Return a time in the form that compares correctly with these kinds of operands.
 
     The result is text, or a ``datetime`` that later gets the stored form.
     """
     naive = value.utcoffset() is None
-    if others == {"datetime"}:
+    if operand_kinds == {"datetime"}:  # a result of SQLite's datetime(): UTC, with a space
         return (value if naive else value.astimezone(UTC)).replace(tzinfo=None).isoformat(" ")
-    if not naive or "time" in others:
+    if not naive or "time" in operand_kinds:  # "time" is a column of stored times
         return value
-    if "word" in others:
+    if "word" in operand_kinds:  # any other text column
         return value.replace(tzinfo=UTC)
-    if others:
+    if operand_kinds:
         warnings.warn(_NO_ZONE, stacklevel=2)
     return value.isoformat(" ", "microseconds")  # as SQLAlchemy writes it
 
 
 def _name_placeholders(sql: str) -> str:
     """Give the parameters ``?`` of a statement the names ``:1``, ``:2`` and so on."""
-    parts, copied = [], 0
+    parts = []
+    copied_until = 0
     placeholders = (token for token in tokens_of(sql) if token[0] == "?")
     for number, placeholder in enumerate(placeholders, 1):
         numbered = sql[placeholder.end() : placeholder.end() + 1].isdigit()  # as in ?2
-        parts += [sql[copied : placeholder.start()], ":" if numbered else f":{number}"]
-        copied = placeholder.end()
-    return "".join(parts) + sql[copied:]
+        parts += [sql[copied_until : placeholder.start()], ":" if numbered else f":{number}"]
+        copied_until = placeholder.end()
+    return "".join(parts) + sql[copied_until:]

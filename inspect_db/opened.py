@@ -22,7 +22,7 @@ from inspect_db.values import SqlValue
 #: Display limits: rows in the ``repr`` of a result, rows in a notebook, and characters of a value.
 _ROWS_IN_REPR: Final = 3
 _ROWS_IN_NOTEBOOK: Final = 20
-_CHARACTERS: Final = 80
+_MAX_CELL_CHARACTERS: Final = 80
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,9 @@ class Answer:
 
     def __repr__(self) -> str:
         short = reprlib.Repr()
-        short.maxlist, short.maxtuple, short.maxstring = _ROWS_IN_REPR, 12, 40
+        short.maxlist = _ROWS_IN_REPR
+        short.maxtuple = 12
+        short.maxstring = 40
         return (
             f"<Answer with {counted(len(self.rows), 'row')}: columns={short.repr(self.columns)}, "
             f"rows={short.repr(self.rows)}, notes={self.notes!r}>"
@@ -73,8 +75,8 @@ def _html_row(tag: str, values: Iterable[SqlValue]) -> str:
 
 def _format_cell(value: SqlValue) -> str:
     if isinstance(value, bytes):
-        return safe_bytes(value[: 4 * _CHARACTERS + 4], _CHARACTERS)
-    return "" if value is None else safe_text(str(value), _CHARACTERS)
+        return safe_bytes(value[: 4 * _MAX_CELL_CHARACTERS + 4], _MAX_CELL_CHARACTERS)
+    return "" if value is None else safe_text(str(value), _MAX_CELL_CHARACTERS)
 
 
 def _escape_html(text: str) -> str:
@@ -96,9 +98,9 @@ class Database:
         self._resources = ExitStack()
         self._connection = self._resources.enter_context(open_for_queries(path, evidence, attached))
 
-    def query(self, name: str, /, **given: object) -> Answer:
+    def query(self, name: str, /, **parameters: object) -> Answer:
         """Run a named query with parameters, or read a table with values of its columns."""
-        converted = {key: for_query(key, value) for key, value in given.items()}
+        converted = {key: for_query(key, value) for key, value in parameters.items()}
         values = {key: value for key, value in converted.items() if value is not None}
         return _fetch_result(run_query(self._connection, query_or_table(name), values))
 
@@ -131,5 +133,5 @@ class Database:
         self.close()
 
 
-def _fetch_result(reply: QueryResult) -> Answer:
-    return Answer(reply.columns, list(reply.rows), reply.notes)
+def _fetch_result(result: QueryResult) -> Answer:
+    return Answer(result.columns, list(result.rows), result.notes)

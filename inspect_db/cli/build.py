@@ -81,21 +81,28 @@ def command(
     from inspect_db.load import BuildOptions, build
     from inspect_db.schema.coverage import coverage_of
 
-    options = BuildOptions(as_of, records, payload_bytes, hashes, config, jobs, update, force)
+    options = BuildOptions(
+        as_of,
+        records=records,
+        payload_bytes=payload_bytes,
+        hashes=hashes,
+        config=config,
+        jobs=jobs,
+        update=update,
+        force=force,
+    )
     result = build(log_dir, output, options)
-    with read_connection(output) as rows:
-        print_message(": ".join(stored_headline(rows, result.verdict)))
+    with read_connection(output) as connection:
+        print_message(": ".join(stored_headline(connection, result.verdict)))
         if result.verdict in {"refuses", "undetermined"}:
-            # The notice says if another release of Cursus wrote the storage.
-            if notice := stored_release(rows).notice:
-                print_message(notice)
+            if other_release_notice := stored_release(connection).notice:
+                print_message(other_release_notice)
             # There is a coverage only if the input was less than a whole log directory.
-            if coverage := coverage_of(rows):
+            if coverage := coverage_of(connection):
                 print_message(f"note: {coverage.note}")
-        breakdown = _describe_records(rows, result.records)
-    # ``full`` is the reason why an update became a full build.
-    if result.full:
-        print_message(f"{output}: rebuilt from scratch, because {result.full}")
+        breakdown = _describe_records(connection, result.records)
+    if rebuild_reason := result.full:
+        print_message(f"{output}: rebuilt from scratch, because {rebuild_reason}")
     records_read = counted(result.records, "record")
     bytes_read = f", {result.scanned:,} bytes of logs read" if update else ""
     print_message(
@@ -112,18 +119,18 @@ def command(
         )
 
 
-def _describe_records(rows: Rows, total: int) -> str | None:
+def _describe_records(connection: Rows, total: int) -> str | None:
     """Say which kinds of records make up ``total``, because other commands count only some."""
     from cursus.layout import INTERNAL_TOPIC
     from cursus.replay.partial import REPORTS
 
     if not total:
         return None
-    if rows.execute("select 1 from findings where code = ?", (REPORTS,)).fetchall():
+    if connection.execute("select 1 from findings where code = ?", (REPORTS,)).fetchall():
         return "These are the internal records in the reports, which have no application records."
     deleted, internal, markers = map(
         int,
-        rows.execute(
+        connection.execute(
             "select total(records) filter (where state = 'deleted'), "
             "total(records) filter (where state = 'live' and topic = ?1), "
             "total(control_records) filter (where state = 'live' and topic <> ?1) from segments",

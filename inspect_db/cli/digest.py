@@ -33,4 +33,4 @@ def command(database: str, tables: bool) -> None:
         if isinstance(result, str):
             click.echo(result)
         else:
-            write_rows(["table", "rows", "digest"], result, "table", whole="a pipe")
+            write_rows(["table", "rows", "digest"], result, "table", full_table_option="a pipe")

@@ -99,14 +99,13 @@ def command(
         options = BuildOptions(as_of, records, payload_bytes, config=config)
         result = export(opened_source, folder, options, broker, force=force)
     rows = f"{counted(sum(result.rows.values()), 'row')} in {counted(len(result.rows), 'table')}"
-    # ``judged`` is the result of the startup check. ``lacks`` has the incomplete tables, and
-    # ``unread`` says which files of the source could not be read.
-    state: str = result.judged.verdict
-    if state == "starts_clean" and result.judged.holds_nothing:
+    startup_check = result.judged
+    state: str = startup_check.verdict
+    if state == "starts_clean" and startup_check.holds_nothing:
         state = "empty (no manifest and no topics)"
     print_message(f"{folder}: {result.broker}, {state}, {rows}")
-    if result.lacks:
-        tables = counted(len(result.lacks), "table")
+    if incomplete_tables := result.lacks:
+        tables = counted(len(incomplete_tables), "table")
         print_message(f"note: data is missing from {tables}; see the table exports")
-    if result.unread:
-        raise Failure(f"the export is incomplete: {result.unread}")
+    if unreadable_files := result.unread:
+        raise Failure(f"the export is incomplete: {unreadable_files}")

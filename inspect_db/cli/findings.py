@@ -50,7 +50,7 @@ def command(log_dir: tuple[str, ...], form: Format, config: StartupConfig, as_of
     """
     from inspect_db.incident import verdict
 
-    findings = run_startup_check(log_dir, config, as_of, topic=True).findings
+    findings = run_startup_check(log_dir, config, as_of, allow_topic_directory=True).findings
     if form != "table":
         rows = (tuple(verdict.finding_row(item).values()) for item in findings)
         write_rows(verdict.FINDING_COLUMNS, rows, form)
@@ -65,20 +65,21 @@ def command(log_dir: tuple[str, ...], form: Format, config: StartupConfig, as_of
 def _format_summary(findings: Sequence[Finding]) -> Iterator[str]:
     """Errors and warnings in full, and then the notes. A repeated note has one line."""
     for severity in ("error", "warning"):
-        yield from (
-            line for item in findings if item.severity == severity for line in _format_finding(item)
-        )
+        for item in findings:
+            if item.severity == severity:
+                yield from _format_finding(item)
     notes: dict[str, list[Finding]] = {}
     for item in findings:
         if item.severity == "info":
             notes.setdefault(item.code, []).append(item)
-    for first, *more in sorted(notes.values(), key=lambda items: len(items) > 1):
-        yield from (
-            [f"{next(_format_finding(first))} ({len(more) + 1:,} times)"]
-            if more
-            else _format_finding(first)
-        )
-    if any(len(items) > 1 for items in notes.values()):
+    single_notes = [items[0] for items in notes.values() if len(items) == 1]
+    repeated_notes = [items for items in notes.values() if len(items) > 1]
+    for item in single_notes:
+        yield from _format_finding(item)
+    for items in repeated_notes:
+        heading = next(_format_finding(items[0]))
+        yield f"{heading} ({len(items):,} times)"
+    if repeated_notes:
         yield "A pipe, such as `| less`, lists each of the repeated notes."
 
 

@@ -22,6 +22,7 @@ from inspect_db.cli.output import print_message, write_json
 
 if TYPE_CHECKING:
     from cursus.replay.startup_config import StartupConfig
+    from inspect_db.fixtures.runner import Outcome
 
 
 @click.group("fixture", cls=Group)
@@ -150,30 +151,15 @@ def check(directory: str, as_json: bool, update: bool) -> int:
             outcome = replace(outcome, name=folder.relative_to(root).as_posix())
         outcomes.append(outcome)
         if not as_json:
-            word = "updated" if outcome.changes else "passed" if outcome.passed else "FAILED"
-            click.echo(f"{word}  {safe_text(outcome.name)}")
-            for line in outcome.lines():
-                click.echo(f"  {line}")
-            # What case.json has but no code checks: ``must_not`` sentences, and other keys.
-            for text in outcome.sentences:
-                click.echo(f"  not checked: must_not {safe_text(repr(text))}")
-            if outcome.members:
-                click.echo(f"  not checked: {safe_text(', '.join(outcome.members))}")
+            _print_outcome(outcome)
     failed = sum(not outcome.passed for outcome in outcomes)
     updated = sum(bool(outcome.changes) for outcome in outcomes)
     if as_json:
-        cases = [
-            {
-                "name": outcome.name,
-                "passed": outcome.passed,
-                "differences": outcome.differences,
-                "not_checked": outcome.not_checked,
-                **({"changes": outcome.changes, "refusal": outcome.refusal} if update else {}),
-            }
-            for outcome in outcomes
-        ]
         counts = {"passed": len(outcomes) - failed, "failed": failed}
-        write_json(counts | ({"updated": updated} if update else {}) | {"cases": cases})
+        if update:
+            counts["updated"] = updated
+        cases = [_outcome_to_json(outcome, with_changes=update) for outcome in outcomes]
+        write_json({**counts, "cases": cases})
     else:
         rewritten = f"{updated} updated, " if update else ""
         click.echo(
@@ -181,3 +167,29 @@ def check(directory: str, as_json: bool, update: bool) -> int:
             f"{rewritten}{failed} failed"
         )
     return 1 if failed else 0
+
+
+def _print_outcome(outcome: Outcome) -> None:
+    status = "passed" if outcome.passed else "FAILED"
+    if outcome.changes:
+        status = "updated"
+    click.echo(f"{status}  {safe_text(outcome.name)}")
+    for line in outcome.lines():
+        click.echo(f"  {line}")
+    # What case.json has but no code checks: ``must_not`` sentences, and other keys.
+    for text in outcome.sentences:
+        click.echo(f"  not checked: must_not {safe_text(repr(text))}")
+    if outcome.members:
+        click.echo(f"  not checked: {safe_text(', '.join(outcome.members))}")
+
+
+def _outcome_to_json(outcome: Outcome, *, with_changes: bool) -> dict[str, object]:
+    document: dict[str, object] = {
+        "name": outcome.name,
+        "passed": outcome.passed,
+        "differences": outcome.differences,
+        "not_checked": outcome.not_checked,
+    }
+    if with_changes:
+        document |= {"changes": outcome.changes, "refusal": outcome.refusal}
+    return document

@@ -39,7 +39,7 @@ def command() -> None:
     """
 
 
-def _run_options(function: Callable[..., Any]) -> Callable[..., Any]:
+def _add_task_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the argument and options that ``fleet verdict`` and ``fleet export`` share."""
     options = (
         click.argument("paths", type=PATH, nargs=-1, required=True, metavar="SOURCE..."),
@@ -72,7 +72,7 @@ def _run_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @command.command("verdict")
-@_run_options
+@_add_task_options
 def verdict(**options: Any) -> int:
     """Print the verdict of each SOURCE in one line, worst first.
 
@@ -88,7 +88,7 @@ def verdict(**options: Any) -> int:
     Unconfirmed means that a broker would start, but the directory is empty, is in use, may have
     lost data, or was checked more than a day ago.
     """
-    return _run_tasks(None, **options)
+    return _run_tasks(export_dir=None, **options)
 
 
 @command.command("export")
@@ -96,7 +96,7 @@ def verdict(**options: Any) -> int:
 @records_option
 @payload_option
 @force_option
-@_run_options
+@_add_task_options
 def export(folder: str, **options: Any) -> int:
     """Export each SOURCE as Parquet files, and print its verdict.
 
@@ -156,7 +156,7 @@ def _default_signal_handlers() -> Iterator[None]:
 
 
 def _run_tasks(
-    folder: str | None,
+    export_dir: str | None,
     paths: Sequence[str],
     as_json: bool,
     jobs: int | None,
@@ -165,7 +165,7 @@ def _run_tasks(
     force: bool = False,
     **build_options: Any,
 ) -> int:
-    """Check each source, and export it if ``folder`` is set. Return the worst exit code."""
+    """Check each source, and export it if ``export_dir`` is set. Return the worst exit code."""
     from cursus import layout
     from cursus.host.processes import count_cores
     from inspect_db.fleet import board, exports, processes
@@ -176,51 +176,57 @@ def _run_tasks(
     if not all(name.strip() for name in paths):
         raise click.UsageError("a SOURCE is empty")
     user_paths = {layout.absolute(name): name for name in paths}
-    if folder is not None:
+    if export_dir is not None:
         for path in user_paths:
-            exports.require_outside(folder, path)
-        exports.prepare(folder)
+            exports.require_outside(export_dir, path)
+        exports.prepare(export_dir)
     build_flags = list_set_flags("records", "payload_bytes", "config")
     options = BuildOptions(**build_options, jobs=1)
-    tasks = [board.Task(path, options, folder, force, build_flags) for path in user_paths]
+    tasks = [board.Task(path, options, export_dir, force, build_flags) for path in user_paths]
     if scheduler is None:
-        results = processes.run_locally(
+        result_stream = processes.run_locally(
             tasks, jobs or min(count_cores(), 8), timeout, print_message
         )
     else:
         require("distributed")
         from inspect_db.fleet.cluster import on_cluster
 
-        results = on_cluster(tasks, scheduler, timeout)
-    with closing(results):
-        # A line is the result for one source: its status and the reason.
-        lines = board.worst_first(_with_progress(results, len(tasks)))
+        result_stream = on_cluster(tasks, scheduler, timeout)
+    with closing(result_stream):
+        results = board.worst_first(_collect_with_progress(result_stream, len(tasks)))
     if as_json:
-        write_json([asdict(line) for line in lines])
+        write_json([asdict(result) for result in results])
     else:
-        width = max(len(line.status) for line in lines)
-        for line in lines:
-            reason = f": {safe_text(line.reason, 400)}" if line.reason else ""
-            status = _coloured(f"{line.status:{width}}")
-            click.echo(f"{status}  {safe_text(user_paths[line.source])}{reason}")
-        counts = Counter(line.status for line in lines)
-        totals = ", ".join(f"{count:,} {status}" for status, count in counts.items())
-        print_message(f"{counted(len(lines), 'source')}: {totals}")
-    return board.STATUSES[lines[0].status]
+        _print_results(results, user_paths)
+    worst_status = results[0].status
+    return board.STATUSES[worst_status]
 
 
-def _coloured(status: str) -> str:
+def _print_results(results: Sequence[Line], user_paths: dict[str, str]) -> None:
+    """Print the status of each source under the path that the user typed, and then the totals."""
+    width = max(len(result.status) for result in results)
+    for result in results:
+        reason = f": {safe_text(result.reason, 400)}" if result.reason else ""
+        status = _colour_status(f"{result.status:{width}}")
+        click.echo(f"{status}  {safe_text(user_paths[result.source])}{reason}")
+    counts = Counter(result.status for result in results)
+    totals = ", ".join(f"{count:,} {status}" for status, count in counts.items())
+    print_message(f"{counted(len(results), 'source')}: {totals}")
+
+
+def _colour_status(status: str) -> str:
     """Colour a status by its severity. click removes the colour if stdout is not a terminal."""
     if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
         return status
-    bad = status.startswith(("unreadable", "refuses", "starts_with_damage"))
-    return click.style(status, "red" if bad else "green" if "clean" in status else "yellow")
+    if status.startswith(("unreadable", "refuses", "starts_with_damage")):
+        return click.style(status, "red")
+    return click.style(status, "green" if "clean" in status else "yellow")
 
 
-def _with_progress(lines: Iterable[Line], total: int) -> Iterable[Line]:
+def _collect_with_progress(results: Iterable[Line], total: int) -> Iterable[Line]:
     """Collect the results. Meanwhile, show a progress bar if stderr is a terminal."""
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
-        return lines
+        return results
     from threading import Event
 
     from rich.console import Console
@@ -240,7 +246,7 @@ def _with_progress(lines: Iterable[Line], total: int) -> Iterable[Line]:
     with bar:
         clock = start_thread(run_clock)
         try:
-            return list(bar.track(lines, total))
+            return list(bar.track(results, total))
         finally:
             finished.set()
             if clock is not None:

@@ -81,18 +81,24 @@ def _check_indexes(log_dir: str) -> Iterator[_IndexReport]:
     """Check each offset index in a log directory."""
     now = timestamps.from_unix_ns(time.time_ns())
     with judgement.open_and_check(log_dir, as_of=now) as (evidence, plan):
-        by_path = defaultdict(list)
+        findings_by_path = defaultdict(list)
         for item in plan.findings:
-            by_path[item.path].append(item)
+            findings_by_path[item.path].append(item)
         for entry in evidence.entries:
             if entry.kind is FileKind.SEGMENT_INDEX and entry.type == "file":
                 # Startup step 2 only labels the findings of this call.
                 index = load_index(evidence, entry, active=False, step=2)
                 assert index is not None
-                # A finding can say how many entries are ``usable``. Otherwise, count the
-                # ``prefix``: the entries at the start of the index that are in ascending order.
-                findings = by_path[entry.path] or index.found
-                ascending = len(index.prefix.offsets) if index.prefix else 0
-                usable = [item.detail.get("usable") for item in findings]
-                valid = next((count for count in usable if isinstance(count, int)), ascending)
+                findings = findings_by_path[entry.path] or index.found
+                ascending_entries = len(index.prefix.offsets) if index.prefix else 0
+                valid = _count_valid_entries(findings, default=ascending_entries)
                 yield _IndexReport(entry.path, index.entries, valid, findings)
+
+
+def _count_valid_entries(findings: list[Finding], *, default: int) -> int:
+    """Return the number of usable entries, from the first finding that states it."""
+    for finding in findings:
+        usable = finding.detail.get("usable")
+        if isinstance(usable, int):
+            return usable
+    return default

@@ -69,14 +69,14 @@ TERMINATED: Final = 143
 #: Commands that can run for hours. They need the normal garbage collector.
 _LONG_RUNNING: Final = frozenset({"fleet", "serve", "shell", "watch"})
 #: Commands that can work with a built database alone, and so on Windows.
-_PORTABLE: Final = frozenset(
+_WORKS_ON_WINDOWS: Final = frozenset(
     {"diff", "digest", "findings", "inventory", "metadata", "queries", "query", "serve", "shell"}
     | {"verdict"}
 )
 
 
-def _load(name: str) -> click.Command:
-    if name not in _PORTABLE:
+def _import_command(name: str) -> click.Command:
+    if name not in _WORKS_ON_WINDOWS:
         require_unix(f"`inspect-db {name}`", Failure)
     module = import_module(f"inspect_db.cli.{name.replace('-', '_')}")
     command: click.Command = module.command
@@ -86,14 +86,16 @@ def _load(name: str) -> click.Command:
 class _Commands(Commands):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Also find ``index``, which is kept for scripts and is not listed."""
-        return _load(cmd_name) if cmd_name == "index" else super().get_command(ctx, cmd_name)
+        return (
+            _import_command(cmd_name) if cmd_name == "index" else super().get_command(ctx, cmd_name)
+        )
 
 
 @click.version_option(__version__, prog_name="inspect-db")
 @click.group(
     cls=_Commands,
     tasks=TASKS,
-    load=_load,
+    load=_import_command,
     epilog=RECOVERY_COMMANDS,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 80},
 )

@@ -44,7 +44,7 @@ def command(name: str | None, as_json: bool) -> None:
 
     queries = list(named_queries().values()) if name is None else [get(name)]
     if as_json:
-        # ``scans`` is what release 8a1d6e4 had in place of ``needs``.
+        # Scripts for an early release read ``scans``, which ``needs`` has replaced.
         write_json([query.json() | {"scans": bool(query.needs)} for query in queries])
     elif name is None:
         list_queries()
@@ -59,12 +59,14 @@ def list_queries() -> None:
     from inspect_db.sql.catalogue import by_occasion, named_queries
 
     name_width = max(map(len, named_queries()))
-    needed = name_width + 4 + max(len(query.question) for query in named_queries().values())
-    wide = (terminal_width(sys.stdout) or needed) >= needed
+    needed_width = name_width + 4 + max(len(query.question) for query in named_queries().values())
+    width = terminal_width(sys.stdout)
+    questions_fit = not width or width >= needed_width
     for heading, queries in by_occasion().items():
         click.echo(heading)
         for query in queries:
-            click.echo(f"  {query.name:{name_width}}  {query.question if wide else query.title}")
+            summary = query.question if questions_fit else query.title
+            click.echo(f"  {query.name:{name_width}}  {summary}")
 
 
 def describe_query(query: NamedQuery) -> None:
@@ -75,10 +77,12 @@ def describe_query(query: NamedQuery) -> None:
         "payloads": "It needs --evidence, or a database that was built with --payload-bytes.",
     }
     needs = [requirements[need] for need in query.needs]
-    paragraphs = ([f"{query.name}: {about}"], [query.how_to_read, *needs])
-    for number, lines in enumerate((*paragraphs, [*map(_format_parameter, query.parameters)])):
-        if any(lines):
-            print_lines([""] * bool(number) + [line for line in lines if line])
+    explanation = [line for line in (query.how_to_read, *needs) if line]
+    parameters = [_format_parameter(item) for item in query.parameters]
+    print_lines([f"{query.name}: {about}"])
+    for paragraph in (explanation, parameters):
+        if paragraph:
+            print_lines(["", *paragraph])
 
 
 def _format_parameter(item: Parameter) -> str:

@@ -79,18 +79,18 @@ def command(
     from inspect_db.sql.catalogue import query_or_table
     from inspect_db.sql.session import AnyQuery, run_each_statement, run_query
 
-    for_programs = form in {"json", "jsonl", "csv"}
-    question: AnyQuery = sql or ""
+    machine_readable = form in {"json", "jsonl", "csv"}
+    query: AnyQuery = sql or ""
     if name is not None:
-        question = query_or_table(name, deprecated_columns=for_programs)
+        query = query_or_table(name, deprecated_columns=machine_readable)
     with QuerySource(database, evidence, parse_parameters(attached)) as source:
-        connection = source.connection(question)
+        connection = source.connect(query)
         if form in {"json", "csv"}:
-            write_reply(run_query(connection, question, values), form)
+            write_reply(run_query(connection, query, values), form)
             return
-        for number, reply in enumerate(run_each_statement(connection, question, values)):
-            if number and not for_programs:
+        for number, result in enumerate(run_each_statement(connection, query, values)):
+            if number and not machine_readable:
                 click.echo()
-            count = write_reply(reply, form)
+            count = write_reply(result, form)
             if form == "table":
                 print_message(counted(count, "row"))

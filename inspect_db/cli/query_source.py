@@ -28,45 +28,53 @@ class QuerySource(ExitStack):
     """Connections to the path that the user has passed. Leaving the block removes temporary files.
 
     Payloads would make a temporary database as large as the log directory, so it gets them only
-    when a query reads them. Every method can raise :class:`Failure`.
+    when a query reads them. ``evidence`` is the log directory from which SQL functions read
+    records, and ``attached`` maps SQL names to other databases.
+
+    Every method can raise :class:`Failure`.
     """
 
     def __init__(self, input_path: str, evidence: str | None, attached: Mapping[str, str]) -> None:
         super().__init__()
-        self._input_path, self._evidence, self._attached = input_path, evidence, attached
+        self._input_path = input_path
+        self._evidence = evidence
+        self._attached = attached
         self._source: sources.Source | None = None
         self._connection: apsw.Connection | None = None
-        self._without_payloads = False
+        self._built_without_payloads = False
 
-    def connection(self, question: AnyQuery = "") -> apsw.Connection:
-        """Return a connection that has the data for ``question``, an SQL text or named query."""
-        if self._connection is None or (self._without_payloads and reads_payloads(question)):
-            path = self._find_or_build(payloads=reads_payloads(question))
-            readable = self._source and self._source.kind in {"directory", "topic"}
-            evidence = self._evidence or (self._source if readable else None)
+    def connect(self, query: AnyQuery = "") -> apsw.Connection:
+        """Return a connection that has the data for ``query``, an SQL text or named query."""
+        if self._connection is None or (self._built_without_payloads and reads_payloads(query)):
+            path = self._find_or_build(with_payloads=reads_payloads(query))
+            has_log_files = self._source and self._source.kind in {"directory", "topic"}
+            evidence = self._evidence or (self._source if has_log_files else None)
             self._connection = self.enter_context(open_for_queries(path, evidence, self._attached))
         return self._connection
 
-    def _find_or_build(self, *, payloads: bool) -> str:
+    def _find_or_build(self, *, with_payloads: bool) -> str:
         """Return the path of the database. Build a temporary one if the input is not a database."""
         input_path = self._input_path
-        if is_database_file(input_path) or not (
-            os.path.exists(input_path) or sources.find_enclosing_archive(input_path)
-        ):
+        if is_database_file(input_path):
             return input_path
-        source = self._source = self._source or self.enter_context(sources.open_source(input_path))
+        if not (os.path.exists(input_path) or sources.find_enclosing_archive(input_path)):
+            return input_path  # opening it reports that it does not exist
+        if self._source is None:
+            self._source = self.enter_context(sources.open_source(input_path))
+        source = self._source
         if source.kind == "database":
             return source.location.path
         from inspect_db.load import BuildError, BuildOptions, build
 
         if sys.stderr is not None and sys.stderr.isatty():
-            what = "a temporary database" + " with payloads" * payloads
+            what = "a temporary database with payloads" if with_payloads else "a temporary database"
             print_message(f"building {what}; `inspect-db build` creates a permanent one")
         path = os.path.join(self.enter_context(private_folder()), "temporary.db")
         now = timestamps.from_unix_ns(time.time_ns())
+        payload_bytes = MAX_STORED_PAYLOAD_BYTES if with_payloads else 0
         try:
             result = build(
-                source, path, BuildOptions(now, "all", MAX_STORED_PAYLOAD_BYTES * payloads)
+                source, path, BuildOptions(now, records="all", payload_bytes=payload_bytes)
             )
         except BuildError as error:
             raise Failure(str(error).replace(path, "the temporary database in TMPDIR")) from None
@@ -74,5 +82,5 @@ class QuerySource(ExitStack):
             print_message(
                 "warning: files changed while they were read, so results mix two moments in time"
             )
-        self._without_payloads = not payloads
+        self._built_without_payloads = not with_payloads
         return path

@@ -1,10 +1,10 @@
 """``inspect-db serve``: show a database in the browser.
 
 The command runs Datasette with our plugin (:mod:`inspect_db.datasette.server`) under uvicorn. The
-pages read payloads from the *evidence*, the log directory or archive behind the database.
+database has no payloads, so the pages read them from the log directory that ``--evidence`` names.
 
-If the user serves a log directory without ``--evidence``, that directory becomes the *implicit*
-evidence. Its payloads are shown only to direct requests from this machine.
+If the user serves a log directory itself, its payloads are shown without ``--evidence``, but only
+to direct requests from this machine.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 )
 @click.option(
     "--allow-host",
-    "allowed",
+    "allowed_names",
     multiple=True,
     metavar="NAME",
     help="Accept only this host name and loopback names. Can be repeated.",
@@ -59,7 +59,7 @@ def command(
     host: str,
     port: int,
     base_url: str,
-    allowed: tuple[str, ...] = (),
+    allowed_names: tuple[str, ...] = (),
 ) -> None:
     """Show a database in a browser, with Datasette.
 
@@ -87,23 +87,30 @@ def command(
     server.require_datasette()
     from inspect_db.datasette import allowed_hosts
 
-    rules = allowed_hosts.HostRules(
-        frozenset(map(allowed_hosts.allowed_name, allowed)), print_message
+    host_rules = allowed_hosts.HostRules(
+        frozenset(map(allowed_hosts.allowed_name, allowed_names)), print_message
     )
     # Payloads reach other machines only if the user has asked for that.
     is_local = host in {"127.0.0.1", "::1", "localhost"} and base_url == "/"
-    implicit_evidence = evidence is None and is_local and server.has_records(database)
-    if implicit_evidence:
+    local_payloads_only = evidence is None and is_local and server.has_records(database)
+    if local_payloads_only:
         evidence = database[0]
     with server.open_or_build(database, evidence) as path:
         server.check(path, evidence)
-        if implicit_evidence:
+        if local_payloads_only:
             print_message(
                 "the pages show payloads too; to hide them, serve a database of `inspect-db build`"
             )
         evidence = os.path.abspath(evidence) if evidence is not None else None
         _serve(
-            path, ", ".join(database), evidence, (host, port, base_url), rules, implicit_evidence
+            path,
+            ", ".join(database),
+            evidence,
+            host,
+            port,
+            base_url,
+            host_rules,
+            local_payloads_only,
         )
 
 
@@ -111,14 +118,15 @@ def _serve(
     database: str,
     display_name: str,
     evidence: str | None,
-    address: tuple[str, int, str],
-    rules: HostRules,
-    implicit_evidence: bool,
+    host: str,
+    port: int,
+    base_url: str,
+    host_rules: HostRules,
+    local_payloads_only: bool,
 ) -> None:
-    """Run the server until Ctrl-C. ``address`` is the host, the port and the base URL."""
+    """Run the server until Ctrl-C."""
     from inspect_db.datasette import server
 
-    host, port, base_url = address
     directory, name = os.path.split(os.path.abspath(database))
     os.chdir(directory)  # Datasette then shows only the name of the file, not its path
     server.limit_memory()
@@ -126,10 +134,12 @@ def _serve(
     datasette = server.instance(name, evidence, base_url)
     # Remote requests go to a second instance. It does not know the log directory, so none of its
     # pages can reveal a payload.
-    without_payloads = None
-    if implicit_evidence:
-        without_payloads = server.make_application(server.instance(name, None, base_url))
-    application = rules.guard(server.make_application(datasette), without_payloads)
+    remote_application = None
+    if local_payloads_only:
+        remote_application = server.make_application(
+            server.instance(name, evidence=None, base_url=base_url)
+        )
+    application = host_rules.guard(server.make_application(datasette), remote_application)
     import uvicorn
 
     with server.listen(host, port) as listener:

@@ -47,8 +47,8 @@ _SQL_WORDS: Final = (
 )
 #: Only white space and comments.
 _NO_STATEMENT: Final = re.compile(r"(?:\s|--[^\n]*|/\*.*?\*/)*+", re.DOTALL)
-#: The start of a parameter of ``.query``. Group 1 is an optional ``-p``, and group 2 the name.
-_PARAMETER: Final = re.compile(r"(?<!\s)\s+(-p\s+)?(\w+)=")
+#: The start of a parameter of ``.query``.
+_PARAMETER: Final = re.compile(r"(?<!\s)\s+(?P<flag>-p\s+)?(?P<name>\w+)=")
 _AFTER_SEMICOLON: Final = re.compile(r"(?<=;)")
 #: Spaces, dashes and quotes from word processors and web pages. SQLite takes them for letters.
 _TYPOGRAPHIC: Final = re.compile("[\u00a0\u2000-\u200b\u2013\u2014\u2018-\u201e\u202f\u3000]")
@@ -74,7 +74,7 @@ def command(database: str, attached: tuple[str, ...], evidence: str | None) -> i
     from inspect_db.cli.query_source import QuerySource
 
     with QuerySource(database, evidence, parse_parameters(attached)) as source:
-        source.connection()
+        source.connect()
         shell = Shell(source)
         if not sys.stdin.isatty():
             shell.run(_read_piped_lines())
@@ -85,13 +85,10 @@ def command(database: str, attached: tuple[str, ...], evidence: str | None) -> i
 
 
 class Shell:
-    """Runs SQL statements and the commands of the shell.
-
-    ``statement`` has the lines of an unfinished statement. ``failed`` is true after an error.
-    """
+    """Runs SQL statements and the commands of the shell."""
 
     def __init__(self, source: QuerySource) -> None:
-        self.statement = ""
+        self.pending_sql = ""
         self.failed = False
         self._source = source
         self._form: Format = "table"
@@ -100,33 +97,33 @@ class Shell:
         """Run all statements and commands in ``lines``. Stop at the line ``exit``."""
         for line in lines:
             words = line.split()
-            if not self.statement and words and words[0].rstrip(";") in {"exit", "quit"}:
+            if not self.pending_sql and words and words[0].rstrip(";") in {"exit", "quit"}:
                 return
-            if not self.statement and line.lstrip().startswith("."):
+            if not self.pending_sql and line.lstrip().startswith("."):
                 if words[0] in {".exit", ".quit"}:
                     return
                 self._execute(line.strip())
                 continue
             self._add_line(line)
-        if self.statement:
-            self._execute(self.statement)
+        if self.pending_sql:
+            self._execute(self.pending_sql)
 
     def _add_line(self, line: str) -> None:
         """Add a line of SQL, and run each statement that ends in it."""
         import apsw
 
         for part in _AFTER_SEMICOLON.split(f"{line}\n"):
-            self.statement += part
+            self.pending_sql += part
             try:
-                complete = apsw.complete(self.statement)
+                complete = apsw.complete(self.pending_sql)
             except UnicodeEncodeError:
                 complete = True  # the error is reported when the statement runs
             if complete:
-                self._execute(self.statement)
-                self.statement = ""
+                self._execute(self.pending_sql)
+                self.pending_sql = ""
         # Blank lines and comments begin no statement, so a command can follow them.
-        if _NO_STATEMENT.fullmatch(self.statement):
-            self.statement = ""
+        if _NO_STATEMENT.fullmatch(self.pending_sql):
+            self.pending_sql = ""
 
     def _execute(self, text: str) -> None:
         """Run a statement or command. Print one line if it fails."""
@@ -145,11 +142,23 @@ class Shell:
                 raise
             print_message("interrupted")
 
-    def _run_query(self, question: AnyQuery, values: Mapping[str, str]) -> None:
+    def _run_query(self, query: AnyQuery, values: Mapping[str, str]) -> None:
         from inspect_db.sql.session import run_query
 
-        reply = run_query(self._source.connection(question), question, values, typed=False)
-        write_reply(reply, self._form, whole=".wide")
+        result = run_query(self._source.connect(query), query, values, typed=False)
+        write_reply(result, self._form, full_table_option=".wide")
+
+    def _run_named_query(self, name: str, parameter_text: str) -> None:
+        from inspect_db.schema import schema_objects
+        from inspect_db.sql import catalogue
+
+        query = catalogue.query_or_table(name)
+        if isinstance(query, catalogue.Table):
+            parameter_names = [*schema_objects()[name].columns, "group", "transaction"]
+        else:
+            parameter_names = [item.name for item in query.parameters]
+        values = _parse_query_parameters(parameter_text, parameter_names) if parameter_text else {}
+        self._run_query(query, values)
 
     def _run_command(self, line: str) -> None:
         from inspect_db.schema import schema_objects
@@ -167,17 +176,9 @@ class Shell:
             case ".queries", query:
                 describe_query(catalogue.get(query))
             case ".query", query, *parameter_words:
-                question = catalogue.query_or_table(query)
-                if isinstance(question, catalogue.Table):
-                    known = [*schema_objects()[query].columns, "group", "transaction"]
-                else:
-                    known = [item.name for item in question.parameters]
-                self._run_query(
-                    question,
-                    _parse_query_parameters(line.split(None, 2)[2], known)
-                    if parameter_words
-                    else {},
-                )
+                # A value keeps its spaces, so the words cannot be joined again.
+                parameter_text = line.split(maxsplit=2)[2] if parameter_words else ""
+                self._run_named_query(query, parameter_text)
             case (".wide",):
                 self._form = "table" if self._form == "wide" else "wide"
                 print_message("all columns" if self._form == "wide" else "only what fits")
@@ -189,21 +190,24 @@ class Shell:
                 raise click.UsageError(f"no command {name}; .help lists the commands")
 
 
-def _parse_query_parameters(text: str, known: Sequence[str]) -> dict[str, str]:
+def _parse_query_parameters(text: str, parameter_names: Sequence[str]) -> dict[str, str]:
     """Parse the parameters of ``.query``. A value can have spaces, as it has in a table.
 
-    A value ends before the next word that looks like one of the ``known`` parameters. A ``-p``
+    A value ends before the next word that looks like one of the ``parameter_names``. A ``-p``
     before a parameter is ignored, because users copy it from the description of a query.
     """
     words: list[str] = []
-    start, text = 0, f" {text}"
+    text = f" {text}"  # the pattern needs a space before the first parameter too
+    start = 0
     for match in _PARAMETER.finditer(text):
-        if not match.start() or match[1] or get_close_matches(match[2][:80], known):
+        name = match["name"][:80]
+        is_first = match.start() == 0
+        if is_first or match["flag"] or get_close_matches(name, parameter_names):
             words.append(text[start : match.start()])
-            start = match.start(2)
+            start = match.start("name")
         else:
             print_message(
-                f"note: there is no parameter {match[2][:80]}, so it is part of the previous value"
+                f"note: there is no parameter {name}, so it is part of the previous value"
             )
     return parse_parameters([word.lstrip() for word in (*words, text[start:]) if word])
 
@@ -251,8 +255,8 @@ def _read_terminal_lines(shell: Shell) -> Iterator[str]:
     )
     while True:
         try:
-            yield session.prompt("...> " if shell.statement else "sql> ")
+            yield session.prompt("...> " if shell.pending_sql else "sql> ")
         except KeyboardInterrupt:
-            shell.statement = ""
+            shell.pending_sql = ""
         except EOFError:
             return

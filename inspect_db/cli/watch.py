@@ -55,7 +55,7 @@ def command(
         timestamp = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         click.echo(f"{timestamp}  {text}")
 
-    options = BuildOptions(0, records, config=config)
+    options = BuildOptions(as_of=0, records=records, config=config)  # each update sets the time
     try:
         watch(log_dir, output, options, print_change, lambda: time.sleep(interval))
     except (KeyboardInterrupt, SystemExit):

@@ -17,8 +17,8 @@ class Screen(io.StringIO):
         return True
 
 
-def shown(*words: object, columns: int = 80, **variables: str) -> str:
-    """Everything that the terminal shows; ``variables``: of the environment."""
+def run_on_screen(*words: object, columns: int = 80, **variables: str) -> str:
+    """Run ``inspect-db`` with these environment variables, and return what the terminal shows."""
     screen = Screen()
     environment = {"COLUMNS": str(columns), "TERM": "xterm", "NO_COLOR": "1"} | variables
     with patch.dict(os.environ, environment), redirect_stdout(screen), redirect_stderr(screen):

@@ -28,22 +28,24 @@ def logs(tmp_path, monkeypatch):
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
     monkeypatch.setenv("PATH", f"{tmp_path}/bin:{warm_commands()}", prepend=":")
-    found = shutil.copytree(log_dir("small-healthy"), tmp_path / "volume/logs")
-    (found / layout.LOG_DIR_LOCK).touch()
-    yield found
+    copied = shutil.copytree(log_dir("small-healthy"), tmp_path / "volume/logs")
+    (copied / layout.LOG_DIR_LOCK).touch()
+    yield copied
     subprocess.run(["chmod", "-R", "u+w", tmp_path], check=True)
 
 
-def put(root, name, data=b"foreign"):
+def write_file(root, name, data=b"foreign"):
     (root / name).parent.mkdir(parents=True, exist_ok=True)
     (root / name).write_bytes(data)
 
 
-def files(root):
-    return {str(at.relative_to(root)): at.read_bytes() for at in root.rglob("*") if at.is_file()}
+def read_all_files(root):
+    return {
+        str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*") if path.is_file()
+    }
 
 
-def printed(capsys, *words):
+def copy_printed_commands(capsys, *words):
     """The commands of steps 4 and 5, as they are copied from the terminal."""
     assert run(["bootstrap-plan", *map(str, words)]) == 0
     text = capsys.readouterr().out
@@ -51,7 +53,7 @@ def printed(capsys, *words):
     return [step.partition("\n")[2] for step in steps]
 
 
-def paste(*commands):
+def paste_into_shell(*commands):
     subprocess.run(["sh", "-c", "\n".join(commands)], check=False)
 
 
@@ -68,18 +70,24 @@ def paste(*commands):
 def test_the_plan_removes_the_storage_and_nothing_else(logs, tmp_path, capsys, name, litter):
     logs = logs.rename(logs.with_name(name))
     for topic in ("-delete", "raft", "._a", ".zfs"):
-        put(logs, f"{topic}/{SEGMENT}", encode_frame(Record(topic.encode(), payload=b"1")))
-    storage = files(logs)
+        write_file(logs, f"{topic}/{SEGMENT}", encode_frame(Record(topic.encode(), payload=b"1")))
+    storage = read_all_files(logs)
     foreign = ["logs/a", "-logs", "postgresql/15/PG_VERSION", *(f"{name}/{at}" for at in litter)]
     for path in foreign:
-        put(logs.parent, path)
+        write_file(logs.parent, path)
     backups = tmp_path / "my {} 'backups'"
     backups.mkdir()
-    paste(*printed(capsys, logs, "--backup-dir", backups, "--expect=-my topics.json"))
-    assert files(logs.parent) == dict.fromkeys(foreign, b"foreign") | {f"{name}/{LOCK}": b""}
+    paste_into_shell(
+        *copy_printed_commands(capsys, logs, "--backup-dir", backups, "--expect=-my topics.json")
+    )
+    assert read_all_files(logs.parent) == dict.fromkeys(foreign, b"foreign") | {
+        f"{name}/{LOCK}": b""
+    }
     assert set(os.listdir(logs)) == {LOCK, *(path.partition("/")[0] for path in litter)}
     (archive,) = backups.glob("*-archive")
-    assert {path: data for path, data in files(archive).items() if path not in litter} == storage
+    assert {
+        path: data for path, data in read_all_files(archive).items() if path not in litter
+    } == storage
     assert list(backups.glob("*-saved/visits*.jsonl"))
     assert os.listdir() == ["-my topics.json"]
     assert run(["verdict", str(logs)]) == 0
@@ -88,12 +96,12 @@ def test_the_plan_removes_the_storage_and_nothing_else(logs, tmp_path, capsys, n
 @pytest.mark.slow
 def test_the_backup_is_outside_and_replaces_no_earlier_one(logs, capsys, monkeypatch):
     monkeypatch.chdir(logs)
-    put(logs.parent, "logs-archive/earlier")
-    storage = files(logs)
-    paste(*printed(capsys, "."))
+    write_file(logs.parent, "logs-archive/earlier")
+    storage = read_all_files(logs)
+    paste_into_shell(*copy_printed_commands(capsys, "."))
     assert os.listdir(logs) == [LOCK]
-    assert files(logs.parent / "logs-2-archive") == storage
-    assert files(logs.parent / "logs-archive") == {"earlier": b"foreign"}
+    assert read_all_files(logs.parent / "logs-2-archive") == storage
+    assert read_all_files(logs.parent / "logs-archive") == {"earlier": b"foreign"}
     assert "visits" in (logs.parent / "logs-2-expected.json").read_text()
     assert run(["bootstrap-plan", ".", "--backup-dir", "."]) == 1
     assert "inside the log directory" in capsys.readouterr().err
@@ -102,32 +110,32 @@ def test_the_backup_is_outside_and_replaces_no_earlier_one(logs, capsys, monkeyp
 @pytest.mark.slow
 @pytest.mark.parametrize("failing", ["salvage", "archive"])
 def test_nothing_is_deleted_after_a_failed_backup(logs, capsys, failing):
-    storage = files(logs)
-    commands = printed(capsys, logs, "--expect", "expected.json")
+    storage = read_all_files(logs)
+    commands = copy_printed_commands(capsys, logs, "--expect", "expected.json")
     if failing == "salvage":
-        put(Path(), "logs-saved/taken")
+        write_file(Path(), "logs-saved/taken")
     else:
-        put(Path(), "logs-archive/taken")
-    paste(*commands)
-    assert files(logs) == storage
+        write_file(Path(), "logs-archive/taken")
+    paste_into_shell(*commands)
+    assert read_all_files(logs) == storage
 
 
 @pytest.mark.slow
 def test_nothing_is_deleted_if_the_directory_changed_after_the_plan(logs, capsys):
-    save, remove = printed(capsys, logs, "--expect", "expected.json")
-    paste(save)
-    storage = files(logs)
+    save, remove = copy_printed_commands(capsys, logs, "--expect", "expected.json")
+    paste_into_shell(save)
+    storage = read_all_files(logs)
     for name in ("visits/notes.txt", f"new/{SEGMENT}"):
-        put(logs, name)
-        paste(remove)
-        assert files(logs) == storage | {name: b"foreign"}
+        write_file(logs, name)
+        paste_into_shell(remove)
+        assert read_all_files(logs) == storage | {name: b"foreign"}
         (logs / name).unlink()
     (logs / "new").rmdir()
     with (logs / layout.LOG_DIR_LOCK).open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        paste(remove)
-    assert files(logs) == storage
-    paste(remove)
+        paste_into_shell(remove)
+    assert read_all_files(logs) == storage
+    paste_into_shell(remove)
     assert os.listdir(logs) == [LOCK]
 
 
@@ -154,7 +162,7 @@ def test_nothing_is_deleted_if_the_directory_changed_after_the_plan(logs, capsys
     ],
 )
 def test_one_foreign_file_at_any_depth_withholds_the_command(logs, capsys, name):
-    put(logs, name)
+    write_file(logs, name)
     assert run(["bootstrap-plan", str(logs)]) == 1
     out, err = capsys.readouterr()
     assert "cursus replace" not in out
@@ -162,7 +170,7 @@ def test_one_foreign_file_at_any_depth_withholds_the_command(logs, capsys, name)
 
 
 def test_a_folder_with_a_segment_of_another_topic_gets_advice_that_works(logs, capsys):
-    put(logs, f"spare/{SEGMENT}", (logs / "orders" / SEGMENT).read_bytes())
+    write_file(logs, f"spare/{SEGMENT}", (logs / "orders" / SEGMENT).read_bytes())
     assert run(["bootstrap-plan", str(logs)]) == 1
     advice = "spare is not recognised as Cursus storage, and must be moved out of the log directory"
     assert advice in " ".join(capsys.readouterr().err.split())
@@ -210,10 +218,11 @@ def test_a_deletion_that_would_be_partial_is_withheld(logs, monkeypatch):
 def test_the_last_steps_use_the_given_file_and_ports(logs):
     settings = {"broker_port": 9001, "health_check_port": 9081, "use_tls": True}
     steps = plan(str(logs), settings, expect="my topics.json").steps
-    for line in (*steps[5][1][1:], *steps[6][1]):
+    *_, (_, restore_commands), (_, check_commands), _restart_step = steps
+    for line in (*restore_commands[1:], *check_commands):
         assert "--broker localhost:9001 --tls" in line
         assert f"--expect {shlex.quote(os.path.abspath('my topics.json'))}" in line
-    assert "--health http://localhost:9081/ready" in steps[6][1][0]
+    assert "--health http://localhost:9081/ready" in check_commands[0]
 
 
 @pytest.mark.slow
@@ -234,10 +243,10 @@ def test_with_tls_the_steps_use_the_name_that_clients_use(logs, settings, addres
 
 
 def test_the_short_route_says_how_to_reach_a_protected_broker(logs):
-    *_, restore, owner = plan(str(logs), {"use_tls": True, "enable_sasl": True}).route
+    *_, restore, restore_offsets = plan(str(logs), {"use_tls": True, "enable_sasl": True}).route
     assert "--ca" in restore.text
     assert "CURSUS_TOKEN" in restore.text
-    assert all(words in owner.text for words in ("--ca", "--token-file", "may read"))
+    assert all(words in restore_offsets.text for words in ("--ca", "--token-file", "may read"))
 
 
 @pytest.mark.parametrize("word", ["a\n", "-\t'%s\\\n\n", "\u202e1", "a!b", "\udcff7"])
@@ -256,6 +265,6 @@ def test_groups_keep_their_pattern_and_deleted_groups_stay_deleted(tmp_path):
         encode_frame(Record(b"__consumer_offsets", 0, at, payload=json.dumps(value).encode()))
         for at, value in enumerate(values)
     )
-    put(tmp_path, f"__consumer_offsets/{SEGMENT}", b"".join(frames))
+    write_file(tmp_path, f"__consumer_offsets/{SEGMENT}", b"".join(frames))
     (group,) = plan(str(tmp_path)).expectations.groups
     assert (group.group, group.topic) == ("all", "p*")

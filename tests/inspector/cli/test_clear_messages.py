@@ -19,14 +19,14 @@ SMALL = "small-healthy"
 ORDERS = f"orders/{layout.segment_log(0, 0)}"
 
 
-def failed(capsys: pytest.CaptureFixture[str], *words: object, status: int = 1) -> str:
+def run_expecting_error(capsys: pytest.CaptureFixture[str], *words: object, status: int = 1) -> str:
     """What a command says on stderr in one line, when it fails."""
     assert run([str(word) for word in words]) == status
-    told = capsys.readouterr()
-    assert told.out == ""
-    assert told.err.startswith("error: ")
-    assert told.err.count("\n") == 1
-    return told.err
+    captured = capsys.readouterr()
+    assert captured.out == ""
+    assert captured.err.startswith("error: ")
+    assert captured.err.count("\n") == 1
+    return captured.err
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +36,7 @@ def database() -> Path:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("query", "given", "told"),
+    ("query", "argument", "message"),
     [
         ("unread", "group=nosuch", "the database has no group 'nosuch'"),
         ("unread", "group=biling", "did you mean 'billing'?"),
@@ -46,19 +46,21 @@ def database() -> Path:
     ],
 )
 def test_a_question_about_an_unknown_name(
-    query: str, given: str, told: str, database: Path, capsys: pytest.CaptureFixture[str]
+    query: str, argument: str, message: str, database: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert told in failed(capsys, "query", database, query, "-p", given)
+    assert message in run_expecting_error(capsys, "query", database, query, "-p", argument)
 
 
 def test_a_dump_that_would_show_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     log = log_dir(SMALL) / ORDERS
     size = log.stat().st_size
-    assert f"has only {size:,} bytes" in failed(capsys, "dump", log, "--from", size)
-    assert "nothing begins after byte" in failed(capsys, "dump", log, "--from", size - 1)
+    assert f"has only {size:,} bytes" in run_expecting_error(capsys, "dump", log, "--from", size)
+    assert "nothing begins after byte" in run_expecting_error(
+        capsys, "dump", log, "--from", size - 1
+    )
     gone = tmp_path / "partition_0.hwm"
-    assert f"{gone} does not exist" in failed(capsys, "dump", gone)
-    assert f"{gone} does not exist" in failed(capsys, "dump", gone, "--as", "journal")
+    assert f"{gone} does not exist" in run_expecting_error(capsys, "dump", gone)
+    assert f"{gone} does not exist" in run_expecting_error(capsys, "dump", gone, "--as", "journal")
 
 
 @pytest.mark.parametrize("kind", ["journal", "segment_log", "producers"])
@@ -73,9 +75,9 @@ def test_a_wrong_statement_in_a_pipe(
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO("select * from nosuch;\nselect 1 as one;\n"))
     assert run(["shell", str(database)]) == 1
-    told = capsys.readouterr()
-    assert told.err == "error: no such table: nosuch\n"
-    assert "one" in told.out, "the statements after it are run"
+    captured = capsys.readouterr()
+    assert captured.err == "error: no such table: nosuch\n"
+    assert "one" in captured.out, "the statements after it are run"
 
 
 def test_a_symbolic_link_says_where_it_leads(
@@ -84,8 +86,8 @@ def test_a_symbolic_link_says_where_it_leads(
     link, target = tmp_path / "link", log_dir(SMALL)
     link.symlink_to(target)
     for command in (["verdict", link], ["salvage", link, "-o", tmp_path / "saved"]):
-        told = failed(capsys, *command)
-        assert f"is a symbolic link to {target.resolve()}; pass that directory instead" in told
+        message = run_expecting_error(capsys, *command)
+        assert f"is a symbolic link to {target.resolve()}; pass that directory instead" in message
 
 
 def inspect(*words: object, **options: object) -> subprocess.CompletedProcess[str]:
@@ -102,8 +104,8 @@ def inspect(*words: object, **options: object) -> subprocess.CompletedProcess[st
 def test_a_full_output(database: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     with open("/dev/full", "w") as full:
-        done = inspect("query", database, "--sql", "select path from files", stdout=full)
-    assert (done.returncode, done.stderr) == (1, "error: No space left on device\n")
+        result = inspect("query", database, "--sql", "select path from files", stdout=full)
+    assert (result.returncode, result.stderr) == (1, "error: No space left on device\n")
 
 
 @pytest.mark.slow
@@ -111,9 +113,9 @@ def test_no_space_for_temporary_files(database: Path, small_disk: Path) -> None:
     numbers = "with recursive n(x) as (select 1 union all select x + 1 from n where x < 200000)"
     sql = f"{numbers} select hex(zeroblob(50)) || x as y from n order by y"
     environment = os.environ | {"TMPDIR": str(small_disk), "SQLITE_TMPDIR": str(small_disk)}
-    done = inspect(*("query", database, "--sql", sql), stdout=subprocess.DEVNULL, env=environment)
-    assert done.returncode == 1
-    assert "set TMPDIR to a directory with more space" in done.stderr
+    result = inspect(*("query", database, "--sql", sql), stdout=subprocess.DEVNULL, env=environment)
+    assert result.returncode == 1
+    assert "set TMPDIR to a directory with more space" in result.stderr
 
 
 def test_a_termination_has_an_exit_code_of_its_own(tmp_path: Path) -> None:
@@ -138,9 +140,9 @@ def test_a_directory_without_storage_names_the_one_nearby(
     (folder / "storage").mkdir(parents=True)
     (folder / "storage" / layout.MANIFEST).write_text("{}")
     (tmp_path / "empty").mkdir()
-    for given, meant in ((topic, topic.parent), (folder, folder / "storage")):
-        assert run(["verdict", str(given)]) == 1
-        assert capsys.readouterr().err.endswith(f"The log directory is {meant}\n")
+    for argument, suggested in ((topic, topic.parent), (folder, folder / "storage")):
+        assert run(["verdict", str(argument)]) == 1
+        assert capsys.readouterr().err.endswith(f"The log directory is {suggested}\n")
     assert run(["verdict", str(tmp_path / "empty")]) == 0
     page = capsys.readouterr().out
     assert page.startswith("STARTS CLEAN (EMPTY): ")

@@ -17,15 +17,15 @@ from inspect_db.cli.completion import VARIABLE, print_completions
 from inspect_db.cli.program import cli
 
 
-def commands(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
+def list_commands(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
     """The words of every command, groups included."""
     yield path
     if isinstance(command, click.Group):
         for name, inner in command.commands.items():
-            yield from commands(inner, (*path, name))
+            yield from list_commands(inner, (*path, name))
 
 
-def examples(words: tuple[str, ...]) -> list[list[str]]:
+def parse_help_examples(words: tuple[str, ...]) -> list[list[str]]:
     """The arguments of each example in the help of a command."""
     command: click.Command = cli
     for word in words:
@@ -37,13 +37,13 @@ def examples(words: tuple[str, ...]) -> list[list[str]]:
     ]
 
 
-@pytest.mark.parametrize("words", list(commands(cli)), ids=" ".join)
+@pytest.mark.parametrize("words", list(list_commands(cli)), ids=" ".join)
 def test_the_help_of_each_command_has_an_example_that_its_options_allow(
     words: tuple[str, ...],
 ) -> None:
-    found = examples(words)
-    assert found
-    for arguments in found:
+    examples = parse_help_examples(words)
+    assert examples
+    for arguments in examples:
         assert arguments[: len(words)] == list(words)
         command, rest = cli, arguments
         while isinstance(command, click.Group):
@@ -59,10 +59,10 @@ def test_help_and_a_usage_error_read_nothing_that_takes_long(words: list[str]) -
         "import sys; from inspect_db.cli.program import run; run(sys.argv[1:]); "
         "print(*sorted({name.partition('.')[0] for name in sys.modules}))"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program, *words], capture_output=True, text=True, check=True
     )
-    loaded = set(done.stdout.splitlines()[-1].split())
+    loaded = set(result.stdout.splitlines()[-1].split())
     assert "click" in loaded
     assert not loaded & {"numpy", "apsw", "msgspec", "sqlalchemy", "rich", "yaml", "asyncio"}
 
@@ -96,12 +96,12 @@ def test_the_tab_key_completes(
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_each_shell_has_a_completion_script(shell: str) -> None:
-    done = CliRunner().invoke(cli, ["completion", shell])
-    assert done.exit_code == 0
-    assert VARIABLE in done.stdout
+    result = CliRunner().invoke(cli, ["completion", shell])
+    assert result.exit_code == 0
+    assert VARIABLE in result.stdout
 
 
-@pytest.mark.parametrize("words", list(commands(cli)), ids=" ".join)
+@pytest.mark.parametrize("words", list(list_commands(cli)), ids=" ".join)
 def test_help_has_whole_summaries_and_its_example_before_the_exit_codes(
     words: tuple[str, ...],
 ) -> None:

@@ -19,30 +19,30 @@ VECTORS = Path(__file__).resolve().parents[3] / "fixtures/golden/later/vectors.j
 SEGMENT = layout.segment_log(0, 0)
 
 
-def framed(data):
+def add_length_prefix(data):
     return len(data).to_bytes(4) + data
 
 
-def records(logs, magic):
+def write_later_record(logs, magic):
     vectors = {item["magic"]: item for item in json.loads(VECTORS.read_bytes())["records"]}
     body = magic.encode() + encode(Record(b"visits"))[4:] + bytes(4)
     data = body + crc32c(body).to_bytes(4)
     if magic in vectors:
         data = bytes.fromhex(vectors[magic]["record_hex"])
-    (logs / "visits" / SEGMENT).write_bytes(framed(data))
+    (logs / "visits" / SEGMENT).write_bytes(add_length_prefix(data))
 
 
-def manifest(logs, members):
+def update_manifest(logs, members):
     path = logs / layout.MANIFEST
     path.write_text(json.dumps(json.loads(path.read_bytes()) | members))
 
 
-def journal(logs, version):
+def write_journal(logs, version):
     data = json.dumps({"version": version, "transaction": {"id": "t"}}).encode()
-    (logs / layout.JOURNAL).write_bytes(framed(data) + zlib.crc32(data).to_bytes(4))
+    (logs / layout.JOURNAL).write_bytes(add_length_prefix(data) + zlib.crc32(data).to_bytes(4))
 
 
-def consumers(logs, version):
+def write_consumer_record(logs, version):
     value = {"version": version, "type": "group_lifecycle_snapshot", "group": "g", "epoch": 1}
     record = Record(b"__consumer_offsets", payload=json.dumps(value).encode())
     (logs / layout.INTERNAL_TOPIC / SEGMENT).write_bytes(encode_frame(record))
@@ -58,13 +58,16 @@ def logs(tmp_path):
 @pytest.mark.parametrize(
     ("write", "value", "sign", "code"),
     [
-        *((records, f"CDM{n}", f"CDM{n} records", "unsupported_record_format") for n in "4567"),
-        (manifest, {"version": 4}, "manifest version 4", "manifest_version_unsupported"),
-        (manifest, {"version": 4, "new": 1}, "manifest version 4", "manifest_unknown_field"),
-        (manifest, {"retention_time": True}, "retention_time in", "manifest_unknown_field"),
-        (journal, 3, "journal version 3", "journal_version_unsupported"),
-        (journal, 4, "journal version 4", "journal_version_unsupported"),
-        (consumers, 4, "consumer metadata version 4", "unsupported_record_version"),
+        *(
+            (write_later_record, f"CDM{n}", f"CDM{n} records", "unsupported_record_format")
+            for n in "4567"
+        ),
+        (update_manifest, {"version": 4}, "manifest version 4", "manifest_version_unsupported"),
+        (update_manifest, {"version": 4, "new": 1}, "manifest version 4", "manifest_unknown_field"),
+        (update_manifest, {"retention_time": True}, "retention_time in", "manifest_unknown_field"),
+        (write_journal, 3, "journal version 3", "journal_version_unsupported"),
+        (write_journal, 4, "journal version 4", "journal_version_unsupported"),
+        (write_consumer_record, 4, "consumer metadata version 4", "unsupported_record_version"),
     ],
 )
 def test_no_answer_deletes_it(logs, tmp_path, capsys, write, value, sign, code):
@@ -89,7 +92,9 @@ def test_no_answer_deletes_it(logs, tmp_path, capsys, write, value, sign, code):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("write", "value"), [(records, "CDM5"), (manifest, {"version": 4})])
+@pytest.mark.parametrize(
+    ("write", "value"), [(write_later_record, "CDM5"), (update_manifest, {"version": 4})]
+)
 def test_a_report_that_demands_a_clean_bootstrap_has_a_warning(logs, capsys, write, value):
     write(logs, value)
     for words in (["manifest", "inspect"], ["backup", "validate"]):
@@ -121,7 +126,7 @@ def mixed_log(magic, current):
         if offset >= current:
             data = magic + data[4:] + bytes(4)
             data += crc32c(data).to_bytes(4)
-        frames.append(framed(data))
+        frames.append(add_length_prefix(data))
     return frames
 
 
@@ -138,8 +143,8 @@ def test_later_records_after_damage_are_recognised(logs, capsys, magic, current,
     data = b"".join(frames[:at]) + junk + b"".join(frames[at:])[len(junk) :]
     (logs / "visits" / SEGMENT).write_bytes(data)
     assert run(["verdict", str(logs)]) == 5
-    said = " ".join(capsys.readouterr().out.split())
-    assert said.startswith(f"A later release of Cursus wrote this directory ({magic} records)")
-    assert "empty the log directory" not in said
+    message = " ".join(capsys.readouterr().out.split())
+    assert message.startswith(f"A later release of Cursus wrote this directory ({magic} records)")
+    assert "empty the log directory" not in message
     assert run(["bootstrap-plan", str(logs)]) == 1
     assert "cursus replace" not in capsys.readouterr().out

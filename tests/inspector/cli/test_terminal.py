@@ -41,7 +41,7 @@ class Terminal:
             words, stdin=slave, stdout=slave, stderr=slave, env=environment, start_new_session=True
         )
         os.close(slave)
-        self.seen = ""
+        self.output = ""
 
     def read(self, seconds: float) -> bool:
         """Take what comes within ``seconds``; false when the other side is closed."""
@@ -51,25 +51,25 @@ class Terminal:
             data = os.read(self.master, 1 << 16)
         except OSError:
             return False
-        self.seen += CONTROL.sub("", data.decode("utf-8", "replace"))
+        self.output += CONTROL.sub("", data.decode("utf-8", "replace"))
         return bool(data)
 
-    def wait_for(self, text: str, behind: str = "") -> str:
-        """Everything seen, once ``text`` was, ``behind`` another; fails after half a minute."""
-        until = time.monotonic() + 30
-        while text not in self.seen.partition(behind)[2] if behind else text not in self.seen:
-            assert time.monotonic() < until, self.seen
-            assert self.read(0.1), self.seen
-        return self.seen
+    def wait_for(self, text: str, after: str = "") -> str:
+        """Wait up to 30 seconds for ``text`` to follow ``after``, and return all output."""
+        deadline = time.monotonic() + 30
+        while text not in (self.output.partition(after)[2] if after else self.output):
+            assert time.monotonic() < deadline, self.output
+            assert self.read(0.1), self.output
+        return self.output
 
     def type(self, text: str) -> None:
-        self.seen = ""
+        self.output = ""
         os.write(self.master, text.encode())
 
-    def end(self) -> int:
-        until = time.monotonic() + 30
+    def wait_for_exit(self) -> int:
+        deadline = time.monotonic() + 30
         while self.read(0.1) and self.child.poll() is None:
-            assert time.monotonic() < until, self.seen
+            assert time.monotonic() < deadline, self.output
         while self.read(0):
             if not select.select([self.master], [], [], 0)[0]:
                 break
@@ -107,7 +107,7 @@ def test_the_shell_completes_names_of_tables_and_queries(shell: Terminal) -> Non
 @pytest.mark.slow
 def test_the_shell_answers_and_continues_after_a_mistake(shell: Terminal) -> None:
     for hint in (".tables", ".help", "exit"):
-        assert hint in shell.seen, "the greeting names it"
+        assert hint in shell.output, "the greeting names it"
     shell.type("select 6 *\r")
     shell.wait_for("...>")
     shell.type("\x03")  # drops the unfinished statement
@@ -117,9 +117,9 @@ def test_the_shell_answers_and_continues_after_a_mistake(shell: Terminal) -> Non
     shell.type("select nothing from nowhere;\r")
     assert "Traceback" not in shell.wait_for("error: ")
     shell.type("select verdict from build;\r")
-    shell.wait_for("sql>", behind="starts_clean")
+    shell.wait_for("sql>", after="starts_clean")
     shell.type("exit\r")
-    assert shell.end() == 0
+    assert shell.wait_for_exit() == 0
 
 
 def test_ctrl_c_ends_a_statement_that_would_never_end() -> None:
@@ -136,30 +136,32 @@ def test_ctrl_c_ends_a_statement_that_would_never_end() -> None:
         signal.signal(signal.SIGALRM, before)
 
 
-def ask(text: str) -> Result:
+def pipe_into_shell(text: str) -> Result:
     """What the shell answers to a file of statements and commands."""
     database = str(database_help.built("small-healthy"))
     return CliRunner().invoke(cli, ["shell", database], input=text, standalone_mode=False)
 
 
 def test_the_shell_reads_a_pipe_and_says_when_something_failed() -> None:
-    done = ask("select count(*) as topics\n from topics;\n.query unread\nselect 1 as one")
-    assert done.return_value == 0
-    assert [word for word in ("topics", "billing", "one") if word not in done.stdout] == []
-    done = ask("select 1 from nowhere;\nselect 2 as two;\nexit\nselect 3 as three;")
-    assert done.return_value == 1
-    assert "no such table: nowhere" in done.stderr
-    assert "two" in done.stdout
-    assert "three" not in done.stdout
+    result = pipe_into_shell(
+        "select count(*) as topics\n from topics;\n.query unread\nselect 1 as one"
+    )
+    assert result.return_value == 0
+    assert [word for word in ("topics", "billing", "one") if word not in result.stdout] == []
+    result = pipe_into_shell("select 1 from nowhere;\nselect 2 as two;\nexit\nselect 3 as three;")
+    assert result.return_value == 1
+    assert "no such table: nowhere" in result.stderr
+    assert "two" in result.stdout
+    assert "three" not in result.stdout
 
 
 def test_the_commands_of_the_shell() -> None:
-    assert "\n.wide " in ask(".help").stdout
-    assert ask(".tables").stdout.startswith("build ")
-    assert "\nfirst_offset " in ask(".schema damage").stdout
-    assert "\n  unread " in ask(".queries").stdout
-    assert ask(".schema nowhere").return_value == 1
-    assert "no command .nonsense" in ask(".nonsense").stderr
+    assert "\n.wide " in pipe_into_shell(".help").stdout
+    assert pipe_into_shell(".tables").stdout.startswith("build ")
+    assert "\nfirst_offset " in pipe_into_shell(".schema damage").stdout
+    assert "\n  unread " in pipe_into_shell(".queries").stdout
+    assert pipe_into_shell(".schema nowhere").return_value == 1
+    assert "no command .nonsense" in pipe_into_shell(".nonsense").stderr
 
 
 #: The program on a disk so slow that the line is drawn after every read.
@@ -195,8 +197,8 @@ def test_a_slow_command_shows_its_progress(words, shown, result, tmp_path, monke
     log_dir = str(database_help.log_dir("small-healthy"))
     terminal = Terminal([sys.executable, "-c", SLOW_DISK, *words, log_dir])
     try:
-        assert terminal.end() == 0, terminal.seen
-        assert re.search(f"{shown}.*{result}", terminal.seen, re.DOTALL), terminal.seen
+        assert terminal.wait_for_exit() == 0, terminal.output
+        assert re.search(f"{shown}.*{result}", terminal.output, re.DOTALL), terminal.output
     finally:
         terminal.close()
 
@@ -205,10 +207,10 @@ def test_a_slow_command_shows_its_progress(words, shown, result, tmp_path, monke
 def test_a_pipe_gets_the_headline_of_a_build_and_no_progress(tmp_path: Path) -> None:
     log_dir = str(database_help.log_dir("commit-lost-by-producers"))
     words = [sys.executable, "-c", SLOW_DISK, "build", log_dir, "-o", "a.db"]
-    done = subprocess.run(words, capture_output=True, check=True, cwd=tmp_path)
+    result = subprocess.run(words, capture_output=True, check=True, cwd=tmp_path)
     lines = rb"STARTS WITH DAMAGE: [a-z ,]+\.\na\.db: starts_with_damage, [\w ,]+\n"
-    assert re.fullmatch(lines, done.stderr)
-    assert not done.stdout
+    assert re.fullmatch(lines, result.stderr)
+    assert not result.stdout
 
 
 def test_the_reads_of_a_forked_child_count() -> None:
@@ -233,6 +235,6 @@ with progress.stage("checking"), files.open_file(os.__file__) as file:
 @pytest.mark.slow
 def test_a_question_that_is_nearly_named_is_named() -> None:
     words = [*INSPECT_DB, "query", str(database_help.built("small-healthy")), "unred"]
-    done = subprocess.run(words, capture_output=True, check=False, text=True)
-    assert done.returncode == 1
-    assert "did you mean 'unread'?" in done.stderr
+    result = subprocess.run(words, capture_output=True, check=False, text=True)
+    assert result.returncode == 1
+    assert "did you mean 'unread'?" in result.stderr

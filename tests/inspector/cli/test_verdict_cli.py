@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from screen import shown
+from screen import run_on_screen
 from support.fixture_cases import as_ordinary_user, open_directory
 from support.warm_commands import warm_commands
 
@@ -31,9 +31,19 @@ from inspect_db.incident.verdict import EXIT_CODES
 
 ROOT = Path(__file__).resolve().parents[3]
 AS_OF = ["--as-of", "2026-09-15T12:00:00Z"]
-FINDING = ["code", "severity", "effect", "step", "path", "position", "length", "message", "lost"]
+FINDING_KEYS = [
+    "code",
+    "severity",
+    "effect",
+    "step",
+    "path",
+    "position",
+    "length",
+    "message",
+    "lost",
+]
 __all__ = ["open_directory"]  # a fixture of pytest
-LOST = ["bytes", "records", "first_offset", "last_offset"]
+LOST_KEYS = ["bytes", "records", "first_offset", "last_offset"]
 
 
 def inspect(*words: object, **more: Any) -> subprocess.CompletedProcess[str]:
@@ -48,14 +58,14 @@ def inspect(*words: object, **more: Any) -> subprocess.CompletedProcess[str]:
     )
 
 
-def built(name: str, target: Path) -> Path:
+def create_log_dir(name: str, target: Path) -> Path:
     target.mkdir(exist_ok=True)
     return fixtures.materialise(fixtures.load(ROOT / "fixtures" / name), target)
 
 
 @pytest.fixture
 def storage(tmp_path: Path) -> Path:
-    return built("zero-tail-of-three-bytes", tmp_path / "a")
+    return create_log_dir("zero-tail-of-three-bytes", tmp_path / "a")
 
 
 # -- the wrong path ----------------------------------------------------------------------
@@ -64,15 +74,15 @@ def storage(tmp_path: Path) -> Path:
 def test_a_directory_that_holds_nothing_is_no_silent_clean_start(
     storage: Path, tmp_path: Path
 ) -> None:
-    question = "STARTS CLEAN (EMPTY): "
+    headline = "STARTS CLEAN (EMPTY): "
     (tmp_path / "empty").mkdir()
     database = tmp_path / "empty.db"
     assert inspect("build", tmp_path / "empty", "-o", database).returncode == 0
     for place in [tmp_path / "empty", database]:
         result = inspect("verdict", place)
         assert result.returncode == 0
-        assert question in result.stdout
-    assert question not in inspect("verdict", storage).stdout
+        assert headline in result.stdout
+    assert headline not in inspect("verdict", storage).stdout
 
 
 def test_a_directory_where_another_thing_belongs_is_told(storage: Path) -> None:
@@ -94,10 +104,10 @@ def test_a_directory_where_another_thing_belongs_is_told(storage: Path) -> None:
     ],
 )
 def test_the_json_has_the_documented_shape(name: str, verdict: str, tmp_path: Path) -> None:
-    log_dir = built(name, tmp_path / "a")
-    done = inspect("verdict", "--json", *AS_OF, log_dir)
-    assert done.stderr == ""
-    document = json.loads(done.stdout)
+    log_dir = create_log_dir(name, tmp_path / "a")
+    result = inspect("verdict", "--json", *AS_OF, log_dir)
+    assert result.stderr == ""
+    document = json.loads(result.stdout)
     assert list(document) == [
         "log_dir", "as_of", "verdict", "in_use", "release", "steps", "actions", "findings",
         "comparisons", "differences", "lost_keys",
@@ -107,7 +117,7 @@ def test_the_json_has_the_documented_shape(name: str, verdict: str, tmp_path: Pa
     assert document["as_of"] == "2026-09-15T12:00:00Z"
     assert document["verdict"] == verdict
     assert document["in_use"] in {True, False, None}
-    assert done.returncode == EXIT_CODES[verdict]
+    assert result.returncode == EXIT_CODES[verdict]
     steps = document["steps"]
     assert [(step["step"], step["name"]) for step in steps] == list(STEP_NAMES.items())
     for step in steps:
@@ -116,9 +126,9 @@ def test_the_json_has_the_documented_shape(name: str, verdict: str, tmp_path: Pa
     in_steps = [item for step in steps for item in step["findings"]]
     assert document["findings"][: len(in_steps)] == in_steps
     for item in document["findings"]:
-        assert list(item) == [*FINDING, "action"]
+        assert list(item) == [*FINDING_KEYS, "action"]
         assert item["code"] in FINDINGS
-        assert item["lost"] is None or list(item["lost"]) == LOST
+        assert item["lost"] is None or list(item["lost"]) == LOST_KEYS
         assert not item["path"].startswith("/")
     for action in document["actions"]:
         assert list(action) == ["step", "kind", "path", "position", "message", "files"]
@@ -150,7 +160,7 @@ def test_exit_codes_are_those_of_the_design() -> None:
     ],
 )
 def test_a_page_fits_80_columns_and_one_look(name: str, tmp_path: Path) -> None:
-    lines = shown("verdict", *AS_OF, built(name, tmp_path / "a")).splitlines()
+    lines = run_on_screen("verdict", *AS_OF, create_log_dir(name, tmp_path / "a")).splitlines()
     # A command stays one line, so that it can be copied.
     lines = [line for line in lines if not re.match(r" {9}\S", line)]
     assert [line for line in lines if display_width(line) > 80 and " " in line.strip()] == []
@@ -160,22 +170,26 @@ def test_a_page_fits_80_columns_and_one_look(name: str, tmp_path: Path) -> None:
 
 
 def test_a_page_says_the_verdict_the_cause_and_what_to_do(tmp_path: Path) -> None:
-    done = inspect("verdict", "--all", *AS_OF, built("zeroed-batch-mid-segment", tmp_path / "a"))
-    lines = done.stdout.splitlines()
+    result = inspect(
+        "verdict", "--all", *AS_OF, create_log_dir("zeroed-batch-mid-segment", tmp_path / "a")
+    )
+    lines = result.stdout.splitlines()
     assert lines[0] == "REFUSES: a broker does not start on this directory."
     cause = lines.index("First blocking problem, step 2 (topic storage): record_length_invalid")
     steps = lines.index("Startup steps")
-    told = " ".join(line.strip() for line in lines[cause:steps])
-    assert "partition_0_segment_00000000000000000000.log at byte 495" in told
-    assert "7 records, offsets 5 to 11" in told
-    assert "What to do: Do not truncate, rename or delete the file" in told
+    message = " ".join(line.strip() for line in lines[cause:steps])
+    assert "partition_0_segment_00000000000000000000.log at byte 495" in message
+    assert "7 records, offsets 5 to 11" in message
+    assert "What to do: Do not truncate, rename or delete the file" in message
     assert lines[steps + 2] == "  2  topic storage        REFUSES      1 error"
 
 
 @pytest.mark.slow
 def test_a_crash_fits_one_screen_without_notes_and_actions() -> None:
     with tempfile.TemporaryDirectory(dir="/tmp") as short:  # a long path needs further rows
-        lines = shown("verdict", *AS_OF, built("shop-killed", Path(short, "a"))).splitlines()
+        lines = run_on_screen(
+            "verdict", *AS_OF, create_log_dir("shop-killed", Path(short, "a"))
+        ).splitlines()
     assert len(lines) <= 24
     assert [line for line in lines[2:] if line[:1].isalpha()] == [
         "What happened", "Expected result of the steps below", "Recovery steps",
@@ -184,7 +198,7 @@ def test_a_crash_fits_one_screen_without_notes_and_actions() -> None:
 
 
 def test_all_shows_what_the_page_sums_up(tmp_path: Path) -> None:
-    log_dir = built("json-oddities-in-offsets-topic", tmp_path / "a")
+    log_dir = create_log_dir("json-oddities-in-offsets-topic", tmp_path / "a")
     short, whole = (inspect("verdict", *AS_OF, *more, log_dir) for more in ([], ["--all"]))
     assert "--all shows them" in short.stdout
     assert "--all shows them" not in whole.stdout
@@ -218,9 +232,9 @@ def test_hostile_names_cannot_disturb_the_terminal(storage: Path) -> None:
     for name in names:
         Path(os.fsdecode(os.fsencode(storage) + b"/" + name)).write_bytes(b"")
     for words in (["verdict", "--all"], ["findings"], ["inventory"]):
-        done = inspect(*words, storage)
-        assert done.returncode in {0, 3}
-        for line in (done.stdout + done.stderr).splitlines():
+        result = inspect(*words, storage)
+        assert result.returncode in {0, 3}
+        for line in (result.stdout + result.stderr).splitlines():
             assert line.isprintable(), line
     rows = json.loads(inspect("inventory", "--json", storage).stdout)
     paths = {os.fsencode(row["path"]) for row in rows}
@@ -229,52 +243,52 @@ def test_hostile_names_cannot_disturb_the_terminal(storage: Path) -> None:
 
 def test_a_closed_stdout_is_one_line_on_stderr(storage: Path) -> None:
     words = [sys.executable, "-c", "from inspect_db.cli.program import main; main()", "verdict"]
-    done = subprocess.run(
+    result = subprocess.run(
         ["sh", "-c", 'exec "$@" >&-', "sh", *words, str(storage)],
         stderr=subprocess.PIPE,
         text=True,
         check=False,
     )
-    assert (done.returncode, done.stderr) == (1, "error: stdout is closed\n")
+    assert (result.returncode, result.stderr) == (1, "error: stdout is closed\n")
 
 
 def test_a_hostile_log_dir_is_one_line_on_stderr(tmp_path: Path) -> None:
-    done = inspect("verdict", f"{tmp_path}/\x1b[31mred\nline")
-    assert done.returncode == 1
-    assert len(done.stderr.splitlines()) == 1
-    assert done.stderr.strip().isprintable()
+    result = inspect("verdict", f"{tmp_path}/\x1b[31mred\nline")
+    assert result.returncode == 1
+    assert len(result.stderr.splitlines()) == 1
+    assert result.stderr.strip().isprintable()
 
 
 # -- bad input ---------------------------------------------------------------------------
 
-BAD = [["verdict"], ["findings"], ["inventory"]]
+READING_COMMANDS = [["verdict"], ["findings"], ["inventory"]]
 
 
-def one_line(done: subprocess.CompletedProcess[str], code: int) -> str:
-    assert done.returncode == code, done.stderr
-    assert "Traceback" not in done.stderr
-    assert done.stdout == ""
-    (line,) = done.stderr.splitlines()
+def expect_one_line(result: subprocess.CompletedProcess[str], code: int) -> str:
+    assert result.returncode == code, result.stderr
+    assert "Traceback" not in result.stderr
+    assert result.stdout == ""
+    (line,) = result.stderr.splitlines()
     assert line.startswith("error: ")
     return line
 
 
-@pytest.mark.parametrize("words", BAD, ids=" ".join)
+@pytest.mark.parametrize("words", READING_COMMANDS, ids=" ".join)
 def test_a_missing_directory(words: list[str], tmp_path: Path) -> None:
-    line = one_line(inspect(*words, tmp_path / "nothing"), 1)
+    line = expect_one_line(inspect(*words, tmp_path / "nothing"), 1)
     assert line.endswith("nothing: No such file or directory")
 
 
-@pytest.mark.parametrize("words", BAD, ids=" ".join)
+@pytest.mark.parametrize("words", READING_COMMANDS, ids=" ".join)
 def test_a_file_is_not_a_directory(words: list[str], tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"not a database")
-    one_line(inspect(*words, tmp_path / "file"), 1)
+    expect_one_line(inspect(*words, tmp_path / "file"), 1)
 
 
-@pytest.mark.parametrize("words", BAD, ids=" ".join)
+@pytest.mark.parametrize("words", READING_COMMANDS, ids=" ".join)
 def test_a_link_to_a_directory_is_not_followed(words: list[str], storage: Path) -> None:
     (storage.parent / "link").symlink_to(storage)
-    line = one_line(inspect(*words, storage.parent / "link"), 1)
+    line = expect_one_line(inspect(*words, storage.parent / "link"), 1)
     assert "symbolic link" in line
 
 
@@ -295,35 +309,35 @@ def test_no_permission(open_directory: Path) -> None:
 
 def test_usage_errors_exit_with_2(storage: Path) -> None:
     for words in (["nonsense"], ["verdict"], ["verdict", "--as-of", "noon", storage]):
-        done = inspect(*words)
-        assert done.returncode == 2
-        assert done.stderr.startswith("error: ")
-        assert "Traceback" not in done.stderr
+        result = inspect(*words)
+        assert result.returncode == 2
+        assert result.stderr.startswith("error: ")
+        assert "Traceback" not in result.stderr
 
 
 def test_a_bad_configuration_is_one_line(storage: Path, tmp_path: Path) -> None:
     config = tmp_path / "config.yaml"
     for content in ("a: [", "- just\n- a list\n"):
         config.write_text(content)
-        one_line(inspect("verdict", "--config", config, storage), 1)
-    one_line(inspect("verdict", "--config", tmp_path / "none.yaml", storage), 1)
+        expect_one_line(inspect("verdict", "--config", config, storage), 1)
+    expect_one_line(inspect("verdict", "--config", tmp_path / "none.yaml", storage), 1)
 
 
 def test_a_configuration_counts(storage: Path, tmp_path: Path) -> None:
     config = tmp_path / "config.json"
     config.write_text('{"max_topics": 1}')
-    done = inspect("verdict", "--config", config, storage)
-    assert done.returncode == EXIT_CODES["refuses"]
-    assert "topic_capacity_exceeded" in done.stdout
+    result = inspect("verdict", "--config", config, storage)
+    assert result.returncode == EXIT_CODES["refuses"]
+    assert "topic_capacity_exceeded" in result.stdout
 
 
 @pytest.mark.slow
 def test_a_closed_pipe_is_quiet(tmp_path: Path) -> None:
-    log_dir = built("shop-killed", tmp_path / "a")
+    log_dir = create_log_dir("shop-killed", tmp_path / "a")
     reading, writing = os.pipe()
     os.close(reading)
     environment = os.environ | {"PYTHONPATH": str(ROOT)}
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "inspect_db", "inventory", "--json", str(log_dir)],
         stdout=writing,
         stderr=subprocess.PIPE,
@@ -332,8 +346,8 @@ def test_a_closed_pipe_is_quiet(tmp_path: Path) -> None:
         timeout=60,
     )
     os.close(writing)
-    assert done.stderr == b""
-    assert done.returncode == 141
+    assert result.stderr == b""
+    assert result.returncode == 141
 
 
 def test_ctrl_c_is_one_line(tmp_path: Path) -> None:
@@ -369,44 +383,50 @@ def test_listings_have_the_same_rows_in_every_form(storage: Path) -> None:
 
 
 def test_findings_count_the_index_entries_that_can_be_used(tmp_path: Path) -> None:
-    done = inspect("findings", "--json", built("index-larger-than-log", tmp_path / "a"))
-    told = [item["message"] for item in json.loads(done.stdout) if item["path"].endswith(".index")]
-    assert [text for text in told if text.endswith(". 2 of 6 entries can be used")] == told[:1]
+    result = inspect("findings", "--json", create_log_dir("index-larger-than-log", tmp_path / "a"))
+    messages = [
+        item["message"] for item in json.loads(result.stdout) if item["path"].endswith(".index")
+    ]
+    assert [text for text in messages if text.endswith(". 2 of 6 entries can be used")] == messages[
+        :1
+    ]
 
 
 # -- dump --------------------------------------------------------------------------------
 
 
-def lines_of(done: subprocess.CompletedProcess[str]) -> Iterator[dict[str, Any]]:
-    return map(json.loads, done.stdout.splitlines())
+def parse_json_lines(result: subprocess.CompletedProcess[str]) -> Iterator[dict[str, Any]]:
+    return map(json.loads, result.stdout.splitlines())
 
 
 def test_dump_decodes_every_record_of_a_segment(storage: Path) -> None:
     log = storage / "orders" / "partition_0_segment_00000000000000000000.log"
-    rows = list(lines_of(inspect("dump", "--jsonl", log)))
+    rows = list(parse_json_lines(inspect("dump", "--jsonl", log)))
     assert [row["offset"] for row in rows if row["type"] == "record"] == list(range(6))
     assert [(row["code"], row["position"]) for row in rows if row["type"] == "finding"] == [
         ("torn_record_length", 594)
     ]
-    later = list(lines_of(inspect("dump", "--jsonl", "--from", "300", log)))
+    later = list(parse_json_lines(inspect("dump", "--jsonl", "--from", "300", log)))
     assert [row["offset"] for row in later if row["type"] == "record"] == [4, 5]
 
 
 def test_dump_shows_what_stands_behind_damage_and_strict_does_not(tmp_path: Path) -> None:
-    log_dir = built("zeroed-batch-mid-segment", tmp_path / "a")
+    log_dir = create_log_dir("zeroed-batch-mid-segment", tmp_path / "a")
     log = log_dir / "orders" / "partition_0_segment_00000000000000000000.log"
     whole, strict = inspect("dump", "--jsonl", log), inspect("dump", "--jsonl", "--strict", log)
-    behind = [row for row in lines_of(whole) if row["type"] == "record" and not row["reachable"]]
-    assert [row["offset"] for row in behind] == [8, 9, 10, 11]
+    after_damage = [
+        row for row in parse_json_lines(whole) if row["type"] == "record" and not row["reachable"]
+    ]
+    assert [row["offset"] for row in after_damage] == [8, 9, 10, 11]
     assert whole.returncode == 0
     assert strict.returncode == 1
-    assert all(row["type"] != "record" or row["reachable"] for row in lines_of(strict))
+    assert all(row["type"] != "record" or row["reachable"] for row in parse_json_lines(strict))
     assert "! " in inspect("dump", log).stdout
 
 
 @pytest.mark.slow
 def test_dump_knows_every_kind_by_its_name(tmp_path: Path) -> None:
-    log_dir = built("small-healthy", tmp_path / "a")
+    log_dir = create_log_dir("small-healthy", tmp_path / "a")
     names = {
         "__topic_metadata.json": "topic",
         "__transaction_state.journal": "frame",
@@ -419,20 +439,22 @@ def test_dump_knows_every_kind_by_its_name(tmp_path: Path) -> None:
         "quotes/partition_0/partition_0_snapshots.dat": "aggregate_snapshot",
     }
     for name, kind in names.items():
-        rows = list(lines_of(inspect("dump", "--jsonl", log_dir / name)))
+        rows = list(parse_json_lines(inspect("dump", "--jsonl", log_dir / name)))
         assert {row["type"] for row in rows} == {kind}, name
-    frames = list(lines_of(inspect("dump", "--jsonl", log_dir / "__transaction_state.journal")))
+    frames = list(
+        parse_json_lines(inspect("dump", "--jsonl", log_dir / "__transaction_state.journal"))
+    )
     assert len(frames) == 84
 
 
 def test_dump_of_a_strange_file_says_so(tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("hello")
-    assert "--as" in one_line(inspect("dump", tmp_path / "notes.txt"), 1)
+    assert "--as" in expect_one_line(inspect("dump", tmp_path / "notes.txt"), 1)
     os.mkfifo(tmp_path / "partition_0.hwm")
-    assert "is a pipe" in one_line(inspect("dump", tmp_path / "partition_0.hwm"), 1)
-    one_line(inspect("dump", tmp_path / "partition_1.hwm"), 1)
-    done = inspect("dump", "--as", "hwm", tmp_path / "notes.txt")
-    assert "hwm_checkpoint_invalid" in done.stderr
+    assert "is a pipe" in expect_one_line(inspect("dump", tmp_path / "partition_0.hwm"), 1)
+    expect_one_line(inspect("dump", tmp_path / "partition_1.hwm"), 1)
+    result = inspect("dump", "--as", "hwm", tmp_path / "notes.txt")
+    assert "hwm_checkpoint_invalid" in result.stderr
 
 
 # -- fixtures ----------------------------------------------------------------------------
@@ -442,8 +464,8 @@ def test_dump_of_a_strange_file_says_so(tmp_path: Path) -> None:
 def test_a_new_fixture_says_what_the_inspector_says(storage: Path, tmp_path: Path) -> None:
     os.mkfifo(storage / "spool")
     (storage / "orders" / "empty").mkdir()
-    done = inspect("fixture", "new", storage, "mine", "--into", tmp_path / "f", *AS_OF)
-    assert done.returncode == 0
+    result = inspect("fixture", "new", storage, "mine", "--into", tmp_path / "f", *AS_OF)
+    assert result.returncode == 0
     made = fixtures.load(tmp_path / "f" / "mine")
     assert made.case["broker"]["code"] == "torn_record_length"
     steps = {(step["op"], step["path"]) for step in made.case["material"]["prepare"]}
@@ -452,5 +474,5 @@ def test_a_new_fixture_says_what_the_inspector_says(storage: Path, tmp_path: Pat
     again = fixtures.materialise(made, tmp_path / "copy")
     assert (again / "spool").is_fifo()
     assert inspect("verdict", again).returncode == EXIT_CODES["starts_with_repairs"]
-    one_line(inspect("fixture", "new", storage, "mine", "--into", tmp_path / "f"), 1)
-    one_line(inspect("fixture", "new", storage, "../mine", "--into", tmp_path / "f"), 1)
+    expect_one_line(inspect("fixture", "new", storage, "mine", "--into", tmp_path / "f"), 1)
+    expect_one_line(inspect("fixture", "new", storage, "../mine", "--into", tmp_path / "f"), 1)

@@ -11,7 +11,7 @@ from cursus.cli import storage
 from cursus.evidence import detect
 from inspect_db.cli.program import run
 
-WRONG = {
+MESSAGE_BY_FOLDER = {
     "host/var/lib": "it contains one. The log directory is {}/host/var/lib/cursus",
     "host": "it contains one. The log directory is {}/host/var/lib/cursus",
     "host/var/lib/cursus/visits/partition_0": "inside one. The log directory is {}/host/var/lib",
@@ -37,45 +37,45 @@ def tree(tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", WRONG)
+@pytest.mark.parametrize("name", MESSAGE_BY_FOLDER)
 def test_every_command_says_what_the_folder_is(tree, tmp_path, capsys, name):
-    given, out = str(tree / name), str(tmp_path / "out")
-    commands = [(run, [word, given]) for word in ("verdict", "findings", "inventory")]
-    commands += [(run, [word, given, "-o", out]) for word in ("build", "salvage", "watch")]
+    folder, out = str(tree / name), str(tmp_path / "out")
+    commands = [(run, [word, folder]) for word in ("verdict", "findings", "inventory")]
+    commands += [(run, [word, folder, "-o", out]) for word in ("build", "salvage", "watch")]
     commands += [
-        (run, ["bootstrap-plan", given, "--expect", out]),
-        (run, ["fixture", "new", given, "case", "--into", out]),
-        (run, ["query", str(tree / "logs.db"), "damage", "--evidence", given]),
+        (run, ["bootstrap-plan", folder, "--expect", out]),
+        (run, ["fixture", "new", folder, "case", "--into", out]),
+        (run, ["query", str(tree / "logs.db"), "damage", "--evidence", folder]),
     ]
     commands += [
-        (storage.main, [*words, "--log-dir", given])
+        (storage.main, [*words, "--log-dir", folder])
         for words in storage.COMMANDS
         if words != ("orphan", "archive")
     ]
     for main, words in commands:
         assert main(words) == 1, words
-        assert WRONG[name].format(tree) in capsys.readouterr().err, words
+        assert MESSAGE_BY_FOLDER[name].format(tree) in capsys.readouterr().err, words
     assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize(
-    ("name", "said"),
+    ("name", "message"),
     [
         ("host/var/lib/cursus/visits", "one topic. The log directory is {}/host/var/lib/cursus"),
         ("bare/logs/visits", "the folder of one topic. Name the directory that contains"),
     ],
 )
-def test_a_topic_folder_gets_no_verdict_and_no_plan(tree, tmp_path, capsys, name, said):
-    given, out = str(tree / name), str(tmp_path / "out")
+def test_a_topic_folder_gets_no_verdict_and_no_plan(tree, tmp_path, capsys, name, message):
+    folder, out = str(tree / name), str(tmp_path / "out")
     for main, words in [
-        (run, ["verdict", given]),
-        (run, ["watch", given, "-o", out]),
-        (run, ["bootstrap-plan", given, "--expect", out]),
-        (run, ["fixture", "new", given, "case", "--into", out]),
-        (storage.main, ["manifest", "inspect", "--log-dir", given]),
+        (run, ["verdict", folder]),
+        (run, ["watch", folder, "-o", out]),
+        (run, ["bootstrap-plan", folder, "--expect", out]),
+        (run, ["fixture", "new", folder, "case", "--into", out]),
+        (storage.main, ["manifest", "inspect", "--log-dir", folder]),
     ]:
         assert main(words) == 1, words
-        assert said.format(tree) in capsys.readouterr().err, words
+        assert message.format(tree) in capsys.readouterr().err, words
     assert not list(tmp_path.iterdir())
 
 
@@ -97,12 +97,12 @@ def test_an_earlier_database_of_a_wrong_folder_has_no_verdict(tree, tmp_path, ca
     monkeypatch.setattr(detect, "recognise", lambda path: detect.Folder(path, "log_directory"))
     assert run(["build", str(tree / "host"), "-o", database]) == 0
     assert run(["verdict", database]) == 1
-    assert WRONG["host"].format(tree) in capsys.readouterr().err
+    assert MESSAGE_BY_FOLDER["host"].format(tree) in capsys.readouterr().err
 
 
 def test_the_search_of_an_endless_tree_ends():
-    found = detect.recognise_tree("/tree", lambda _: {"a": True, "b": True})
-    assert "in the first 5,000 folders" in found.mistake
+    detected = detect.recognise_tree("/tree", lambda _: {"a": True, "b": True})
+    assert "in the first 5,000 folders" in detected.mistake
 
 
 @pytest.mark.parametrize("place", ["lost+found/#12", ".snapshot/daily"])
@@ -122,9 +122,9 @@ def test_a_start_on_the_parent_does_not_hide_the_log_directory(tmp_path, capsys,
     with BlockingRuntime.start(str(tmp_path)) as runtime:
         assert runtime.storage is not None
     assert run(["verdict", str(tmp_path)]) == 0
-    said = " ".join(capsys.readouterr().out.split())
-    assert said.startswith("STARTS, BUT DATA MAY BE MISSING")
-    assert f"{place}/ is a log directory" in said
+    message = " ".join(capsys.readouterr().out.split())
+    assert message.startswith("STARTS, BUT DATA MAY BE MISSING")
+    assert f"{place}/ is a log directory" in message
 
 
 def test_snapshots_beside_topics_are_no_warning(tmp_path, capsys):

@@ -1,12 +1,11 @@
-"""Find the missing versions of event-sourced aggregates, for the impact and the database.
+"""Find the missing versions of event-sourced aggregates, to count and store the losses.
 
 The startup check stops at damage, as a broker does, so it misses the gaps that damage causes. This
 module reads such partitions again, including the records after the damage. The stream index and the
 snapshots also prove versions, so they show a loss at the end of an aggregate.
 
 An *aggregate* is the stream of events of one key, whose versions count up from 1. The *stream
-index* is the file that lists each event by key hash and version. The *impact* is the part of a
-verdict that counts losses.
+index* is the file that lists each event by key hash and version.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from cursus.replay.rows.records import aggregate_events
 
 _CHUNK = 1 << 20
 #: A larger file of keys is not read. Its keys are then known only from the log and the snapshots.
-_MOST_KEY_BYTES = 256 << 20
+_MAX_KEY_FILE_BYTES = 256 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +56,7 @@ class PartitionGaps:
 
 
 @dataclass(slots=True)
-class _Run:
+class _VersionRange:
     """Consecutive versions of one key, with the path and position of the first one."""
 
     first: int
@@ -70,75 +69,100 @@ def find_gaps(evidence: Evidence, plan: Plan) -> Iterator[PartitionGaps]:
     """Yield the gaps of each event-sourcing partition that has an error or a warning."""
     for partition in plan.partitions.values():
         parts = (partition.log, partition.hwm, partition.aggregates)
-        troubled = any(item.severity != "info" for part in parts for item in part.findings)
-        if partition.aggregates.event_sourcing and (troubled or not partition.log.segments):
-            # While a broker runs, the index can be ahead of the scan. Other releases differ in its
-            # use.
-            indexed = not plan.in_use and plan.release.age == "current"
-            yield _examine(evidence, partition, indexed=indexed)
+        has_problem = any(item.severity != "info" for part in parts for item in part.findings)
+        if partition.aggregates.event_sourcing and (has_problem or not partition.log.segments):
+            # While a broker runs, the index can be ahead of the scan. Other releases maintain the
+            # index differently.
+            trust_index = not plan.in_use and plan.release.age == "current"
+            yield _find_partition_gaps(evidence, partition, trust_index=trust_index)
 
 
-def _examine(evidence: Evidence, partition: Partition, *, indexed: bool) -> PartitionGaps:
-    """Find the gaps of one partition. ``indexed`` means that its stream index can be trusted."""
-    log, runs = partition.log, _read_version_runs(evidence, partition)
-    proven = _read_proven_versions(evidence, partition, list(runs)) if indexed else {}
-    versions, gaps = {}, []
-    for key in sorted({*runs, *proven}):
+def _find_partition_gaps(
+    evidence: Evidence, partition: Partition, *, trust_index: bool
+) -> PartitionGaps:
+    log = partition.log
+    ranges_by_key = _read_version_ranges(evidence, partition)
+    recorded_versions = (
+        _read_recorded_versions(evidence, partition, list(ranges_by_key)) if trust_index else {}
+    )
+    # Some other releases let retention delete events. Their first versions are then no gap.
+    start_may_have_expired = not trust_index and bool(log.log_start)
+    versions = {}
+    gaps = []
+    for key in sorted({*ranges_by_key, *recorded_versions}):
         highest = 0
-        for run in sorted(runs.get(key, ()), key=lambda run: run.first):
-            # Only the builds that let retention delete events have an intact log without its start.
-            if run.first > highest + 1 and (highest or indexed or not log.log_start):
-                gaps.append(Gap(key, highest + 1, run.first - 1, run.path, run.position))
-            highest = max(highest, run.last)
-        if proven.get(key, 0) > highest:
-            gaps.append(Gap(key, highest + 1, proven[key]))
+        for version_range in sorted(
+            ranges_by_key.get(key, ()), key=lambda version_range: version_range.first
+        ):
+            is_expired_start = start_may_have_expired and highest == 0
+            if version_range.first > highest + 1 and not is_expired_start:
+                gaps.append(
+                    Gap(
+                        key,
+                        highest + 1,
+                        version_range.first - 1,
+                        version_range.path,
+                        version_range.position,
+                    )
+                )
+            highest = max(highest, version_range.last)
+        if recorded_versions.get(key, 0) > highest:
+            gaps.append(Gap(key, highest + 1, recorded_versions[key]))
         versions[key] = highest
     gaps.sort(key=lambda gap: (gap.path is None, gap.path or "", gap.position or 0))
     return PartitionGaps(log.topic, log.partition, versions, tuple(gaps))
 
 
-def _read_version_runs(evidence: Evidence, partition: Partition) -> dict[bytes, list[_Run]]:
-    """The runs of consecutive versions of each key, in the order of the log."""
-    runs: dict[bytes, list[_Run]] = defaultdict(list)
+def _read_version_ranges(
+    evidence: Evidence, partition: Partition
+) -> dict[bytes, list[_VersionRange]]:
+    """Return the ranges of consecutive versions of each key, in the order of the log."""
+    ranges_by_key: dict[bytes, list[_VersionRange]] = defaultdict(list)
 
-    def take(batch: RecordBatch) -> None:
+    def add_batch(batch: RecordBatch) -> None:
         if not len(batch):
             return
         events = aggregate_events(batch.columns())
         columns = (events.key.tolist(), events.version.tolist(), events.position.tolist())
-        for code, version, position in zip(*columns, strict=True):
-            key_runs = runs[events.keys[code]]
-            if key_runs and key_runs[-1].last + 1 == version:
-                key_runs[-1].last = version
+        for key_index, version, position in zip(*columns, strict=True):
+            ranges = ranges_by_key[events.keys[key_index]]
+            if ranges and ranges[-1].last + 1 == version:
+                ranges[-1].last = version
             else:
-                key_runs.append(_Run(version, version, batch.segment.path, position))
+                ranges.append(_VersionRange(version, version, batch.segment.path, position))
 
     for scan in partition.log.segments:
-        evidence.scan(scan.segment, take)
-    return runs
+        evidence.scan(scan.segment, add_batch)
+    return ranges_by_key
 
 
-def _read_proven_versions(
+def _read_recorded_versions(
     evidence: Evidence, partition: Partition, keys: list[bytes]
 ) -> dict[bytes, int]:
     """The highest version of each key in the stream index and the snapshots."""
-    log, highest = partition.log, dict[bytes, int]()
+    log = partition.log
+    highest: dict[bytes, int] = {}
     for row in partition.aggregates.snapshots:
         if row.current and row.key:
             highest[row.key] = row.version
     keys_by_hash = {fnv1a64(key): key for key in (*keys, *highest)}
     path = layout.aggregate_path(log.topic, log.partition, FileKind.AGGREGATE_KEYS)
     with suppress(UnreadableError):
-        if (entry := evidence.get(path)) and entry.type == "file" and entry.size <= _MOST_KEY_BYTES:
-            listed, _ = aggregate_files.decode_keys(evidence.read(path, _MOST_KEY_BYTES))
+        if (
+            (entry := evidence.get(path))
+            and entry.type == "file"
+            and entry.size <= _MAX_KEY_FILE_BYTES
+        ):
+            listed, _ = aggregate_files.decode_keys(evidence.read(path, _MAX_KEY_FILE_BYTES))
             keys_by_hash |= {fnv1a64(item.key): item.key for item in listed if item.key}
-    last: dict[int, int] = {}
+    indexed_versions: dict[int, int] = {}
     for key_hash, version in _read_stream_index(evidence, log.topic, log.partition):
         # The index lists every version, so an entry that skips one is damaged and proves nothing.
-        if key_hash in keys_by_hash and version == last.get(key_hash, 0) + 1:
-            last[key_hash] = version
-    for key_hash, version in last.items():
-        highest[keys_by_hash[key_hash]] = max(version, highest.get(keys_by_hash[key_hash], 0))
+        if key_hash in keys_by_hash and version == indexed_versions.get(key_hash, 0) + 1:
+            indexed_versions[key_hash] = version
+    for key_hash, version in indexed_versions.items():
+        key = keys_by_hash[key_hash]
+        highest[key] = max(version, highest.get(key, 0))
     return highest
 
 
@@ -151,8 +175,10 @@ def _read_stream_index(evidence: Evidence, topic: str, partition: int) -> Iterat
     with suppress(UnreadableError, OSError), evidence.open(path) as file:
         for start in range(0, file.size, _CHUNK):
             data = file.pread(_CHUNK, start)
-            whole = len(data) - len(data) % aggregate_files.INDEX_ENTRY_BYTES
+            complete_bytes = len(data) - len(data) % aggregate_files.INDEX_ENTRY_BYTES
             if not any(data):
                 return  # the rest of the file can be a very large sparse region
-            for key_hash, version, _, _ in aggregate_files.INDEX_ENTRY.iter_unpack(data[:whole]):
+            for key_hash, version, _, _ in aggregate_files.INDEX_ENTRY.iter_unpack(
+                data[:complete_bytes]
+            ):
                 yield key_hash, version

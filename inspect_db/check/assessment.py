@@ -47,10 +47,10 @@ class Incident(msgspec.Struct, frozen=True):
 
 
 class Impact(msgspec.Struct, frozen=True, kw_only=True):
-    """One figure, as it will be after the recovery steps. Transaction markers are not counted.
+    """The number of records that are affected in one way (``measure``) after the recovery steps.
 
-    Without a ``topic``, the figure is about the whole directory. A figure of groups without a
-    ``group`` is about every group.
+    Transaction markers are not counted. Without a ``topic``, the number is about the whole
+    directory. If the measure concerns consumers and ``group`` is ``None``, it is about every group.
     """
 
     topic: str | None = None
@@ -67,7 +67,7 @@ class Step(msgspec.Struct, frozen=True):
 
     The first sentence of ``text`` is the action; conditions and warnings follow. ``owner`` marks
     the step that restores the consumer offsets, and ``without`` says what happens if it is skipped.
-    For an archive, the step that leads to it has ``without``.
+    An archive has no such step, so the step that begins its recovery has ``without`` instead.
     """
 
     text: str
@@ -79,7 +79,7 @@ class Step(msgspec.Struct, frozen=True):
 class Offer(msgspec.Struct, frozen=True):
     """An optional step: a command that may help, and that only a person can decide to run.
 
-    It is about a backup (``copy``) or about this machine, so no database or case stores it.
+    It depends on this machine or on the backup at the path ``copy``, so it is never stored.
     """
 
     kind: str
@@ -106,7 +106,8 @@ def split_sentences(text: str) -> list[str]:
     """
     sentences: list[str] = []
     for piece in _SENTENCE_BREAK.split(text):
-        if sentences and any(sentences[-1].count(mark) % 2 for mark in '"`'):
+        inside_quotes = sentences and any(sentences[-1].count(mark) % 2 for mark in '"`')
+        if inside_quotes:
             sentences[-1] += f" {piece}"
         else:
             sentences.append(piece)

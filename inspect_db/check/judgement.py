@@ -7,9 +7,6 @@ The *verdict* says whether a broker would start, a *finding* is one observation 
 *action* is a change that a broker makes at startup. A *plan* is the full result for a directory; a
 :class:`Judgement` is the part that a database also stores. *JSON reports* are saved output of
 ``cursus-storage``, which can stand in for the files.
-
-The parameter ``rows`` is always a connection to a database. ``from_name`` and
-``from_number_or_none`` convert stored values back to text and integers.
 """
 
 from __future__ import annotations
@@ -92,7 +89,16 @@ class Judgement:
         """The result for JSON reports, which never decide whether a broker starts."""
         steps = partial.not_reached(findings)
         ordered = tuple(item for step in steps for item in step.findings)
-        return cls(name, None, as_of, "undetermined", steps, (), ordered, holds_nothing=False)
+        return cls(
+            log_dir=name,
+            in_use=None,
+            as_of=as_of,
+            verdict="undetermined",
+            steps=steps,
+            actions=(),
+            findings=ordered,
+            holds_nothing=False,
+        )
 
     @property
     def first_cause(self) -> Finding | None:
@@ -119,15 +125,15 @@ def judge(
     """The result of the startup check of any evidence, or the result stored in a database.
 
     ``config`` and ``as_of`` do not apply to a database. Raises :class:`Failure`, also for a topic
-    directory unless ``topic`` is set.
+    directory unless ``allow_topic_directory`` is set.
     """
     with sources.open_source(path) as source:
         if source.kind == "database":
-            with read_connection(source.name) as rows:
-                stored = stored_judgement(rows)
+            with read_connection(source.name) as connection:
+                stored = stored_judgement(connection)
                 if stored.holds_nothing:
-                    _require_stored_log_directory(rows, stored.log_dir)
-                if stored.assessment and advice.has_outdated_steps(rows):
+                    _require_stored_log_directory(connection, stored.log_dir)
+                if stored.assessment and advice.has_outdated_steps(connection):
                     logging.getLogger("inspect_db.judging").warning(advice.OUTDATED_STEPS_NOTE)
                 return stored
         if source.reports is not None:
@@ -162,26 +168,26 @@ def open_and_check(
 # -- a database ------------------------------------------------------------------------
 
 
-def stored_judgement(rows: Rows) -> Judgement:
+def stored_judgement(connection: Rows) -> Judgement:
     """Read the result of the startup check from a database."""
-    log_dir, in_use, as_of, verdict, built_at = rows.execute(
+    log_dir, in_use, as_of, verdict, built_at = connection.execute(
         "select log_dir, in_use, as_of, verdict, built_at from build"
     ).fetchone()
-    findings = tuple(_stored_findings(rows))
-    # A finding shows that a later upstream release wrote the directory.
-    if any(map(release.later_format, findings)):
+    findings = tuple(_read_findings(connection))
+    is_from_later_release = any(map(release.later_format, findings))
+    if is_from_later_release:
         # Earlier inspectors stored the advice to empty such a directory, so replace it.
         findings = tuple(map(release.with_later_advice, findings))
-    steps = rows.execute("select step, name, outcome from recovery_steps order by step")
+    steps = connection.execute("select step, name, outcome from recovery_steps order by step")
     actions: Iterable[Any] = ()
     holds_something = True
-    # Only partial evidence has a coverage, so ``None`` means a whole log directory.
-    if coverage_of(rows) is None:
-        actions = rows.execute(
+    is_whole_directory = coverage_of(connection) is None
+    if is_whole_directory:
+        actions = connection.execute(
             "select step, kind, path, position, message, detail from recovery_actions "
             "order by action_id"
         )
-        (holds_something,) = rows.execute(
+        (holds_something,) = connection.execute(
             "select exists (select 1 from files where kind = 'topic_manifest') "
             "or exists (select 1 from partitions)"
         ).fetchone()
@@ -195,40 +201,47 @@ def stored_judgement(rows: Rows) -> Judgement:
             for step, name, outcome in steps
         ),
         actions=tuple(
-            Action(step, kind, from_name(path), position, from_name(message), _outcomes(detail))
+            Action(
+                step,
+                kind,
+                from_name(path),
+                position,
+                from_name(message),
+                _parse_changed_files(detail),
+            )
             for step, kind, path, position, message, detail in actions
         ),
         findings=findings,
         holds_nothing=not holds_something,
         built_at=built_at,
-        assessment=stored_assessment(rows),
+        assessment=stored_assessment(connection),
     )
 
 
-def stored_assessment(rows: Rows) -> Assessment | None:
+def stored_assessment(connection: Rows) -> Assessment | None:
     """Read the assessment. It is ``None`` before schema 6, and for a part of a directory."""
-    if not _is_assessed(rows):
+    if not _is_assessed(connection):
         return None
 
-    def name(value: Any) -> str | None:
+    def decode_optional(value: Any) -> str | None:
         return None if value is None else from_name(value)
 
-    incidents = rows.execute("select kind, text from incidents order by number").fetchall()
-    impact = rows.execute(
+    incidents = connection.execute("select kind, text from incidents order by number").fetchall()
+    impact = connection.execute(
         "select topic, partition, group_name, aggregate, measure, records, precision "
         "from impact order by number"
     ).fetchall()
-    # ``way_out`` has the recovery steps. ``owner`` marks the step that restores the
-    # consumer offsets, and ``without_it`` says what happens if that step is skipped.
-    steps = rows.execute("select text, command, owner, without_it from way_out order by step")
+    recovery_steps = connection.execute(
+        "select text, command, owner, without_it from way_out order by step"
+    )
     return Assessment(
         tuple(Incident(kind, from_name(text)) for kind, text in incidents),
         tuple(
             Impact(
-                topic=name(topic),
+                topic=decode_optional(topic),
                 partition=partition,
-                group=name(group),
-                aggregate=name(aggregate),
+                group=decode_optional(group),
+                aggregate=decode_optional(aggregate),
                 measure=measure,
                 records=from_number_or_none(records),
                 precision=precision,
@@ -236,41 +249,42 @@ def stored_assessment(rows: Rows) -> Assessment | None:
             for topic, partition, group, aggregate, measure, records, precision in impact
         ),
         tuple(
-            Step(from_name(text), command, bool(restores_offsets), name(if_skipped))
-            for text, command, restores_offsets, if_skipped in steps
+            Step(from_name(text), command, bool(restores_offsets), decode_optional(if_skipped))
+            for text, command, restores_offsets, if_skipped in recovery_steps
         ),
     )
 
 
-def stored_headline(rows: Rows, verdict: str) -> tuple[str, str]:
+def stored_headline(connection: Rows, verdict: str) -> tuple[str, str]:
     """Return the headline and its sentence for the verdict of a database."""
     codes = ", ".join(f"'{code}'" for code in sorted(verdict_text.HEADLINE_CODES))
-    findings = list(_stored_findings(rows, f"code in ({codes})"))
-    impact = _is_assessed(rows) and rows.execute("select 1 from impact limit 1").fetchall()
-    # ``may_lack``: the assessment has an impact, so data may be missing.
-    return verdict_text.headline(verdict, findings, may_lack=bool(impact))
+    findings = list(_read_findings(connection, f"code in ({codes})"))
+    has_affected_records = (
+        _is_assessed(connection) and connection.execute("select 1 from impact limit 1").fetchall()
+    )
+    return verdict_text.headline(verdict, findings, may_lack=bool(has_affected_records))
 
 
-def _is_assessed(rows: Rows) -> bool:
+def _is_assessed(connection: Rows) -> bool:
     """Does the database have an assessment? It needs schema 6 and a whole log directory."""
-    (version,) = rows.execute("select schema_version from build").fetchone()
-    return version >= 6 and coverage_of(rows) is None
+    (version,) = connection.execute("select schema_version from build").fetchone()
+    return version >= 6 and coverage_of(connection) is None
 
 
-def stored_release(rows: Rows) -> release.Release:
+def stored_release(connection: Rows) -> release.Release:
     """Which release wrote the directory of a database."""
     names_other_release = (
         """instr(detail, '"older_release"') or instr(detail, '"later_release"') """
         "or code = 'unsupported_record_format'"
     )
-    return release.Release.of(list(_stored_findings(rows, names_other_release)))
+    return release.Release.of(list(_read_findings(connection, names_other_release)))
 
 
-def _require_stored_log_directory(rows: Rows, log_dir: str) -> None:
+def _require_stored_log_directory(connection: Rows, log_dir: str) -> None:
     """Reject a database that was not built from a log directory, as earlier releases allowed."""
     # For each directory, the names in it and whether each is a directory.
     tree: dict[str, dict[str, bool]] = {}
-    for path, type_ in rows.execute("select path, type from files"):
+    for path, type_ in connection.execute("select path, type from files"):
         parent, name = os.path.split(os.path.join(log_dir, from_name(path)))
         tree.setdefault(parent, {})[name] = type_ == "directory"
     mistake = detect.recognise_tree(log_dir, lambda path: tree.get(path, {})).mistake
@@ -278,20 +292,19 @@ def _require_stored_log_directory(rows: Rows, log_dir: str) -> None:
         raise Failure(f"this database was built from the wrong directory. {mistake}")
 
 
-def _outcomes(detail: str) -> tuple[FileOutcome, ...]:
+def _parse_changed_files(detail: str) -> tuple[FileOutcome, ...]:
     """The files that an action changes."""
     return tuple(FileOutcome(**outcome) for outcome in json.loads(detail)["files"])
 
 
-def _stored_findings(rows: Rows, condition: str = "true") -> Iterator[Finding]:
+def _read_findings(connection: Rows, condition: str = "true") -> Iterator[Finding]:
     """Findings in the order in which a broker would find them, with today's advice."""
-    (schema,) = rows.execute("select schema_version from build").fetchone()
-    cursor = rows.execute(
+    (schema,) = connection.execute("select schema_version from build").fetchone()
+    cursor = connection.execute(
         "select code, path, severity, effect, step, message, action, position, length, "
         "detail, lost_bytes, lost_records, lost_first_offset, lost_last_offset "
         f"from findings where {condition} order by finding_id"
     )
-    # ``lost`` has the four ``lost_`` columns: what the finding says was lost.
     for (
         code,
         path,
@@ -303,9 +316,9 @@ def _stored_findings(rows: Rows, condition: str = "true") -> Iterator[Finding]:
         position,
         length,
         detail,
-        *lost,
+        *lost_columns,
     ) in cursor:
-        has_loss = any(value is not None for value in lost)
+        has_loss = any(value is not None for value in lost_columns)
         yield Finding(
             code=code,
             path=from_name(path),
@@ -316,6 +329,6 @@ def _stored_findings(rows: Rows, condition: str = "true") -> Iterator[Finding]:
             action=advice.current_advice(code, action, schema),
             position=position,
             length=length,
-            lost=Lost(*map(from_number_or_none, lost)) if has_loss else None,
+            lost=Lost(*map(from_number_or_none, lost_columns)) if has_loss else None,
             detail=json.loads(detail),
         )

@@ -1,15 +1,13 @@
 """Find files and directories that were renamed, and present the directory with the old names.
 
-The verdict, ``salvage`` and ``bootstrap-plan`` read such a view; nothing on disk is changed.
+``verdict``, ``salvage`` and ``bootstrap-plan`` read such a view; nothing on disk is changed.
 
 A name is only a hint. A log is recognised by the topic, partition and offset in its first record,
 and then the startup check reads all of it under its old name. Nothing replaces a file with content,
 and a segment that retention has removed never comes back.
 
-The *plan* is the result of the startup check, and a *fault* is one of its findings that shows a
-problem. ``names(find_involved_parts(faults, plan))`` are the topics and top-level files that the
-faults concern. A *stray* file has a name that a broker does not read. ``plan.release.age`` is
-``current`` unless another release wrote the directory.
+``Evidence`` gives read access to a log directory. A ``Plan`` is the result of its startup check,
+and faults are the findings of that check that show a problem.
 """
 
 from __future__ import annotations
@@ -58,14 +56,15 @@ _CHUNK: Final = 1 << 20
 _MAX_ROTATIONS: Final = 64
 _REMOVED: Final = re.compile(r"\.(deleted|compacting)\b")
 _LOG_NAME: Final = re.compile(r"partition_[0-9]+_segment_[0-9]{20}\.log")
-_STRAY: Final = frozenset({FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG})
+#: Files that a broker does not read, because it does not know their names.
+_UNRECOGNISED_KINDS: Final = frozenset({FileKind.UNKNOWN, FileKind.NONCANONICAL_LOG})
 
 
 @dataclass(frozen=True, slots=True)
 class Rename:
-    """The path ``found`` was once ``original``. Both are relative to the log directory.
+    """A renamed file or directory. Both paths are relative to the log directory.
 
-    If the file was also compressed, ``packed`` is a key of ``UNPACK``.
+    If the file was also compressed, ``compression`` is a key of ``UNPACK``.
     """
 
     found: str
@@ -83,25 +82,16 @@ def with_renames_reverted(
     for other reasons.
     """
     with ExitStack() as stack:
-        faults = (
-            select_faults(plan.findings)
-            if plan.release.age == "current" and not evidence.in_use
-            else []
-        )
-        renames = (
-            _keep_unambiguous(_find_candidates(evidence, plan, faults), evidence) if faults else []
-        )
-        unpacked = {
-            item: path
-            for item in renames
-            if item.packed and (path := _unpack(evidence, item, stack))
-        }
-        renames = [item for item in renames if not item.packed or item in unpacked]
+        renames: list[Rename] = []
+        is_stopped_current_release = plan.release.age == "current" and not evidence.in_use
+        if is_stopped_current_release and (faults := select_faults(plan.findings)):
+            renames = _keep_unambiguous(_find_candidates(evidence, plan, faults), evidence)
+        renames, unpacked_paths = _unpack_compressed(evidence, renames, stack)
         if renames:
-            view = _RevertedView(evidence, renames, unpacked)
-            after = startup.plan(view, config, plan.as_of)
-            if all(_is_confirmed(item, after) for item in renames):
-                yield view, after, tuple(renames)
+            view = _RevertedView(evidence, renames, unpacked_paths)
+            reverted_plan = startup.plan(view, config, plan.as_of)
+            if all(_is_confirmed(item, reverted_plan) for item in renames):
+                yield view, reverted_plan, tuple(renames)
                 return
         yield evidence, plan, ()
 
@@ -113,71 +103,95 @@ def with_rotated_logs(evidence: Evidence, plan: Plan) -> Iterator[list[tuple[str
     logrotate's ``copytruncate`` leaves the beginning of a log in such a file, and the broker
     continues in the original. So neither is the whole log, and no rename helps.
     """
-    faulty_topics = names(find_involved_parts(select_faults(plan.findings), plan))
-    renames_by_suffix: dict[str, list[Rename]] = {}
-    for entry in evidence.entries if faulty_topics and not evidence.in_use else ():
-        folder, _, name = entry.path.rpartition("/")
-        name_match = (
-            _LOG_NAME.match(name) if entry.kind in _STRAY and folder in faulty_topics else None
-        )
-        if not (name_match and entry.type == "file" and entry.size) or _REMOVED.search(name):
-            continue
-        if evidence.get(original := f"{folder}/{name_match[0]}") is not None:
-            rename = Rename(entry.path, original, _compression_of(name))
-            renames_by_suffix.setdefault(name[name_match.end() :], []).append(rename)
+    renames_by_suffix = _find_rotated_logs(evidence, plan)
     with ExitStack() as stack:
         views: list[tuple[str, Evidence, Plan]] = []
-        for renames in islice(renames_by_suffix.values(), _MAX_ROTATIONS):
-            unpacked = {
-                item: path
-                for item in renames
-                if item.packed and (path := _unpack(evidence, item, stack))
-            }
-            if renames := [item for item in renames if not item.packed or item in unpacked]:
-                view = _RevertedView(evidence, renames, unpacked)
+        for candidates in islice(renames_by_suffix.values(), _MAX_ROTATIONS):
+            renames, unpacked_paths = _unpack_compressed(evidence, candidates, stack)
+            if renames:
+                view = _RevertedView(evidence, renames, unpacked_paths)
                 name = os.path.join(evidence.log_dir, renames[0].found)
-                views.append((name, view, startup.plan(view, None, plan.as_of)))
+                views.append((name, view, startup.plan(view, as_of=plan.as_of)))
         yield views
+
+
+def _find_rotated_logs(evidence: Evidence, plan: Plan) -> dict[str, list[Rename]]:
+    """Find the files of faulty topics that are named like an existing log plus a suffix."""
+    faulty_topics = _find_faulty_names(select_faults(plan.findings), plan)
+    if not faulty_topics or evidence.in_use:
+        return {}
+    renames_by_suffix: dict[str, list[Rename]] = {}
+    for entry in evidence.entries:
+        folder, _, name = entry.path.rpartition("/")
+        if entry.kind not in _UNRECOGNISED_KINDS or folder not in faulty_topics:
+            continue
+        has_content = entry.type == "file" and entry.size
+        name_match = _LOG_NAME.match(name)
+        if not has_content or not name_match or _REMOVED.search(name):
+            continue
+        original = f"{folder}/{name_match[0]}"
+        if evidence.get(original) is not None:
+            suffix = name[name_match.end() :]
+            rename = Rename(entry.path, original, _compression_of(name))
+            renames_by_suffix.setdefault(suffix, []).append(rename)
+    return renames_by_suffix
 
 
 def view_without(evidence: Evidence, gone: Collection[str], renames: Sequence[Rename]) -> Evidence:
     """Return a view without the files in ``gone``, and with ``renames`` reverted."""
-    leaving = frozenset(gone)
-    return _RevertedView(
-        evidence, renames, {}, [it for it in evidence.entries if it.path not in leaving]
-    )
+    vacated_paths = frozenset(gone)
+    entries = [entry for entry in evidence.entries if entry.path not in vacated_paths]
+    return _RevertedView(evidence, renames, unpacked_paths={}, entries=entries)
 
 
 def view_of_one_folder(evidence: Evidence, rename: Rename) -> Evidence:
     """Return a view that has only one directory, under its original name."""
-    entries = [entry for entry in (evidence.get(rename.found),) if entry is not None]
+    folder = evidence.get(rename.found)
+    entries = [] if folder is None else [folder]
     for entry in entries:  # the list grows with each level
-        entries += evidence.children(entry.path) if entry.type == "directory" else ()
-    return _RevertedView(evidence, [rename], {}, entries)
+        if entry.type == "directory":
+            entries += evidence.children(entry.path)
+    return _RevertedView(evidence, [rename], unpacked_paths={}, entries=entries)
 
 
-def _is_confirmed(rename: Rename, after: Plan) -> bool:
+def _is_confirmed(rename: Rename, reverted_plan: Plan) -> bool:
     """Does the content fit its old name? Damage in the file does not speak against that."""
-    mismatch_codes = {"record_identity_mismatch", "segment_first_offset_mismatch"}
-    # If the name is valid, a damaged offset is as likely as a rename. So nothing may stay wrong.
-    found_name = layout.classify(tuple(rename.found.split("/")), directory=False)
-    for item in select_faults(after.findings):
-        if found_name.kind is FileKind.SEGMENT_LOG and found_name.topic in names(
-            find_involved_parts([item], after)
-        ):
+    current_name = layout.classify(tuple(rename.found.split("/")), directory=False)
+    has_valid_name = current_name.kind is FileKind.SEGMENT_LOG
+    for fault in select_faults(reverted_plan.findings):
+        # With a valid name, a damaged offset is as likely as a rename. So no fault may remain.
+        if has_valid_name and current_name.topic in _find_faulty_names([fault], reverted_plan):
             return False
-        if item.code == "segment_offsets_overlap" and "/" in rename.original:
-            if os.path.dirname(item.path) == os.path.dirname(rename.original):
-                return False
-        elif f"{item.path}/".startswith(f"{rename.original}/"):
-            if item.code == "record_identity_mismatch" and not after.manifest.by_name:
-                return False
-            at_top = rename.original in {layout.MANIFEST, layout.JOURNAL}
-            if (at_top and item.effect == "refuses") or (
-                item.code in mismatch_codes and not item.position
-            ):
-                return False
+        if _contradicts_name(fault, rename.original, reverted_plan):
+            return False
     return True
+
+
+def _contradicts_name(fault: Finding, original: str, reverted_plan: Plan) -> bool:
+    """Does this fault show that the content does not belong at the path ``original``?"""
+    is_inside_topic = "/" in original
+    if fault.code == "segment_offsets_overlap" and is_inside_topic:
+        return os.path.dirname(fault.path) == os.path.dirname(original)
+    is_at_or_below = f"{fault.path}/".startswith(f"{original}/")
+    if not is_at_or_below:
+        return False
+    if fault.code == "record_identity_mismatch" and not reverted_plan.manifest.by_name:
+        return True
+    if original in {layout.MANIFEST, layout.JOURNAL} and fault.effect == "refuses":
+        return True
+    is_mismatch = fault.code in {"record_identity_mismatch", "segment_first_offset_mismatch"}
+    is_at_first_record = not fault.position
+    return is_mismatch and is_at_first_record
+
+
+def _find_faulty_names(faults: Sequence[Finding], plan: Plan) -> set[str]:
+    """Return the topics and top-level files that the faults involve."""
+    return names(find_involved_parts(faults, plan))
+
+
+def _find_topics_with(codes: Collection[str], faults: Sequence[Finding], plan: Plan) -> set[str]:
+    """Return the topics that have a fault with one of these codes."""
+    return names(collect_suspects((fault for fault in faults if fault.code in codes), plan))
 
 
 # -- recognising ---------------------------------------------------------------------------
@@ -185,12 +199,8 @@ def _is_confirmed(rename: Rename, after: Plan) -> bool:
 
 def _find_candidates(evidence: Evidence, plan: Plan, faults: Sequence[Finding]) -> Iterator[Rename]:
     """Yield the renames that could explain the ``faults``."""
-    faulty_names = names(find_involved_parts(faults, plan))
-    headless = names(
-        collect_suspects(
-            (item for item in faults if item.code in codes_with(Trait.HEAD_MISSING)), plan
-        )
-    )
+    faulty_names = _find_faulty_names(faults, plan)
+    topics_without_first_segment = _find_topics_with(codes_with(Trait.HEAD_MISSING), faults, plan)
     misnamed = {item.path for item in faults if item.code == "segment_first_offset_mismatch"}
     # A compacted segment begins late. That is only wrong if the segments after it are gone.
     markers = (item.path for item in evidence.entries if item.kind is FileKind.COMPACTION_MARKER)
@@ -200,29 +210,27 @@ def _find_candidates(evidence: Evidence, plan: Plan, faults: Sequence[Finding]) 
         folder, _, name = entry.path.rpartition("/")
         if entry.type != "file" or _REMOVED.search(name):
             continue
-        if entry.kind in _STRAY and not folder:
+        if entry.kind in _UNRECOGNISED_KINDS and not folder:
             yield from _find_renamed_metadata(entry, faulty_names)
-        elif (entry.kind in _STRAY and folder in faulty_names) or entry.path in misnamed:
-            yield from _find_renamed_log(evidence, entry, headless)
+        elif (
+            entry.kind in _UNRECOGNISED_KINDS and folder in faulty_names
+        ) or entry.path in misnamed:
+            yield from _find_renamed_log(evidence, entry, topics_without_first_segment)
 
 
 def _find_renamed_topics(
     evidence: Evidence, plan: Plan, faults: Sequence[Finding]
 ) -> Iterator[Rename]:
     """Yield a rename for each directory that holds the logs of another topic."""
-    mismatched_topics = names(
-        collect_suspects((item for item in faults if item.code == "record_identity_mismatch"), plan)
-    )
+    mismatched_topics = _find_topics_with({"record_identity_mismatch"}, faults, plan)
     declared = plan.manifest.by_name
     missing_topics = {name for name in declared if evidence.get(name) is None}
     for entry in evidence.entries:
+        if entry.type != "directory" or entry.path in declared:
+            continue
         # Without a manifest, only the records tell which topics there are.
         undeclared_mismatch = not declared and entry.path in mismatched_topics
-        if (
-            entry.type == "directory"
-            and (missing_topics or undeclared_mismatch)
-            and entry.path not in declared
-        ):
+        if missing_topics or undeclared_mismatch:
             is_ignored = layout.is_litter(entry.path.partition("/")[0], directory=True)
             topic = "" if is_ignored else topic_in(evidence, entry.path) or ""
             differs = layout.is_topic_name(topic) and topic != os.path.basename(entry.path)
@@ -238,40 +246,38 @@ def _find_renamed_metadata(entry: Entry, faulty_names: set[str]) -> Iterator[Ren
 
 
 def _find_renamed_log(
-    evidence: Evidence, entry: Entry, headless: Collection[str]
+    evidence: Evidence, entry: Entry, topics_without_first_segment: Collection[str]
 ) -> Iterator[Rename]:
-    """Yield the renames of a log and its index, if its first record belongs under another name.
-
-    ``headless`` are the topics whose first segment is known to be missing.
-    """
+    """Yield the renames of a log and its index, if its first record belongs under another name."""
     topic, _, name = entry.path.rpartition("/")
-    position, first = first_record(evidence, entry.path) or (0, None)
     name_match = _LOG_NAME.match(name) if entry.kind is not FileKind.SEGMENT_LOG else None
-    if (
-        first is None
-        and name_match
-        and _is_empty_log(evidence, entry.path, f"{topic}/{name_match[0]}")
-    ):
-        yield Rename(entry.path, f"{topic}/{name_match[0]}", _compression_of(name))
-    if first is None or os.fsdecode(first.topic) != topic:
+    located_record = first_record(evidence, entry.path)
+    if located_record is None:
+        if name_match:
+            original = f"{topic}/{name_match[0]}"
+            if _is_empty_log(evidence, entry.path, original):
+                yield Rename(entry.path, original, _compression_of(name))
+        return
+    position, first = located_record
+    if os.fsdecode(first.topic) != topic:
         return
     hinted_name = layout.classify((topic, name_match[0]), directory=False) if name_match else None
     base = first.offset
     if hinted_name and hinted_name.partition == first.partition:
         # Compaction or damage can have removed the first records of the segment.
         base = min(base, hinted_name.base or 0)
-    elif position:
+    elif position > 0:  # damage precedes the record, so the base offset is unknown
         return
-    log, index = (
-        layout.topic_file(topic, make(first.partition, base))
-        for make in (layout.segment_log, layout.segment_index)
-    )
-    if log == entry.path or not _is_missed(evidence, topic, first.partition, base, headless):
+    log = layout.topic_file(topic, layout.segment_log(first.partition, base))
+    index = layout.topic_file(topic, layout.segment_index(first.partition, base))
+    if log == entry.path or not _is_segment_needed(
+        evidence, topic, first.partition, base, topics_without_first_segment
+    ):
         return
     yield Rename(entry.path, log, _compression_of(name))
-    own_index = entry.path.removesuffix(".log") + ".index"
-    if entry.path.endswith(".log") and evidence.get(own_index) is not None:
-        yield Rename(own_index, index)
+    current_index = entry.path.removesuffix(".log") + ".index"
+    if entry.path.endswith(".log") and evidence.get(current_index) is not None:
+        yield Rename(current_index, index)
 
 
 def _is_empty_log(evidence: Evidence, path: str, original: str) -> bool:
@@ -289,17 +295,23 @@ def _is_empty_log(evidence: Evidence, path: str, original: str) -> bool:
     return False
 
 
-def _is_missed(
-    evidence: Evidence, topic: str, partition: int, base: int, headless: Collection[str]
+def _is_segment_needed(
+    evidence: Evidence,
+    topic: str,
+    partition: int,
+    base: int,
+    topics_without_first_segment: Collection[str],
 ) -> bool:
     """Does the log need this segment? One before its start can be a spare copy that has expired."""
     files = [item for item in evidence.children(topic) if item.partition == partition]
     if any(item.kind is FileKind.DELETED_LOG and item.base == base for item in files):
         return False
     bases = [
-        it.base or 0 for it in files if it.kind in {FileKind.SEGMENT_LOG, FileKind.SEGMENT_INDEX}
+        item.base or 0
+        for item in files
+        if item.kind in {FileKind.SEGMENT_LOG, FileKind.SEGMENT_INDEX}
     ]
-    return topic in headless or base >= min(bases, default=0)
+    return topic in topics_without_first_segment or base >= min(bases, default=0)
 
 
 def _keep_unambiguous(candidates: Iterable[Rename], evidence: Evidence) -> list[Rename]:
@@ -307,19 +319,21 @@ def _keep_unambiguous(candidates: Iterable[Rename], evidence: Evidence) -> list[
     renames = list(candidates)
     claims = Counter(item.original for item in renames)
     renames = [item for item in renames if claims[item.original] == 1]
-    while True:
-        leaving = {item.found for item in renames}
-        free = [item for item in renames if _is_target_free(evidence, item, leaving)]
+    while True:  # a dropped rename no longer vacates its path, which can block another one
+        vacated_paths = {item.found for item in renames}
+        free = [item for item in renames if _is_target_free(evidence, item, vacated_paths)]
         if len(free) == len(renames):
             return free
         renames = free
 
 
-def _is_target_free(evidence: Evidence, rename: Rename, leaving: set[str]) -> bool:
-    """Can the rename be reverted without overwriting data? Paths in ``leaving`` move away."""
-    # Unpacking in place also needs the name without the compression suffix.
-    paths = {rename.original, os.path.splitext(rename.found)[0]} if rename.packed else None
-    targets = map(evidence.get, paths or {rename.original} - leaving)
+def _is_target_free(evidence: Evidence, rename: Rename, vacated_paths: set[str]) -> bool:
+    """Can the rename be reverted without overwriting data?"""
+    if rename.packed:  # unpacking in place also needs the name without the compression suffix
+        needed_paths = {rename.original, os.path.splitext(rename.found)[0]}
+    else:
+        needed_paths = {rename.original} - vacated_paths
+    targets = map(evidence.get, needed_paths)
     return all(item is None or (item.type == "file" and not item.size) for item in targets)
 
 
@@ -328,9 +342,10 @@ def _compression_of(name: str) -> str | None:
     return ending if ending in UNPACK else None
 
 
-class _Stream(io.RawIOBase):
+class _SequentialReader(io.RawIOBase):
     def __init__(self, source: ByteSource) -> None:
-        self._source, self._position = source, 0
+        self._source = source
+        self._position = 0
 
     def readable(self) -> bool:
         return True
@@ -347,12 +362,25 @@ def _open_unpacked(evidence: Evidence, path: str) -> Iterator[io.BufferedIOBase]
     from inspect_db.sources import archives
 
     with evidence.open(path) as source:
-        stream = io.BufferedReader(_Stream(source))
+        stream = io.BufferedReader(_SequentialReader(source))
         try:
             packed = _compression_of(path)
             yield archives.OPENERS[packed](stream) if packed else stream
         except (EOFError, *archives.DAMAGE) as error:
             raise OSError(str(error)) from None
+
+
+def _unpack_compressed(
+    evidence: Evidence, renames: Sequence[Rename], stack: ExitStack
+) -> tuple[list[Rename], dict[Rename, str]]:
+    """Return the renames whose files are usable, and the paths of the decompressed copies."""
+    unpacked_paths = {}
+    for rename in renames:
+        if rename.packed and (path := _unpack(evidence, rename, stack)):
+            unpacked_paths[rename] = path
+    return [
+        rename for rename in renames if not rename.packed or rename in unpacked_paths
+    ], unpacked_paths
 
 
 def _unpack(evidence: Evidence, rename: Rename, stack: ExitStack) -> str | None:
@@ -374,35 +402,37 @@ def _unpack(evidence: Evidence, rename: Rename, stack: ExitStack) -> str | None:
 class _RevertedView:
     """An ``Evidence`` that shows files under their original names.
 
-    ``unpacked`` has the paths of decompressed files. With ``entries``, the view has only those.
+    If ``entries`` is set, the view has only those.
     """
 
     def __init__(
         self,
         evidence: Evidence,
         renames: Sequence[Rename],
-        unpacked: Mapping[Rename, str],
+        unpacked_paths: Mapping[Rename, str],
         entries: Sequence[Entry] | None = None,
     ) -> None:
         self._real = evidence
         self.log_dir, self.in_use = evidence.log_dir, evidence.in_use
-        self._unpacked = {item.original: path for item, path in unpacked.items()}
+        self._unpacked_paths = {item.original: path for item, path in unpacked_paths.items()}
         # The real path of each entry that the view shows under another path.
-        self._sources: dict[str, str] = {}
+        self._real_paths: dict[str, str] = {}
         originals = {item.found: item.original for item in renames}
-        kept, moved = {}, {}
+        unchanged, moved = {}, {}
         for entry in evidence.entries if entries is None else entries:
             # Find the renamed path that is this entry or contains it. It is empty if there is none.
-            top = entry.path
-            while top and top not in originals:
-                top = os.path.dirname(top)
-            if not top:
-                kept[entry.path] = entry
+            renamed_ancestor = entry.path
+            while renamed_ancestor and renamed_ancestor not in originals:
+                renamed_ancestor = os.path.dirname(renamed_ancestor)
+            if not renamed_ancestor:
+                unchanged[entry.path] = entry
                 continue
-            path = originals[top] + entry.path[len(top) :]
-            self._sources[path] = entry.path
-            moved[path] = self._entry(entry, path)
-        self._entries = dict(sorted((kept | moved).items(), key=lambda it: os.fsencode(it[0])))
+            path = originals[renamed_ancestor] + entry.path[len(renamed_ancestor) :]
+            self._real_paths[path] = entry.path
+            moved[path] = self._move_entry(entry, path)
+        self._entries = dict(
+            sorted((unchanged | moved).items(), key=lambda item: os.fsencode(item[0]))
+        )
         self.entries = list(self._entries.values())
         self._children: dict[str, list[Entry]] = {}
         for entry in self.entries:
@@ -412,12 +442,14 @@ class _RevertedView:
             *findings_of_names(self._entries, self.in_use),
         ]
 
-    def _entry(self, entry: Entry, path: str) -> Entry:
+    def _move_entry(self, entry: Entry, path: str) -> Entry:
         name = layout.classify(tuple(path.split("/")), directory=entry.type == "directory")
         return replace(
             entry,
             path=path,
-            size=os.path.getsize(self._unpacked[path]) if path in self._unpacked else entry.size,
+            size=os.path.getsize(self._unpacked_paths[path])
+            if path in self._unpacked_paths
+            else entry.size,
             kind=name.kind,
             topic=name.topic,
             partition=name.partition,
@@ -432,18 +464,18 @@ class _RevertedView:
         return self._children.get(directory, [])
 
     def open(self, path: str) -> OpenSource:
-        if path in self._unpacked:
-            return open_file(self._unpacked[path])
-        return self._real.open(self._sources.get(path, path))
+        if path in self._unpacked_paths:
+            return open_file(self._unpacked_paths[path])
+        return self._real.open(self._real_paths.get(path, path))
 
     def read(self, path: str, limit: int) -> bytes:
-        if path not in self._unpacked:
-            return self._real.read(self._sources.get(path, path), limit)
+        if path not in self._unpacked_paths:
+            return self._real.read(self._real_paths.get(path, path), limit)
         with self.open(path) as source:
             return source.pread(min(limit + 1, source.size), 0)
 
     def prefetch(self, segments: Iterable[Entry]) -> None:
-        self._real.prefetch([item for item in segments if item.path not in self._sources])
+        self._real.prefetch([item for item in segments if item.path not in self._real_paths])
 
     def scan(
         self,
@@ -453,12 +485,12 @@ class _RevertedView:
         *,
         resume_from: SegmentScan | None = None,
     ) -> SegmentScan:
-        if segment.path not in self._sources:
+        if segment.path not in self._real_paths:
             return self._real.scan(segment, visit, index, resume_from=resume_from)
         try:
             source = self.open(segment.path)
         except OSError:  # the real directory reports why
-            real = replace(segment, path=self._sources[segment.path])
+            real = replace(segment, path=self._real_paths[segment.path])
             return replace(self._real.scan(real), segment=segment)
         with source:
             return scan_segment(source, segment, visit, index, resume_from=resume_from)

@@ -45,36 +45,40 @@ class Scrub:
     @property
     def repaired(self) -> set[PartitionKey]:
         """The partitions in which a recovery takes a record from a backup."""
-        replaced = {(it.topic, it.partition) for it in self.differences if it.replaced}
+        replaced = {(item.topic, item.partition) for item in self.differences if item.replaced}
         return replaced | self.restored.keys()
 
     def describe_changes(self) -> Iterator[str]:
         """Yield one sentence without its full stop, if the directory has damaged records."""
         if replaced := [item for item in self.differences if item.replaced]:
-            item, more = replaced[0], len(replaced) - 1
+            item = replaced[0]
             text = (
                 f"The record at offset {item.offset} of {item.topic}/{item.partition} has changed "
                 f"since {item.copy} was made"
             )
-            yield text + f" (and {counted(more, 'more record')} like it)" * bool(more)
+            yield text + _describe_more(len(replaced) - 1, "more record")
 
     def describe_lost_keys(self) -> Iterator[str]:
         """Yield one sentence without its full stop, if a recovery restores keys."""
         if restored := [item for item in self.lost_keys if item.restored]:
-            item, more = restored[0], len(self.restored) - 1
+            item = restored[0]
             text = (
                 f"{item.topic}/{item.partition} is missing {describe_loss(item)}, "
-                "and compaction cannot "
-                "be the reason"
+                "and compaction cannot be the reason"
             )
-            yield text + f" (and {counted(more, 'more partition')} like it)" * bool(more)
+            yield text + _describe_more(len(self.restored) - 1, "more partition")
+
+
+def _describe_more(count: int, noun: str) -> str:
+    return f" (and {counted(count, noun)} like it)" if count else ""
 
 
 def describe_loss(item: LostKeys) -> str:
     """Say what a log is missing, such as ``the last values of 8 keys that /backup has``."""
     parts = []
     if item.keys:
-        parts.append(f"the last value{'s' * (item.keys > 1)} of {counted(item.keys, 'key')}")
+        noun = "values" if item.keys > 1 else "value"
+        parts.append(f"the last {noun} of {counted(item.keys, 'key')}")
     if others := item.records - item.keys:
         parts.append(counted(others, "other record" if item.keys else "record"))
     return f"{' and '.join(parts)} that {item.copy} has"
@@ -88,10 +92,13 @@ def describe_difference(item: Difference) -> str:
 def describe_choice(item: Difference, file: str | None) -> str:
     """Say where a record differs, and which version was salvaged. ``file`` has the other one."""
     if item.replaced:
-        text, other = "The backup's record was taken", "directory's"
+        choice = "The backup's record was taken"
+        other_version = "directory's"
     else:
-        text, other = f"The directory's record was kept, because {item.reason}", "backup's"
-    return f"{describe_difference(item)}. {text}" + f". The {other} is in {file}" * bool(file)
+        choice = f"The directory's record was kept, because {item.reason}"
+        other_version = "backup's"
+    text = f"{describe_difference(item)}. {choice}"
+    return f"{text}. The {other_version} is in {file}" if file else text
 
 
 def describe_repairs(saved: Salvaged) -> Iterator[str]:
